@@ -55,21 +55,27 @@ class App:
 
     Args:
         name: The group's name. Several groups may handle the same sessions, each with its own states.
-        begin: "first" handles all existing messages. "now" skips those that exist at the group's first start. Without it, the
-            group handles all too, but its workers refuse to start if that might repeat the past: if a new group finds messages
-            that another one has handled, or if a new pattern finds any.
+        begin: Where the app begins at its first start. "first" handles all existing messages, and "now" skips them. A
+            `datetime` with a time zone skips those that were stored before it. Without `begin`, the app handles all, but its
+            workers refuse to start if that might repeat the past: if a new app finds messages that another one has handled, or
+            if a new pattern finds any.
         retired: The names of actor classes that the group no longer has. A worker refuses to start if it lacks any other class
             of its group that has actors, unless it is a rollback. The states of a retired class are kept.
     """
 
-    def __init__(self, name: str, *, begin: Literal["first", "now"] | None = None, retired: Iterable[str] = ()) -> None:
-        if begin not in ("first", "now", None):
-            raise UsageError(f'begin={begin!r}: give "first" or "now"')
+    def __init__(
+        self, name: str, *, begin: Literal["first", "now"] | datetime | None = None, retired: Iterable[str] = ()
+    ) -> None:
+        if isinstance(begin, datetime):
+            if begin.utcoffset() is None:
+                raise UsageError(f"begin={begin} has no time zone: pass tzinfo=UTC, or call .astimezone() for local time")
+        elif begin not in ("first", "now", None):
+            raise UsageError(f'begin={begin!r:.100}: give "first", "now" or a datetime with a time zone')
         names = tuple(retired) if isinstance(retired, Iterable) and not isinstance(retired, str) else (None,)
         if not all(isinstance(one, str) for one in names):
             raise UsageError(f'retired={retired!r:.100}: give a list of the names of former classes, such as ["Account"]')
-        group = Group(name, begins_now=begin == "now")
-        group.repeats_past, group.retired = begin == "first", tuple(map(str, names))
+        group = Group(name)
+        group.begin, group.retired = begin, tuple(map(str, names))
         self.group = lasting_group(group, sys._getframe(1))
 
     @overload
@@ -122,7 +128,9 @@ class App:
 
         return add if cls is None else add(cls)
 
-    def on(self, pattern: str, *, state: type = dict, retry: RetryPolicy = DEFAULT_RETRY) -> Callable[[Handler], Handler]:
+    def on(
+        self, pattern: str, *, state: type = dict, retry: RetryPolicy = DEFAULT_RETRY, concurrency: int | None = None
+    ) -> Callable[[Handler], Handler]:
         """Register a function `(event, ctx)` as a handler: `@app.on("order-*", state=Order)`.
 
         A plain function must not block, because it would stall its whole worker. An async function delays only its own session.
@@ -131,12 +139,14 @@ class App:
             pattern: A shell-style pattern for session names. A session belongs to the first handler that matches.
             state: The class of `ctx.state`: `dict`, or a dataclass or pydantic model with a default for each field.
             retry: The policy that applies when the function raises.
+            concurrency: The most sessions in which an async function runs at once, across all workers, as for `actor`. It is
+                also the most threads that each worker has for the function's steps, and so bounds their connections.
         """
         if not isinstance(pattern, str) or not pattern:
             raise UsageError('pass a pattern for the sessions to handle: @app.on("order-*")')
 
         def add(function: Handler) -> Handler:
-            self.group.add(pattern, state, function, retry)
+            self.group.add(pattern, state, function, retry, concurrency)
             return function
 
         return add

@@ -269,6 +269,9 @@ async def _without_commits(
     skipped = [0] * len(page)
     if checkpoint.begin and page:
         skipped = await tables.heads_at(tables.stores_of(access.log), sessions, checkpoint.begin)
+        # A group that begins at a time may begin within that frame.
+        listed = map(checkpoint.busy.get, sessions)
+        skipped = [upto if seq is None else min(upto, seq) for upto, seq in zip(skipped, listed, strict=True)]
     newest = await access.newest([*map(names.commits, sessions)])
     found = {}
     for (session, first_seq, _), upto, (number, body) in zip(page, skipped, newest, strict=True):

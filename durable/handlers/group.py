@@ -5,12 +5,15 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Awaitable, Callable
-from typing import Any, NamedTuple
+from datetime import datetime
+from typing import Any, Literal, NamedTuple
 
+from trilogue.actors.protocol.delivery.permits import CONCURRENCY_MAX
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.pattern_relations import covers
 from trilogue.client.commits.commits import check_group
+from trilogue.client.connection.queries import check_count
 from trilogue.durable.handlers.context import Context
 from trilogue.durable.handlers.context_parameter import check_context
 from trilogue.durable.handlers.event import Event
@@ -33,6 +36,7 @@ class Handler(NamedTuple):
     is_async: bool
     retry: RetryPolicy = DEFAULT_RETRY
     runner: MethodRunner | None = None
+    concurrency: int | None = None  # The cap on its calls and threads. An actor class has its cap in the `runner`.
 
     @property
     def module(self) -> str:
@@ -42,15 +46,14 @@ class Handler(NamedTuple):
 
 
 class Group:
-    """Handlers that run on the same workers. With `begins_now`, messages stored before the group's first start are skipped."""
+    """Handlers that run on the same workers."""
 
-    repeats_past = False  # Whether it may handle any past message (``renames``).
+    begin: Literal["first", "now"] | datetime | None = None  # As in `App`.
     retired: tuple[str, ...] = ()  # The names of its former actor classes.
     resources: tuple[SetUp, ...] = ()
 
-    def __init__(self, name: str, *, begins_now: bool = False) -> None:
+    def __init__(self, name: str) -> None:
         self.name = check_group(name)
-        self.begins_now = begins_now
         self.handlers: list[Handler] = []
 
     def __getstate__(self) -> dict[str, Any]:
@@ -78,7 +81,9 @@ class Group:
         hints = [hint for one in self.handlers if one.runner is not None for hint in one.runner.interface.hints]
         return declared_classes([*(one.state for one in self.handlers), *hints])
 
-    def add(self, pattern: str, state: type, function: Function, retry: RetryPolicy = DEFAULT_RETRY) -> None:
+    def add(
+        self, pattern: str, state: type, function: Function, retry: RetryPolicy = DEFAULT_RETRY, concurrency: int | None = None
+    ) -> None:
         """Add a handler, like `put`. Raises `UsageError` if its state cannot be stored."""
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise UsageError(f"the handler of {pattern!r} has a `yield`, and so would never run: use ctx.send")
@@ -88,7 +93,12 @@ class Group:
             raise UsageError(f"retry={retry!r}: pass a RetryPolicy, such as RetryPolicy(attempts=5)")
         if retry.timeout_s is not None and not is_async:
             raise UsageError(f"the handler of {pattern!r} cannot be interrupted at timeout_s: write it as `async def`")
-        self.put(Handler(pattern, state, function, is_async, retry))
+        if concurrency is not None:
+            concurrency = check_count("concurrency", concurrency, 1, CONCURRENCY_MAX)
+            if not is_async:
+                advice = "write it as `async def`, and do its slow work in ctx.once"
+                raise UsageError(f"concurrency= caps only async handlers, and that of {pattern!r} is not: {advice}")
+        self.put(Handler(pattern, state, function, is_async, retry, None, concurrency))
 
     def put(self, handler: Handler) -> None:
         """Add a validated handler, or replace its earlier definition. Raises `UsageError` if one would never be called."""

@@ -21,7 +21,7 @@ import contextlib
 import logging
 import math
 import secrets
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextvars import copy_context
 from functools import partial
@@ -173,7 +173,7 @@ class HandlerWorker:
         for handler in group.handlers:  # Ray may have shipped the group, so that this process has not defined it.
             note_handler_in(handler.module)
         self.wrap_step = wrap_step
-        self.threads = defaultdict[str, StepThreads](StepThreads)  # By the handler's pattern.
+        self.threads = {one.pattern: StepThreads(one.concurrency) for one in group.handlers}
         self.unended_runs = UnendedRuns()
         self.client = client
         self.slot = slot
@@ -230,7 +230,7 @@ class HandlerWorker:
         await patiently(partial(check_class_names, client, group))  # Check first, so that a refused worker creates no group.
         await patiently(partial(check_renames, client, group))
         await self._set_up_resources(stack)
-        is_new = await patiently(partial(begin_group, client, group))
+        is_new = await patiently(partial(begin_group, client, group, self.notices.warn))
         # Publish only after the group exists, because class names are freed only by removing their group.
         await patiently(partial(publish_classes, client, group, is_new))
         for warning in await patiently(partial(retention_warnings, client, group)):

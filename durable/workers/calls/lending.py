@@ -52,13 +52,16 @@ class Lending:
         """Set a timer for rule 4, which the call cancels once it has its permit again."""
         key = f"a call to {handled.handler.pattern} has given up its permit until a step's retry, and does not get one back"
         advice = "give the class lend_permits=False if the other calls may be waiting for a lock or a connection that it holds"
+        if handled.handler.runner is None:
+            advice = "take each lock or connection inside the step, because the other calls may be waiting for it"
         warn = partial(self._host.warn, key, f"{key}: {advice}")
         return asyncio.get_running_loop().call_later(KEPT_PERMIT_WARNING_S, warn, context=Context())
 
     def _look(self, one: SupervisedCall, queued_s: float) -> None:
         if one.machine.stage is not TaskStage.QUEUED or (permit := one.places.permit) is None or self.lend(one):
             return
-        if queued_s >= KEPT_PERMIT_WARNING_S and permit.is_lendable is None and permit.is_held and permit.is_wanted:
+        may_choose = permit.is_lendable is None and one.call.runner is not None  # A handler has no `lend_permits`.
+        if queued_s >= KEPT_PERMIT_WARNING_S and may_choose and permit.is_held and permit.is_wanted:
             key = f"a call to {one.call.handled.handler.pattern} keeps its permit during a long wait for a limit or a thread"
             advice = "give the class lend_permits=True, or False if its cap bounds something that the call holds meanwhile"
             self._host.warn(key, f"{key}, while other calls wait for permits: {advice}")

@@ -3,6 +3,7 @@
 1. A step takes the thread that has become idle last, so there are only as many threads as steps have run at once. Each handler
    has its own pool. Otherwise one with few steps would, in time, open a connection in each thread of a busy one.
 2. If none is idle, a new thread starts. ``scheduling`` bounds the running steps, without the threads of cancelled ones.
+   A handler's `concurrency` bounds all its threads, because each may hold a connection.
 3. An idle thread stays until the worker ends. Otherwise its thread-local connections would wait for a garbage collection.
 
 `ThreadPoolExecutor` is unsuitable: a hung step would keep its place in the pool, and keep the process from exiting.
@@ -17,6 +18,9 @@ from contextvars import Context, copy_context
 from functools import partial
 from queue import SimpleQueue
 from typing import Any, Final
+
+from trilogue.durable.workers.limits.places import AwaitedPool
+from trilogue.durable.workers.rules.scheduling.pools import PlacePool
 
 IDLE_THREADS_MAX: Final = 256
 
@@ -52,9 +56,10 @@ class ThreadJob:
 
 
 class StepThreads:
-    """Runs jobs in daemon threads."""
+    """Runs jobs in daemon threads. With `threads_max`, a job must hold a place of `cap` until it has ended."""
 
-    def __init__(self) -> None:
+    def __init__(self, threads_max: int | None) -> None:
+        self.cap = None if threads_max is None else AwaitedPool(PlacePool(threads_max))
         self._lock = threading.Lock()
         self._idle: list[SimpleQueue[ThreadJob | None]] = []  # The inbox of each idle thread.
         self._is_closed = False

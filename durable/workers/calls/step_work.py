@@ -130,8 +130,10 @@ class StepWork:
             if is_async_work(function):
                 step.has_begun = True
                 result = function()
-            else:
+            elif handled.handler.concurrency is None:
                 result = await self._in_thread(handled, step, function)
+            else:
+                result = await self._in_capped_thread(handled, step, function)
             return await result if type(result) is CoroutineType or inspect.isawaitable(result) else result
         except asyncio.CancelledError:
             ends_cancelled = True
@@ -139,6 +141,23 @@ class StepWork:
         finally:
             if step.step is not None and step.step.own_cancellations:
                 step.step.settle_own_cancellations(ends_cancelled=ends_cancelled)
+
+    async def _in_capped_thread(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Any:
+        """The permits alone would not bound the threads: a call may run many steps at once, or leave a thread behind."""
+        cap, ticket = self._threads[handled.handler.pattern].cap, PlaceTicket(self._calls.path_of(handled))
+        assert cap is not None
+        try:
+            if not cap.pool.request(ticket):
+                with counted_by_timeouts(waits=1):
+                    async with self._calls.waits.queued(handled):
+                        await cap.wait(ticket)
+            return await self._in_thread(handled, step, function)
+        finally:
+            if step.leftovers:
+                ended = asyncio.gather(*map(asyncio.wrap_future, [*step.leftovers]), return_exceptions=True)
+                ended.add_done_callback(lambda _: cap.release(ticket), context=Context())
+            else:
+                cap.release(ticket)
 
     async def _in_thread(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Any:
         job, places = ThreadJob(function), self._places

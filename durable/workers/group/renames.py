@@ -45,7 +45,7 @@ async def check_renames(client: Client, group: Group) -> None:
         for name in dropped:
             for session in filter(None, await asyncio.gather(*(_first_actor(*one, name) for one in partitions))):
                 raise _dropped(group, name, session)
-        if not group.repeats_past:
+        if group.begin != "first":
             await asyncio.gather(*starmap(partial(_check_past, group, partitions[0]), partitions))
 
     await with_all_partitions(parts_of(client), group.name, check)
@@ -75,7 +75,7 @@ async def _check_past(group: Group, first: Partition, access: PartitionAccess, n
     """Apply rules 2 and 3 to one partition."""
     [(number, body)] = await access.newest([names.checkpoints])
     if is_new := not number or body == REMOVED:
-        known, new = set[str](), [] if group.begins_now else group.handlers
+        known, new = set[str](), group.handlers if group.begin is None else []
     elif body:
         checkpoint = checkpoint_of(body, wall_us())
         known = {*checkpoint.patterns, *(pattern for part in checkpoint.parts for pattern in part.patterns)}

@@ -1,7 +1,7 @@
 """A worker's side of the caps on concurrent calls. ``protocol.delivery.permits`` describes the table that grants the permits.
 
-1. Each call of an async method waits for its own permit, in a pool (``scheduling.pools``) that has only what the table grants.
-   The permit is returned when the call ends, and while the call only waits (``task_machine``).
+1. Each call of an async method or handler waits for its own permit, in a pool (``scheduling.pools``) that has only what the
+   table grants. The permit is returned when the call ends, and while the call only waits (``task_machine``).
 2. A non-async method needs no permit. It waits only if an earlier call of the same actor is waiting for a permit.
 3. A running call continues even if the worker loses its connection to the table. After reconnecting, the worker reports that it
    holds the permit.
@@ -116,6 +116,11 @@ class Permits:
             for one in group.handlers
             if one.runner is not None and one.runner.concurrency is not None
         }
+        self._by_pattern |= {
+            one.pattern: _CappedClass(f"{group.name}:{one.pattern}", one.concurrency, None)
+            for one in group.handlers
+            if one.concurrency is not None
+        }
         self._by_name = {one.name: one for one in self._by_pattern.values()}
         self._loop = asyncio.get_running_loop()
         self._connection: Connection | None = None  # The connection to which the `received` counters apply.
@@ -149,7 +154,10 @@ class Permits:
         If the first events call non-async methods, the returned call has only those events, and needs no permit (None).
         """
         handler, cursor = effect.handled.handler, effect.commit.cursor
-        if (runner := handler.runner) is None or runner.concurrency is None:
+        if (runner := handler.runner) is None:
+            capped = self._by_pattern.get(handler.pattern)
+            return effect, capped and Permit(capped, party.path, self._note_change)
+        if runner.concurrency is None:
             return effect, None
         if effect.timer:
             return effect, self.for_body(handler, effect.timer_body, party)

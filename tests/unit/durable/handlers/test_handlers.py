@@ -427,7 +427,7 @@ async def test_a_worker_stopped_during_a_slow_call_releases_its_partitions_immed
 
 @in_system
 async def test_an_operator_can_skip_the_first_message_of_a_session_without_a_commit(system: System) -> None:
-    await begin_group(system.client, (app := app_of()).group)
+    await begin_group(system.client, (app := app_of()).group, print)
     await system.client.send("s", b"deadly")
     assert (await group_status.status(system.client, "g"))["behind"]["sessions"] == 1
     assert [await operator_commands.order(system.client, "g", "s", what) for what in ("pause", "skip")] == [True, True]

@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import math
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from trilogue.actors.printable import text_or_base64
 from trilogue.actors.protocol.errors import UsageError, counted
@@ -21,7 +21,7 @@ from trilogue.client.calls.large_values import ref_of_call
 from trilogue.client.calls.outcomes import JSON
 from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.calls.schedules import NAME_CHARACTERS_MAX, UNSET, schedule_of
-from trilogue.values.class_changes.names import is_root_model
+from trilogue.values.class_changes.names import BITS, MEMBER, is_root_model, spellings_in
 from trilogue.values.collections.references import DURABLE_CLASSES, State, unpack_state
 from trilogue.values.libraries.arrays import OBJECTS, as_lists, is_of_objects, load_array, load_objects
 from trilogue.values.libraries.shortening import shortened
@@ -32,9 +32,18 @@ _NO_MARK: Final[Mark] = (None, None, None)
 _KINDS: Final = {CALL: "", SEND: "one-way ", SCHEDULE: "schedule ", UNSCHEDULE: "unschedule "}
 
 
-def readable(packed: State, *, shortens: bool = False) -> Any:
-    """Return an encoded state or result with only JSON's types. `shortens` keeps only the start of large arrays and tables."""
-    return _readable(*unpack_state(packed), shortens)
+class _Style(NamedTuple):
+    shortens: bool
+    names_members: bool
+
+
+def readable(packed: State, *, shortens: bool = False, names_members: bool = False) -> Any:
+    """Return an encoded state or result with only JSON's types.
+
+    `shortens` keeps only the start of large arrays and tables. `names_members` turns a member of an enum into text, such as
+    "HIGH (3)", if its name is stored.
+    """
+    return _readable(*unpack_state(packed), _Style(shortens, names_members))
 
 
 def may_shorten(packed: bytes) -> bool:
@@ -106,35 +115,37 @@ def duration_text(seconds: float) -> str:
     return f"{seconds:.15g} s"
 
 
-def _readable(data: Any, mark: Mark, shortens: bool) -> Any:
+def _readable(data: Any, mark: Mark, style: _Style) -> Any:
     tag, detail, marks = mark or _NO_MARK
     kind = type(data)
+    if style.names_members and (name := _member_name(detail)):
+        return f"{name} ({json.dumps(_readable(data, None, style), ensure_ascii=False)})"
     if kind in DURABLE_CLASSES:
         items, detail, marks = data._inlined()
-        return _readable(items, (None, detail, marks), shortens)
+        return _readable(items, (None, detail, marks), style)
     if tag == ARRAY and is_of_objects(detail):
         shape = detail[1]
-        lists = load_objects(_items(data[: math.prod(shape)], marks, shortens), [OBJECTS, shape]).tolist()
-        return shortened(lists) if shortens and len(pack_exact(lists)) > WHOLE_ARRAY_BYTES_MAX else lists
+        lists = load_objects(_items(data[: math.prod(shape)], marks, style), [OBJECTS, shape]).tolist()
+        return shortened(lists) if style.shortens and len(pack_exact(lists)) > WHOLE_ARRAY_BYTES_MAX else lists
     if tag == ARRAY:
-        convert = shortened if shortens and len(data) > WHOLE_ARRAY_BYTES_MAX else as_lists
-        return _readable(convert(load_array(data, detail)), None, shortens)
+        convert = shortened if style.shortens and len(data) > WHOLE_ARRAY_BYTES_MAX else as_lists
+        return _readable(convert(load_array(data, detail)), None, style)
     if tag == TABLE:
         from trilogue.values.tables.rows import stored_rows
 
-        return stored_rows(data, detail, lambda part: _readable(part[0], part[1], shortens), shortens)
+        return stored_rows(data, detail, lambda part: _readable(part[0], part[1], style), style.shortens)
     if tag in (DECLARED, INPUT):
-        return _readable(data, detail[1] if tag == DECLARED else detail, shortens)
+        return _readable(data, detail[1] if tag == DECLARED else detail, style)
     if is_root_model(data, marks):
-        return _readable(data, marks["root"], shortens)
+        return _readable(data, marks["root"], style)
     if kind is list and type(detail) is dict and "pairs" in detail:
-        return _mapping(data[0], data[1], marks, shortens)
+        return _mapping(data[0], data[1], marks, style)
     if kind is list:
-        return _items(data, marks, shortens)
+        return _items(data, marks, style)
     if kind is dict:
         # Index the type annotations by position instead of by key.
         by_position = [None, dict(enumerate(map(marks.get, data)))] if type(marks) is dict else marks
-        return _mapping([*data], [*data.values()], by_position, shortens)
+        return _mapping([*data], [*data.values()], by_position, style)
     if kind is bytes:
         shown = text_or_base64(data)
         return shown.get("text", shown)
@@ -145,12 +156,20 @@ def _readable(data: Any, mark: Mark, shortens: bool) -> Any:
     return data if data is None or kind in (bool, int, float, str) else repr(data)
 
 
-def _items(items: list[Any], marks: Any, shortens: bool) -> list[Any]:
-    return [_readable(item, marks.get(at) if marks else None, shortens) for at, item in enumerate(items)]
+def _member_name(detail: Any) -> str:
+    """Return the name of the enum's member or of the flags that a mark's detail has, or ""."""
+    if type(detail) is not dict:
+        return ""
+    names = [detail[MEMBER]] if MEMBER in detail else detail.get(BITS, {}).values()
+    return "|".join(spellings_in(one)[0] for one in names)
 
 
-def _mapping(keys: list[Any], items: list[Any], marks: Any, shortens: bool) -> Any:
+def _items(items: list[Any], marks: Any, style: _Style) -> list[Any]:
+    return [_readable(item, marks.get(at) if marks else None, style) for at, item in enumerate(items)]
+
+
+def _mapping(keys: list[Any], items: list[Any], marks: Any, style: _Style) -> Any:
     key_marks, item_marks = marks or (None, None)
-    pairs = [[*pair] for pair in zip(_items(keys, key_marks, shortens), _items(items, item_marks, shortens), strict=True)]
+    pairs = [[*pair] for pair in zip(_items(keys, key_marks, style), _items(items, item_marks, style), strict=True)]
     named = {key if type(key) is str else json.dumps(key): item for key, item in pairs if type(key) not in (list, dict)}
     return named if len(named) == len(pairs) else pairs

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from enum import IntEnum
+from itertools import chain
 from typing import Final, NamedTuple
 
 import msgpack
@@ -18,6 +19,7 @@ import pyarrow as pa
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.records import ERASED, RUN_FIELDS
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS
+from trilogue.client.reading.packed_messages import split_runs
 from trilogue.client.reading.tables import INT64_MAX, SCHEMA, Ints
 
 PLAIN_SCHEMA: Final = pa.schema([one.with_type(pa.string()) if pa.types.is_dictionary(one.type) else one for one in SCHEMA])
@@ -86,31 +88,52 @@ class _PackedBytes:
     def __init__(self, parts: Sequence[bytes]) -> None:
         self._data = data = b"".join([*parts, bytes(_WORD_BYTES + 1)])
         self._tags = np.frombuffer(data, np.uint8)
-        self._words = np.ndarray(len(data) - _WORD_BYTES, ">u8", data, offset=1, strides=1)  # What follows each byte.
+        self._after = {  # The number of each size that follows each byte.
+            size: np.ndarray(len(data) - _WORD_BYTES, f">u{size}", data, offset=1, strides=1) for size in (1, 2, 4, 8)
+        }
 
     def values(self, at: Ints, kind: _Type) -> _Values:
         """Read the values at these offsets."""
-        tags = self._tags[at]
-        if len(tags) and (tags == tags[0]).all():
-            tags = tags[:1]  # One tag stands for all.
-        if (_TYPES[tags] != kind).any():
+        tags = self._tags.take(at)
+        lowest, highest = (int(tags.min()), int(tags.max())) if len(tags) else (0, 0)
+        if len(tags) and (_TYPES[lowest : highest + 1] != kind).any() and (_TYPES.take(tags) != kind).any():
             raise ProtocolError(f"a packed run has another value in place of the type {kind.name}")
-        widths = _WIDTHS[tags]
-        if widths.any():
-            words, shifts = self._words[at].astype(np.uint64), 8 * (_WORD_BYTES - widths)
-            numbers = np.minimum(words >> shifts.astype(np.uint64), np.uint64(INT64_MAX)).view(np.int64) + _NUMBERS[tags]
-            if (is_signed := (tags >= _SIGNED_TAGS.start) & (tags < _SIGNED_TAGS.stop)).any():
-                numbers = np.where(is_signed, words.view(np.int64) >> shifts, numbers)
+        if _WIDTHS[highest] == 0 and _NUMBERS[highest] - _NUMBERS[lowest] == highest - lowest:  # All numbers are in the tags.
+            numbers, starts = np.add(tags, _NUMBERS[lowest] - lowest, dtype=np.int64), at + 1
+        elif lowest == highest and lowest not in _SIGNED_TAGS:
+            width = int(_WIDTHS[lowest])
+            numbers, starts = self._after[width][at].astype(np.int64), at + (width + 1)
+            if width == _WORD_BYTES:
+                numbers[numbers < 0] = INT64_MAX
         else:
-            numbers = np.zeros_like(at) + _NUMBERS[tags]
-        starts = at + (widths + 1)
+            widths = _WIDTHS.take(tags)
+            words, shifts = self._after[_WORD_BYTES][at].astype(np.uint64), 8 * (_WORD_BYTES - widths)
+            numbers = np.minimum(words >> shifts.view(np.uint64), np.uint64(INT64_MAX)).view(np.int64) + _NUMBERS.take(tags)
+            if highest >= _SIGNED_TAGS.start and kind == _Type.INT:
+                is_signed = (tags >= _SIGNED_TAGS.start) & (tags < _SIGNED_TAGS.stop)
+                numbers = np.where(is_signed, words.view(np.int64) >> shifts, numbers)
+            starts = at + (widths + 1)
         return _Values(numbers, starts, starts + numbers if kind in (_Type.STR, _Type.BIN) else starts)
+
+    def _even_items(self, at: Ints, counts: Ints, limits: Ints, kind: _Type) -> tuple[_Values, Ints] | None:
+        """Like `items`, if the values at each offset are all as long as their first, as times are. Otherwise return None."""
+        sizes = self.values(at, kind).ends - at
+        if ((ends := at + counts * sizes) > limits).any():
+            return None
+        each = np.repeat(sizes, counts)
+        found = np.repeat(at - (counts.cumsum() - counts) * sizes, counts) + np.arange(len(each)) * each
+        if (_TYPES.take(self._tags.take(found)) != kind).any():
+            return None
+        values = self.values(found, kind)
+        return (values, ends) if (values.ends - found == each).all() else None
 
     def items(self, at: Ints, counts: Ints, limits: Ints, kind: _Type) -> tuple[_Values, Ints]:
         """Read `counts` consecutive values at each offset, all before `limits`. Return them in order, and where they end."""
         if (counts == 1).all():
             values = self.values(at, kind)
             return values, values.ends
+        if counts.all() and (even := self._even_items(at, counts, limits, kind)):
+            return even
         rows, ends, left = counts.cumsum() - counts, at.copy(), counts.copy()
         found = np.empty(counts.sum(), np.int64)
         active = np.flatnonzero((left > 0) & (left <= TOGETHER_ITEMS_MAX))
@@ -142,16 +165,20 @@ class _PackedBytes:
         return ranges.take(pa.array(2 * rows + 1, mask=nulls)).view(kind)
 
 
+def _bounds_of_runs(packed: Sequence[bytes]) -> tuple[Ints, Ints]:
+    """Return the offsets at which the runs of the joined arrays begin, and those at which they end."""
+    each = [[*map(len, split_runs(part))] for part in packed]
+    sizes = np.fromiter(chain.from_iterable(each), np.int64)
+    heads = np.cumsum([len(part) - sum(some) for part, some in zip(packed, each, strict=True)])
+    ends = sizes.cumsum() + np.repeat(heads, [*map(len, each)])
+    return ends - sizes, ends
+
+
 def table_of(packed: Sequence[bytes]) -> pa.Table:
     """Return a table with `PLAIN_SCHEMA`. Each item is a packed array of runs, in the form that readers receive."""
-    data, offset = _PackedBytes(packed), 0
-    bounds = []
-    for part in packed:
-        unpacker = _unpacker_of(part)
-        bounds.append(np.array(_starts_of_items(unpacker, unpacker.read_array_header()), np.int64) + offset)
-        offset += len(part)
-    limits = np.concatenate([one[1:] for one in bounds])
-    fields = data.values(np.concatenate([one[:-1] for one in bounds]), _Type.ARRAY)
+    data = _PackedBytes(packed)
+    starts, limits = _bounds_of_runs(packed)
+    fields = data.values(starts, _Type.ARRAY)
     kinds = data.values(fields.ends, _Type.INT)
     sessions = data.values(kinds.ends, _Type.STR)
     ids = data.values(sessions.ends, _Type.STR)

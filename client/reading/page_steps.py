@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from itertools import chain, count, groupby, repeat
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
-
-import msgpack
+from collections.abc import Callable, Iterable, Sequence
+from itertools import chain, count, groupby, repeat, takewhile
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
 from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition
-from trilogue.actors.protocol.delivery.pattern_pages import SCATTERED, LogPosition, RemovedMessages
+from trilogue.actors.protocol.delivery.pattern_pages import SCATTERED, LogPosition, RemovedMessages, unpack_arrays
 from trilogue.actors.protocol.errors import HistoryTrimmed
-from trilogue.actors.protocol.format.records import BODIES, EDIT, ERASED, GONE, KIND, RUN, messages_of_all, pack_records
+from trilogue.actors.protocol.format.records import BODIES, EDIT, ERASED, GONE, KIND, RUN, messages_of, pack_records, run_of
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.reading.cursors import Position
+from trilogue.client.reading.packed_messages import messages_of_packed, split_runs
 from trilogue.client.reading.pattern_source import PackedPage
 
 if TYPE_CHECKING:
     import pyarrow as pa
+
+Batch = TypeVar("Batch")
+PIECE_BYTES: Final = 128 * 1024
+"""Runs become messages in pieces of about this size, which fit the processor's cache. A whole page takes twice as long."""
+BATCH_MESSAGES: Final = 500
+"""A list of messages gets no further piece once it has this many."""
 
 
 class Stretch(NamedTuple):
@@ -26,28 +32,34 @@ class Stretch(NamedTuple):
     `places` has the `LogPosition.passed` before each run, or is empty if no other messages lie between the runs.
     """
 
-    runs: bytes | list[Sequence[Any]]
+    runs: bytes | list[Any]  # A packed array, or items that `pack_records` takes.
     start: Position
     places: Sequence[int]
+    piece_runs: int = 0  # How many of them make a piece. 0 stands for all.
 
-    def arrays(self) -> Iterable[Sequence[Any]]:
-        """Decode the runs one at a time. Each is then freed before the garbage collector has to look at it."""
-        if not isinstance(self.runs, bytes):
-            return self.runs
-        unpacker = msgpack.Unpacker(use_list=False, max_buffer_size=len(self.runs), read_size=len(self.runs))
-        unpacker.feed(self.runs)
-        unpacker.read_array_header()
-        return cast(Iterable[Sequence[Any]], unpacker)
+    def first_piece(self) -> tuple[bytes, list[Message], Stretch | None]:
+        """Return the first piece, its messages, and the stretch of the other runs."""
+        runs, (frame, passed, *changes), places, piece_runs = self
+        if isinstance(runs, bytes):
+            if len(runs) < 2 * PIECE_BYTES:
+                return runs, messages_of_packed(runs), None
+            size_bytes, runs = len(runs), split_runs(runs)
+            piece_runs = -(-len(runs) * PIECE_BYTES // size_bytes)
+        messages = messages_of_packed(piece := pack_records(runs[: piece_runs or None]))
+        if not 0 < piece_runs < len(runs):
+            return piece, messages, None
+        start = frame, places[piece_runs] if places else passed + len(messages), *changes
+        return piece, messages, Stretch(runs[piece_runs:], start, places[piece_runs:], piece_runs)
 
     def steps(self, partition: int, end: Position) -> list[Step]:
-        """Return a step for each message. The last one moves to `end`."""
+        """Return a step for each message of the first piece, and one for the rest. The last one moves to `end`."""
         frame, passed, *changes = self.start
-        runs = [*self.arrays()] if self.places else ()
-        messages = messages_of_all(runs or self.arrays())
-        ends = (range(at + 1, at + 1 + len(run[BODIES])) for at, run in zip(self.places, runs, strict=True))
+        piece, messages, rest = self.first_piece()
+        runs = unpack_arrays(piece) if self.places else ()
+        ends = (range(at + 1, at + 1 + len(run[BODIES])) for at, run in zip(self.places, runs, strict=False))
         positions = zip(repeat(frame), chain.from_iterable(ends) if self.places else count(passed + 1), *map(repeat, changes))
         steps: list[Step] = [*zip(repeat(partition), positions, messages)]
-        steps[-1] = partition, end, messages[-1]
+        steps.append((partition, end, rest or steps.pop()[-1]))
         return steps
 
 
@@ -85,7 +97,7 @@ def steps_of(partition: int, page: PackedPage) -> list[Step]:
             if changed[KIND] == GONE:
                 _add_gap(steps, partition, position, RemovedMessages(*changed))
             else:
-                steps.append((partition, position, messages_of_all([changed])[0]))
+                steps.append((partition, position, messages_of(run_of(changed))[0]))
         else:
             steps.append((partition, start, Stretch([item], start, [passed])))
     # The last step also moves to the end of the page.
@@ -113,12 +125,61 @@ def _last_item(steps: list[Step]) -> Stretch | Message | HistoryTrimmed | None:
     return item
 
 
+Convert = Callable[[list[Stretch | Message]], Batch]
+"""`messages_in` or `table_in`."""
+
+
+class Taken(NamedTuple, Generic[Batch]):
+    """A batch and the position after it. `rest` replaces the steps from the index `left` on."""
+
+    batch: Batch
+    partition: int
+    position: Position
+    left: int
+    rest: list[Step]
+
+
+def next_batch(steps: list[Step], convert: Convert[Batch]) -> Taken[Batch] | None:
+    """Convert some of the messages before the next gap. `steps` has the last step first, and is left as it is.
+
+    Return None if the next step has no message.
+    """
+    items: list[Any] = [*takewhile(lambda item: isinstance(item, Stretch | Message), map(itemgetter(-1), reversed(steps)))]
+    if not items:
+        return None
+    batch: Any
+    batch, used, rest = _first_messages(items) if convert is messages_in else (convert(items), len(items), None)
+    partition, end, _ = steps[left := len(steps) - used]
+    return Taken(batch, partition, rest.start if rest else end, left, [(partition, end, rest)] if rest else [])
+
+
+def _first_messages(items: Iterable[Stretch | Message]) -> tuple[list[Message], int, Stretch | None]:
+    """Return a batch of messages, the number of items from which it has taken, and what remains of the last of those."""
+    messages: list[Message] = []
+    used, rest = 0, None
+    for item in items:
+        used += 1
+        if isinstance(item, Stretch):
+            rest = item
+        else:
+            messages.append(item)
+        while rest and len(messages) < BATCH_MESSAGES:
+            _, some, rest = rest.first_piece()
+            messages += some
+        if len(messages) >= BATCH_MESSAGES:
+            break
+    return messages, used, rest
+
+
 def messages_in(items: list[Stretch | Message]) -> list[Message]:
     """Return the messages of these items."""
-    messages: list[Message] = []
-    for item in items:
-        messages += messages_of_all(item.arrays()) if isinstance(item, Stretch) else (item,)
-    return messages
+    return [
+        *chain.from_iterable(messages_of_packed(_packed(one.runs)) if isinstance(one, Stretch) else (one,) for one in items)
+    ]
+
+
+def _packed(runs: bytes | list[Any]) -> bytes:
+    return runs if isinstance(runs, bytes) else pack_records(runs)
 
 
 def table_in(items: list[Stretch | Message]) -> pa.Table:

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
+from typer.core import TyperGroup
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
@@ -25,6 +26,8 @@ from trilogue.cli.commands.options import bytes_option, named_path, seconds_opti
 from trilogue.cluster.terminal import reporting_interruption, write_lines
 
 DEFAULT_SEED = 1
+MAIN_BENCHMARKS = ("throughput", "calls", "failover", "scale", "peers")
+THROUGHPUT_SECONDS = 20
 PICTURES = (".png", ".svg")
 CHAT_WORKLOADS = ("lone", "callers", "new-sessions", "history", "open-loop")
 NEIGHBOURS = "neighbours"
@@ -49,8 +52,22 @@ PEER_CONFIGURATIONS = ("default", "syncing")
 REAL_TRAFFIC = ("read-bulk", "chat", "read-chat", "orders", "read-orders")
 PEER_WORKLOADS = ("lone", "callers", "new-sessions", "history", "pipelined", "failover", "cold-reads", BULK, *REAL_TRAFFIC)
 
+
+class _Benchmarks(TyperGroup):
+    """Lists the benchmarks that size a system before those that measure its parts."""
+
+    # The types of the arguments come from Click or from Typer's copy of it, depending on the version.
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        others = [name for name in self.commands if name not in MAIN_BENCHMARKS]
+        width = max(map(len, self.commands))
+        for title, names in (("Size and compare a system", MAIN_BENCHMARKS), ("Measure one part", others)):
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), self.commands[name].get_short_help_str()) for name in names])
+
+
 app = Commands(
     name="bench",
+    cls=_Benchmarks,
     help="Run benchmarks. Each one also checks for lost, duplicated and reordered messages.",
     no_args_is_help=True,
 )
@@ -109,7 +126,8 @@ Partitions = Annotated[int | None, _count("Number of partitions (default: 1).", 
 STORE = "Keep one of the three copies on this Redis server: redis://HOST:PORT/DB."
 Stores = Annotated[list[str] | None, typer.Option(metavar="URL", help=STORE)]
 Seed = Annotated[int, typer.Option(help="Random seed for the messages and their order.")]
-Address = Annotated[str | None, typer.Option(metavar="HOST:PORT", help="Measure this running system instead of starting one.")]
+ADDRESS = "Measure this running system, within half of its free space, and delete the sessions afterwards."
+Address = Annotated[str | None, typer.Option(metavar="HOST:PORT", help=ADDRESS)]
 COMMON_OPTIONS = [
     inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, annotation=annotation, default=default)
     for name, annotation, default in (
@@ -156,23 +174,44 @@ def _benchmark(module: str, without: Sequence[str] = ()) -> Callable[[Declaratio
 
 @_benchmark("scenarios.throughput")
 def throughput(
-    messages: Messages = 500_000,
-    sessions: Sessions = 64,
+    rate: Annotated[
+        int | None, _count("Messages per second (default: as many as the client can send).", limits.RATE_PER_S_MAX)
+    ] = None,
+    seconds: Annotated[int | None, _duration(f"How long to send (default: {THROUGHPUT_SECONDS} s).")] = None,
+    messages: Annotated[int | None, _count("Send this many messages, instead of --seconds.", limits.MESSAGES_MAX)] = None,
     body_bytes: BodyBytes = 256,
+    sessions: Sessions = 64,
+    skew: Annotated[
+        float, typer.Option(metavar="S", help="The k-th session gets a share of 1/k^S: 0 is even, and 1 is Zipf's law.")
+    ] = 0.0,
     partitions: Partitions = None,
     outbox: Annotated[
         str, typer.Option("--outbox", metavar="memory|FILE", help="Where the client keeps unacked messages.")
     ] = "memory",
     store: Stores = None,
     follow: Annotated[
-        bool, typer.Option("--follow", help="Also run and verify a pattern reader of all sessions; report its lag and memory.")
+        bool, typer.Option("--follow", help="Time and verify a pattern reader of all sessions too, as --rate does.")
     ] = False,
     bulk: Annotated[
         bool,
-        typer.Option("--bulk", help=f"Use post_many, with {limits.BURST_MESSAGES} messages in each call, instead of post."),
+        typer.Option("--bulk", help=f"Use post_many, with up to {limits.BURST_MESSAGES} messages each, instead of post."),
     ] = False,
-) -> None:
-    """Measure how many messages per second one client stores on three disks, with `post` or `post_many`."""
+) -> Overrides:
+    """Measure the rate and latency of one client's messages, at the maximum or with your own rate, size and skew.
+
+    With --rate, messages are due at random moments, and are sent whether or not earlier ones are acked. The times up to the ack
+    and up to a pattern reader count from when each message was due, so a stall shows in all the messages that it delays.
+
+    The messages may take half of the free disk space. A run at the maximum rate ends there, and a larger load is refused.
+    """
+    if messages is not None and seconds is not None:
+        raise UsageError("--messages and --seconds both say when to stop: leave one out")
+    if not 0 <= skew <= limits.SKEW_MAX:
+        raise UsageError(f"--skew {skew:g}: must be from 0 to {limits.SKEW_MAX:g}")
+    seconds = seconds or THROUGHPUT_SECONDS
+    if rate is not None and messages is None and rate * seconds > limits.MESSAGES_MAX:
+        raise UsageError(f"--rate {rate} for {seconds} s exceeds {limits.MESSAGES_MAX:,} messages: lower it, or --seconds")
+    return {"seconds": seconds, "follow": follow or rate is not None}
 
 
 @_benchmark("scenarios.throughput")
@@ -303,8 +342,8 @@ def scale(
 ) -> Overrides:
     """Measure what more machines gain for waiting sends, actor calls and pipelined sends. This takes about ten minutes.
 
-    Each machine has a partition, a store, a worker and a client. If RAY_ADDRESS is set, as in a Ray job, the machines are those
-    of that Ray cluster. On one host they are simulated: control groups cap the processor time of the benchmark's processes.
+    Each machine has a partition, a store, a worker and a client. If RAY_ADDRESS names a Ray cluster of several machines, it
+    uses those. Otherwise, also on a Ray of one machine, they are simulated: control groups cap each one's processor time.
     The systems take turns in rounds. A ratio is the median of the rounds, and is a tie if their range includes 1.
 
     Simulated machines slow each other down. With --control, separate systems of the smallest size then run at the same time, on
@@ -565,10 +604,11 @@ def _run(
     from trilogue.bench.harness.measure import Bench
     from trilogue.bench.harness.system import SystemOptions, own_environment
     from trilogue.bench.output import plots
+    from trilogue.bench.output.conditions import with_conditions
     from trilogue.bench.output.report import Progress, show, write_json
     from trilogue.cli.console import OutputConsole
 
-    state = "nothing was written" + ("" if address is not None else ", and the measured system has been stopped")
+    state = "no result was written" + ("" if address is not None else ", and the measured system has been stopped")
     ray_address = None if address is not None else _ray_to_join(scenario, nodes, options.get("restate"))
     system_options = SystemOptions(address, data, partitions or 1, nodes, store or (), ray_address)
     with (
@@ -577,7 +617,8 @@ def _run(
         reporting_interruption("measuring", lambda: f"it was {progress.now}; {state}"),
     ):
         function = getattr(importlib.import_module(f"trilogue.bench.{module}"), scenario)
-        outcome = function(Bench(system_options, seed, progress), **options)
+        bench = Bench(system_options, seed, progress)
+        outcome = with_conditions(function(bench, **options), bench.problems.values())
     # Write the files first, because printing fails if stdout has been closed.
     if json is not None:
         write_json(outcome.result, json)

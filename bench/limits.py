@@ -18,6 +18,7 @@ NODES_MAX: Final = 16
 MACHINES_MAX: Final = STORES_MAX
 MACHINE_CORES_MIN: Final = 0.05  # the kernel's smallest quota is 1 ms per period
 ROUNDS_MAX: Final = 100
+SKEW_MAX: Final = 5.0  # the first session then gets 96 % of the messages
 REPLICAS_MAX: Final = 4
 TURNS_MAX: Final = 1_000_000  # they fit the 256 MiB of one actor
 
@@ -27,6 +28,13 @@ UP_TIMEOUT_S: Final = 180.0
 KILL_TIMEOUT_S: Final = 30.0
 HEALTHY_TIMEOUT_S: Final = 60.0  # for all actors and copies to become available
 POLL_S: Final = 0.05
+
+# disk space and cleanup
+STORED_MESSAGE_BYTES: Final = 100  # what a copy of a message takes beside its body, in the journal and the index
+STORED_SESSION_BYTES: Final = 1_000
+UNLIMITED_STORE_BYTES_MAX: Final = 2048 * MIB  # the budget on a Redis server without `maxmemory`
+DELETE_AT_ONCE_SESSIONS: Final = 256
+LATE_MESSAGES_S: Final = 0.5  # for the system to store what a killed client has sent
 
 # benchmark subprocesses
 PROGRESS_INTERVAL_S: Final = 0.25
@@ -43,12 +51,19 @@ CLUSTER_START_NOTICE_NS: Final = 100_000_000  # `START_NOTICE_NS` for clients on
 BODY_BYTES: Final = 256  # the default size of a message body
 WARM_UP_MESSAGES: Final = 20_000
 BURST_MESSAGES: Final = 256  # messages submitted per event loop iteration
-# A load pauses to collect its acks once it holds this many futures. By default `bench throughput` sends fewer messages than
-# this, so it never pauses.
-FUTURES_MAX: Final = 600_000
+BURST_BYTES_MAX: Final = 8 * MIB  # large messages are submitted and read back in smaller numbers
+FUTURES_MAX: Final = 600_000  # a load pauses to collect its acks once it holds this many futures
 TICK_S: Final = 0.001
 TIMED_MESSAGES: Final = 20_000  # approximate number of latency samples, whatever the size of the load
 NOISE_BYTES_MAX: Final = 32 * MIB
+
+# `bench throughput`
+TIMED_EVERY_MAX: Final = 25  # at the maximum rate, at least one message in this many is timed
+TIMED_MESSAGES_MAX: Final = 1_000_000  # at a given rate, every message is timed up to this number
+ORDER_MESSAGES: Final = 1_000_000  # the random order of sessions repeats after this many messages, or four for each session
+OVERTIME_S: Final = 10.0  # a sender that is behind its schedule stops this long after the schedule's end
+BEHIND_S_MAX: Final = 1.0  # if the last ack comes later than this after that end, the system has not kept up
+PARTS: Final = 5  # the rates of this many parts of a run are compared, if each lasts a second
 
 # reading
 PAGE_MESSAGES: Final = 2_000

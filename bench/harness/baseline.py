@@ -1,12 +1,12 @@
 """The hardware baseline, or "floor". No system on this machine can beat it, and all other measurements are compared with it.
 
 One process sends blocks of bytes over blocking sockets to three receivers, which write and fdatasync files in one directory.
-Latency is measured with one 256-byte block at a time. The rate is measured with one 64 KiB block at a time, and is reported in
-256-byte messages. The files are zero-filled beforehand, and Nagle's algorithm is off. A block counts once all three receivers
-have responded. The code calls a block a `frame`.
+Latency is measured with one body at a time, of the benchmark's size. The rate is measured with one block at a time, which has
+the bodies that fit 64 KiB, or one larger body. The files are zero-filled beforehand, and Nagle's algorithm is off. A block
+counts once all three receivers have responded. The code calls a block a `frame`.
 
-``python -m trilogue.bench.harness.baseline SOCKET FILE`` runs a receiver, which reads a block, writes it, syncs it and responds
-with one byte. A receiver does the minimum that any store must do, without message headers, checksums or an event loop.
+``python -m trilogue.bench.harness.baseline SOCKET FILE BODY_BYTES`` runs a receiver, which reads a block, writes it, syncs it
+and responds with one byte. It does the minimum that any store must do, without message headers, checksums or an event loop.
 """
 
 from __future__ import annotations
@@ -26,9 +26,7 @@ from typing import Final, NamedTuple
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
 
-MESSAGE_BYTES: Final = 256
 RATE_FRAME_BYTES: Final = 64 * 1024
-PHASES: Final = (MESSAGE_BYTES, RATE_FRAME_BYTES)
 WARM_UP_FRAMES: Final = 50
 END: Final = b"\xff"  # a block that starts with this byte ends the measurement of one block size
 RESPONSE: Final = b"\x01"
@@ -39,15 +37,19 @@ class HardwareBaseline(NamedTuple):
 
     small_frames_ns: list[int]
     large_frames_ns: list[int]
+    body_bytes: int = limits.BODY_BYTES
+    spread: float = 1.0  # the faster of two merged baselines' rates, divided by the slower
 
     def merged_with(self, other: HardwareBaseline) -> HardwareBaseline:
         """Merge the baselines from before and after a benchmark. Both are measured because the machine's speed drifts."""
-        return HardwareBaseline(self.small_frames_ns + other.small_frames_ns, self.large_frames_ns + other.large_frames_ns)
+        slower, faster = sorted(one.messages / one.seconds for one in (self, other))
+        small, large = self.small_frames_ns + other.small_frames_ns, self.large_frames_ns + other.large_frames_ns
+        return HardwareBaseline(small, large, self.body_bytes, max(self.spread, other.spread, faster / slower))
 
     @property
     def messages(self) -> int:
-        """The total size of the large blocks, counted in 256-byte messages."""
-        return len(self.large_frames_ns) * RATE_FRAME_BYTES // MESSAGE_BYTES
+        """The number of bodies in the large blocks."""
+        return len(self.large_frames_ns) * _frame_sizes(self.body_bytes)[1] // self.body_bytes
 
     @property
     def seconds(self) -> float:
@@ -55,7 +57,14 @@ class HardwareBaseline(NamedTuple):
         return sum(self.large_frames_ns) / 1e9
 
 
-def measure_baseline(directory: Path, part_s: float = limits.FLOOR_PART_S) -> HardwareBaseline:
+def _frame_sizes(body_bytes: int) -> tuple[int, int]:
+    """Return the bytes of a small and of a large block."""
+    return body_bytes, max(1, RATE_FRAME_BYTES // body_bytes) * body_bytes
+
+
+def measure_baseline(
+    directory: Path, part_s: float = limits.FLOOR_PART_S, body_bytes: int = limits.BODY_BYTES
+) -> HardwareBaseline:
     """Measure each block size for `part_s` seconds in a temporary subdirectory of `directory`, which must be on a disk.
 
     Raises `Unavailable` if the measurement fails.
@@ -66,12 +75,12 @@ def measure_baseline(directory: Path, part_s: float = limits.FLOOR_PART_S) -> Ha
         scratch = Path(tempfile.mkdtemp(prefix="floor-", dir=directory))
         try:
             for copy in range(limits.COPIES):
-                process, connection = _start_receiver(scratch / f"copy-{copy + 1}")
+                process, connection = _start_receiver(scratch / f"copy-{copy + 1}", body_bytes)
                 receivers.append(process)
                 sockets.append(connection)
             _await_responses(sockets)
-            small, large = (_lock_step(sockets, frame_bytes, part_s) for frame_bytes in PHASES)
-            return HardwareBaseline(small, large)
+            small, large = (_lock_step(sockets, frame_bytes, part_s) for frame_bytes in _frame_sizes(body_bytes))
+            return HardwareBaseline(small, large, body_bytes)
         finally:
             for connection in sockets:
                 connection.close()
@@ -82,7 +91,7 @@ def measure_baseline(directory: Path, part_s: float = limits.FLOOR_PART_S) -> Ha
         raise Unavailable(f"the floor could not be measured in {directory}: {error}") from None
 
 
-def _start_receiver(path: Path) -> tuple[subprocess.Popen[bytes], socket.socket]:
+def _start_receiver(path: Path, body_bytes: int) -> tuple[subprocess.Popen[bytes], socket.socket]:
     """Start a receiver that writes to `path`, and return its process and the sender's socket."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         ours = socket.create_connection(listener.getsockname(), timeout=limits.FLOOR_RESPONSE_TIMEOUT_S)
@@ -94,7 +103,7 @@ def _start_receiver(path: Path) -> tuple[subprocess.Popen[bytes], socket.socket]
     ours.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("@ll", limits.FLOOR_RESPONSE_TIMEOUT_S, 0))
     with theirs:
         process = subprocess.Popen(
-            [sys.executable, "-m", "trilogue.bench.harness.baseline", str(theirs.fileno()), path],
+            [sys.executable, "-m", "trilogue.bench.harness.baseline", str(theirs.fileno()), path, str(body_bytes)],
             pass_fds=[theirs.fileno()],
             stdin=subprocess.DEVNULL,
             process_group=0,  # shield the receiver from Ctrl-C; it exits when its connection closes
@@ -184,9 +193,9 @@ def receive(connection: socket.socket, fd: int, file_bytes: int, frame_bytes: in
 
 
 if __name__ == "__main__":
-    _, socket_fd, path = sys.argv
+    _, socket_fd, path, body_size = sys.argv
     fd = preallocate(path, limits.FLOOR_FILE_BYTES)
     connection = socket.socket(fileno=int(socket_fd))
     connection.send(RESPONSE)
-    for frame_bytes in PHASES:
+    for frame_bytes in _frame_sizes(int(body_size)):
         receive(connection, fd, limits.FLOOR_FILE_BYTES, frame_bytes)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 import functools
 import time
-from collections.abc import Callable, Coroutine, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
@@ -22,6 +22,8 @@ from trilogue.bench.load.machine import commit, machine_facts, us_each
 from trilogue.bench.load.subprocesses import BenchSubprocess, ProgressUpdate
 from trilogue.bench.load.workload import Ints
 from trilogue.bench.output.report import CPU_ROLES, BaselineFigures, BenchOutcome, BenchResult, CpuUs, Latency, Progress
+from trilogue.cluster.health.kinds import HealthProblem
+from trilogue.cluster.health.problems import system_problems
 
 Value = TypeVar("Value")
 Work = Callable[..., Coroutine[Any, Any, Value]]
@@ -40,7 +42,7 @@ class MeasuredRun(Generic[ReportType]):
 
     @property
     def floor_ns(self) -> Ints:
-        """The latencies of the hardware baseline for 256-byte writes."""
+        """The latencies of the hardware baseline for single bodies."""
         return np.array(self.floor.small_frames_ns)
 
     def result(self, command: str, **own: Any) -> BenchResult:
@@ -59,7 +61,9 @@ class MeasuredRun(Generic[ReportType]):
             duplicated=report.verdict.duplicated,
             reordered=report.verdict.reordered,
             cpu_us_per_message=CpuUs(*(us_each(report.cpu_s.get(role), report.messages) for role in CPU_ROLES)),
-            floor=BaselineFigures(Latency.of(self.floor_ns).p50, round(floor.messages / floor.seconds, 1)),
+            floor=BaselineFigures(
+                Latency.of(self.floor_ns).p50, round(floor.messages / floor.seconds, 1), round(floor.spread, 3)
+            ),
             own=own,
         )
 
@@ -72,20 +76,35 @@ class MeasuredRun(Generic[ReportType]):
 
 @dataclass(frozen=True, slots=True)
 class Bench:
-    """The arguments common to all scenarios: where to measure, the workload seed, and the progress display."""
+    """The arguments common to all scenarios: where to measure, the workload seed, and the progress display.
+
+    `problems` collects those of the measured systems, by kind and subject.
+    """
 
     options: SystemOptions
     seed: int
     progress: Progress
+    problems: dict[tuple[str, str], HealthProblem] = field(default_factory=dict)
 
-    def system(self) -> contextlib.AbstractContextManager[MeasuredSystem]:
-        """Return a context manager that provides the system to measure."""
-        return running_system(self.options, self.progress)
+    @contextlib.contextmanager
+    def system(self) -> Iterator[MeasuredSystem]:
+        """Yield the system to measure, and note its problems before and after."""
+        with running_system(self.options, self.progress) as system:
+            self.note_problems(system)
+            yield system
+            self.note_problems(system)
 
-    def baseline(self, directory: Path, part_s: float = limits.FLOOR_PART_S) -> HardwareBaseline:
+    def note_problems(self, system: MeasuredSystem) -> None:
+        """Add the problems that the system has now. Raises `Unavailable`."""
+        named = () if self.options.address is None else ("--address", self.options.address)
+        self.problems.update({(one.kind.name, one.subject): one for one in system_problems(system.status(), named)})
+
+    def baseline(
+        self, directory: Path, part_s: float = limits.FLOOR_PART_S, body_bytes: int = limits.BODY_BYTES
+    ) -> HardwareBaseline:
         """Measure the hardware baseline on the disk that holds `directory`."""
         self.progress.phase("measuring the floor")
-        return measure_baseline(directory, part_s)
+        return measure_baseline(directory, part_s, body_bytes)
 
     def run(self, work: Work[Value], *arguments: Any, monitor: Monitor | None = None, **options: Any) -> Value:
         """Return the result of ``work(parent, *arguments, **options)``, run in a subprocess that `monitor` watches."""
@@ -97,13 +116,17 @@ class Bench:
     def measure(
         self, system: MeasuredSystem, settings: Mapping[str, Any], work: Work[ReportType], *arguments: Any, **options: Any
     ) -> MeasuredRun[ReportType]:
-        """Run `work` on `system.target` between two baseline measurements. Raises `Unavailable` if the work fails."""
-        floor = self.baseline(system.scratch)
+        """Run `work` on `system.target` between two baseline measurements, with the `body_bytes` of the settings.
+
+        Raises `Unavailable` if the work fails.
+        """
+        body_bytes = settings.get("body_bytes", limits.BODY_BYTES)
+        floor = self.baseline(system.scratch, body_bytes=body_bytes)
         before = system.status().get("failovers")
         report = self.run(work, system.target, *arguments, **options)
         system.check_replicas()
         after = system.status().get("failovers")
-        floor = floor.merged_with(self.baseline(system.scratch))
+        floor = floor.merged_with(self.baseline(system.scratch, body_bytes=body_bytes))
         failovers = after - before if after is not None and before is not None else None
         return MeasuredRun(report, floor, machine_facts(system.scratch), {**settings, **system.settings}, failovers)
 

@@ -3,6 +3,7 @@
 1. A system that the benchmark started is stopped when the `with` block exits, and so is a Ray cluster that was started for it.
 2. On an existing Ray cluster, the system has a name and a directory of its own (``cluster_machines``).
 3. Signals are sent only to processes of the Ray cluster that was started for the system.
+4. The loads keep to a `Budget` of disk space. On a system that was running before, their sessions are deleted on exit.
 """
 
 from __future__ import annotations
@@ -30,9 +31,11 @@ from trilogue.actors.protocol.errors import LaunchError, Unavailable
 from trilogue.actors.runtime.platforms import check_platform
 from trilogue.bench import limits
 from trilogue.bench.harness.agent import SYSTEM_VARIABLES
+from trilogue.bench.harness.cleanup import temporary_sessions
 from trilogue.bench.harness.clients import Clients, LocalClients
 from trilogue.bench.harness.cluster_machines import ClusterClients, ClusterMachines, cluster_machines
 from trilogue.bench.harness.scratch import temporary_directory
+from trilogue.bench.load.budget import Budget
 from trilogue.bench.load.driver import LoadTarget
 from trilogue.bench.load.machine import cpu_s_of, largest_memory_mib
 from trilogue.bench.output.report import Progress
@@ -181,10 +184,12 @@ def own_environment(options: SystemOptions) -> Iterator[None]:
 
 @contextlib.contextmanager
 def running_system(options: SystemOptions, progress: Progress) -> Iterator[MeasuredSystem]:
-    """Yield the system to measure. If it was started here, it is stopped and its files are removed on exit."""
+    """Yield the system to measure. On exit, it is stopped and removed if it was started here, or else cleaned."""
     with scratch_directory(options) as directory, contextlib.ExitStack() as stack:
         if options.address is not None:
-            yield _existing_system(options.address, directory)
+            system = _existing_system(options.address, directory)
+            with temporary_sessions(system.target, system.prefix, progress):
+                yield system
             return
         from trilogue.cluster import launch
 
@@ -221,7 +226,7 @@ def running_system(options: SystemOptions, progress: Progress) -> Iterator[Measu
         # A client can measure only the processes of its own machine. It reports no CPU time instead of a partial one.
         pids = {role: [] if is_spread else pids_of(status, role) for role in ROLES}
         yield MeasuredSystem(
-            target=LoadTarget(cluster.address, cluster.token, limits.COPIES, pids),
+            target=LoadTarget(cluster.address, cluster.token, limits.COPIES, pids, budget=Budget.of(status)),
             partitions=options.partitions,
             nodes=options.nodes,
             scratch=directory,
@@ -267,11 +272,12 @@ def _existing_system(address: str, scratch: Path) -> MeasuredSystem:
     status = run(gather(known))
     copies = min(partition["copies"] for partition in status["partitions"])
     pids = pids_by_role(status)
+    is_one_process = not {*pids["session"]}.isdisjoint(pids["store"])
     for role, expected in (("session", len(status["partitions"])), ("store", copies)):
-        if len(pids[role]) < expected:
-            pids[role] = []  # some of these processes are remote, so report no CPU time instead of a partial one
+        if len(pids[role]) < expected or is_one_process:
+            pids[role] = []  # report no CPU time, instead of one that lacks remote processes or includes another role
     return MeasuredSystem(
-        target=LoadTarget(address, known.token, copies, pids, known.tls),
+        target=LoadTarget(address, known.token, copies, pids, known.tls, Budget.of(status)),
         partitions=len(status["partitions"]),
         nodes=len({store["address"].rpartition(":")[0] for store in status["stores"]}),
         scratch=scratch,

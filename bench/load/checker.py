@@ -152,7 +152,7 @@ class Ledger:
     def __init__(self, workload: Workload, messages: int, acks: Acks | None = None) -> None:
         """Expect the workload's first `messages` messages. Without `acks`, they are expected in submission order, so they must
         all come from the same client and sender."""
-        self._workload = workload
+        self.workload = workload
         sessions = np.resize(workload.order, messages)
         seqs = np.array(acks.seqs, np.int64) if acks is not None else np.arange(messages)
         self._numbers = np.lexsort((seqs, sessions))
@@ -164,9 +164,9 @@ class Ledger:
         numbers = self._numbers[self._ends[index] : self._ends[index + 1]]
         if self._acks is None:
             seqs = np.arange(1, len(numbers) + 1)
-            return Expected(self._workload, index, numbers, seqs, seqs)
+            return Expected(self.workload, index, numbers, seqs, seqs)
         seqs, ns = self._acks
-        return Expected(self._workload, index, numbers, seqs[numbers], ns[numbers])
+        return Expected(self.workload, index, numbers, seqs[numbers], ns[numbers])
 
 
 class Expected:

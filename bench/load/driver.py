@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import math
 import time
 from array import array
 from collections import deque
@@ -25,6 +26,7 @@ import numpy.typing as npt
 from trilogue.actors.protocol.errors import Overloaded, Unavailable
 from trilogue.actors.runtime.tasks import for_each
 from trilogue.bench import limits
+from trilogue.bench.load.budget import Budget
 from trilogue.bench.load.checker import Acks, Anomalies, Ledger, MessageColumns, ReadChecker, rows_of
 from trilogue.bench.load.machine import CpuMeter, add_cpu_s
 from trilogue.bench.load.subprocesses import Parent
@@ -41,6 +43,7 @@ class LoadTarget:
     copies: int
     pids: Mapping[str, Sequence[int]]
     tls: str = ""
+    budget: Budget | None = None  # for all that one load sends
 
     def client(self, outbox: str | None = None, sender: str = SENDER) -> Client:
         """Return a new client of the system."""
@@ -165,7 +168,8 @@ async def post_many_when_room(
 class ClientLoad:
     """A client together with the timings and acks of its messages. Use it as an async context manager.
 
-    With `bulk`, `submit_all` uses `post_many`, and all messages must be from the client's own sender.
+    With `bulk`, `submit_all` uses `post_many`, and all messages must be from the client's own sender. Raises `UsageError`
+    if the workload exceeds the target's budget.
     """
 
     def __init__(
@@ -179,6 +183,10 @@ class ClientLoad:
         timed_every: int | None = None,
         bulk: bool = False,
     ) -> None:
+        self._messages_max = math.inf
+        if target.budget is not None:
+            target.budget.check(workload.messages, workload.body_bytes, len(workload.names))
+            self._messages_max = target.budget.messages_max(workload.body_bytes, len(workload.names))
         self.client = target.client(outbox)
         self.submitted = 0  # number of messages submitted so far
         self.acks = Acks(workload, target.copies)
@@ -212,11 +220,9 @@ class ClientLoad:
 
         `after_burst` is awaited after each burst, so that the event loop reads acks while messages are being generated.
         """
-        submit = self._post_many if self._bulk else self._post_each
-        step, since = min(self._burst_messages, limits.BURST_MESSAGES), 0
+        step, since = self._workload.at_once(min(self._burst_messages, limits.BURST_MESSAGES)), 0
         for first in range(self.submitted, upto, step):
-            self.submitted = min(first + step, upto)
-            await submit(first, self.submitted)
+            await self.submit(min(first + step, upto))
             since += step
             if since >= self._burst_messages:
                 since = 0
@@ -225,6 +231,17 @@ class ClientLoad:
                     self.collect_acks()
         await self.client.flush()
         self._ended_ns = time.monotonic_ns()
+
+    async def submit(self, upto: int) -> None:
+        """Submit the messages numbered below `upto` in one burst. It waits only while the outbox is full."""
+        self._check_budget(upto)
+        first, self.submitted = self.submitted, upto
+        await (self._post_many if self._bulk else self._post_each)(first, upto)
+
+    def _check_budget(self, messages: int) -> None:
+        if messages > self._messages_max:
+            assert self._target.budget is not None
+            raise self._target.budget.used_up()
 
     async def _post_each(self, first: int, upto: int) -> None:
         post = self.client.post
@@ -285,6 +302,7 @@ class ClientLoad:
             due = min(int(owed), upto - self.submitted)
             owed -= int(owed)
             room = max(0, in_flight_max - client.waiting)
+            self._check_budget(self.submitted + min(due, room))
             for session, body, sender in self._workload.items(self.submitted, self.submitted + min(due, room)):
                 submitted_ns = clock()
                 try:
@@ -408,7 +426,7 @@ async def read_back(
     async def read(session: int) -> None:
         expected = ledger.session(session)
         reading = ReadChecker(expected, verdict)
-        async for page in pages_of(client, expected.name):
+        async for page in pages_of(client, expected.name, ledger.workload.at_once(limits.PAGE_MESSAGES)):
             reading.take(rows(page))
             parent.done += len(page)
         reading.end()
@@ -416,10 +434,10 @@ async def read_back(
     await for_each(sessions, read, limits.READ_AT_ONCE_SESSIONS)
 
 
-async def pages_of(client: Client, session: str) -> AsyncIterator[Sequence[Message]]:
+async def pages_of(client: Client, session: str, messages: int = limits.PAGE_MESSAGES) -> AsyncIterator[Sequence[Message]]:
     """Yield the session's whole history, without assuming a page size."""
     after = 0
-    while page := await client.history(session, after, limits.PAGE_MESSAGES):
+    while page := await client.history(session, after, messages):
         yield page
         if page[-1].seq <= after:
             return  # The seqs did not advance, so continuing would loop forever. The checker reports the anomaly.

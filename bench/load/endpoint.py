@@ -18,6 +18,7 @@ from trilogue.actors.protocol.errors import Overloaded, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.tasks import for_each
 from trilogue.bench import limits
+from trilogue.bench.load.budget import Budget
 from trilogue.bench.load.driver import LoadTarget, pages_of, post_many_when_room
 from trilogue.bench.load.traffic import SENDER_LABEL
 from trilogue.client import Ack, Client
@@ -105,7 +106,7 @@ def trilogue_endpoint(target: LoadTarget) -> Endpoint:
 @asynccontextmanager
 async def _connect(target: LoadTarget) -> AsyncIterator[LogConnection]:
     async with target.client() as client:
-        yield _TrilogueConnection(client, target.copies)
+        yield _TrilogueConnection(client, target.copies, target.budget)
 
 
 class _TrilogueConnection(LogConnection):
@@ -113,10 +114,16 @@ class _TrilogueConnection(LogConnection):
     burst_messages = limits.BURST_MESSAGES
     bursts_in_flight = DEFAULT_LIMITS.outbox_messages_max // limits.BURST_MESSAGES
 
-    def __init__(self, client: Client, copies: int) -> None:
+    def __init__(self, client: Client, copies: int, budget: Budget | None = None) -> None:
         self._client, self._copies = client, copies
+        self._budget = budget
+        self._sent_bytes = 0
 
     async def send(self, session: str, number: int, body: bytes) -> int:
+        if self._budget is not None:
+            self._sent_bytes += len(body) + limits.STORED_MESSAGE_BYTES
+            if self._sent_bytes > self._budget.bytes_max:
+                raise self._budget.used_up()
         ack = await self._client.send(session, body)
         return ack.seq if ack.copies >= self._copies else -ack.seq
 

@@ -17,15 +17,20 @@ from typing import Final, Protocol
 import numpy as np
 
 from trilogue.bench import limits
+from trilogue.bench.load.workload import Ints
 
 TFD_TIMER_ABSTIME: Final = 1
 
 
 def schedule(per_s: float, seconds: float, seed: int) -> list[int]:
     """Return Poisson arrival times at the mean rate `per_s`, in nanoseconds from the start. There is always at least one."""
-    count = min(max(1, round(per_s * seconds)), limits.MESSAGES_MAX)
-    offsets: list[int] = np.sort(np.random.default_rng(abs(seed)).integers(0, int(seconds * 1e9), count)).tolist()
+    offsets: list[int] = arrivals(min(max(1, round(per_s * seconds)), limits.MESSAGES_MAX), seconds, seed).tolist()
     return offsets
+
+
+def arrivals(count: int, seconds: float, seed: int) -> Ints:
+    """Return `count` independent moments within `seconds`, in ascending order, in nanoseconds from the start."""
+    return np.sort(np.random.default_rng(abs(seed)).integers(0, int(seconds * 1e9), count))
 
 
 class Clock(Protocol):

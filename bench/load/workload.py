@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import gzip
 import io
+import math
 import random
 import struct
 import zlib
@@ -39,6 +40,7 @@ class Noise:
     """Generates fixed-size bodies: the message number followed by incompressible noise."""
 
     def __init__(self, body_bytes: int, seed: int) -> None:
+        self.mean_bytes = body_bytes
         rest = body_bytes - _NUMBER.size
         kinds = max(1, min(4093, limits.NOISE_BYTES_MAX // body_bytes))
         noise = random.Random(seed + 1).randbytes(rest + kinds)
@@ -56,6 +58,7 @@ class Texts:
 
     def __init__(self, texts: Sequence[str]) -> None:
         self._bodies = [text.encode() for text in texts]
+        self.mean_bytes = max(1, math.ceil(sum(map(len, self._bodies)) / len(self._bodies)))
 
     def __call__(self, numbers: Sequence[int]) -> list[bytes]:
         return [self._bodies[number] for number in numbers]
@@ -75,6 +78,15 @@ class Workload:
     def messages(self) -> int:
         """The number of messages before `order` wraps around."""
         return len(self.order)
+
+    @property
+    def body_bytes(self) -> int:
+        """The mean size of a body."""
+        return self.bodies.mean_bytes if isinstance(self.bodies, Noise | Texts) else limits.BODY_BYTES
+
+    def at_once(self, messages: int) -> int:
+        """Return `messages`, or fewer if so many bodies would take much memory."""
+        return max(1, min(messages, limits.BURST_BYTES_MAX // self.body_bytes))
 
     def addressing(self, first: int, last: int) -> tuple[list[str], list[str]]:
         """Return the sessions and senders of the messages from `first` up to but excluding `last`."""
@@ -97,9 +109,13 @@ def names_of(sessions: int, prefix: str = "") -> Names:
     return np.array([f"{prefix}session-{k}" for k in range(sessions)], object)
 
 
-def at_random(messages: int, sessions: int, body_bytes: int, seed: int, prefix: str = "") -> Workload:
-    """Return a workload that sends each message to a random session, so that sessions do not advance in lock-step."""
-    order = np.array(random.Random(seed).choices(range(sessions), k=messages), np.int64)
+def at_random(messages: int, sessions: int, body_bytes: int, seed: int, prefix: str = "", skew: float = 0.0) -> Workload:
+    """Return a workload that sends each message to a random session, so that sessions do not advance in lock-step.
+
+    The k-th session's share is proportional to 1 / k ** `skew`, as in Zipf's law.
+    """
+    weights = [rank**-skew for rank in range(1, sessions + 1)] if skew else None
+    order = np.array(random.Random(seed).choices(range(sessions), weights, k=messages), np.int64)
     return Workload(names_of(sessions, prefix), order, Noise(body_bytes, seed))
 
 

@@ -17,6 +17,7 @@ from rich.text import Text
 from trilogue.actors.protocol.errors import counted
 
 UNSTEADY_SPREAD: Final = 1.5
+UNSTEADY_MARK: Final = " (unsteady machine)"
 TRUSTED_ROUNDS_MIN: Final = 5
 RATIO_NOTE: Final = "A ratio is the median of the rounds, with their range. A range that includes 1 is a tie."
 
@@ -99,7 +100,7 @@ class Steadiness:
 
     def headline(self, summary: str) -> str:
         """Return a result's summary, which is also its plot's title, with a mark if the machine was unsteady."""
-        return f"{summary} (unsteady machine)" if self.is_unsteady else summary
+        return summary + UNSTEADY_MARK if self.is_unsteady else summary
 
     def as_json(self) -> dict[str, Any]:
         """Return the keys that `--json` writes."""

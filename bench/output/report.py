@@ -19,6 +19,7 @@ from rich.progress import Progress as Bars
 from rich.table import Table
 from rich.text import Text
 
+from trilogue.actors.printable import printable_text
 from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.workload import Ints
@@ -45,6 +46,11 @@ class Latency:
             return cls()
         return cls(*(round(float(ns) / 1e6, 4) for ns in np.percentile(waits_ns, (50, 99, 99.9, 100), method="higher")))
 
+    def row(self, name: str, note: str = "") -> Row:
+        """Return the percentiles as a row of a result's table."""
+        rest = f"p99 {self.p99:.2f}, p99.9 {self.p999:.2f}, longest {self.max:.2f}"
+        return name, f"{self.p50:.2f} ms p50", f"{rest}; {note}" if note else rest
+
 
 def spread(values: Sequence[float]) -> dict[str, float]:
     """Return the median (the higher middle value for an even count) and the maximum."""
@@ -68,10 +74,14 @@ class CpuUs:
 
 @dataclass(frozen=True, slots=True)
 class BaselineFigures:
-    """The figures of the hardware baseline that was measured together with the benchmark."""
+    """The figures of the hardware baseline that was measured together with the benchmark.
+
+    `spread` is the ratio of its rates before and after the benchmark, the higher one first.
+    """
 
     latency_ms_p50: float
     messages_per_s: float
+    spread: float = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,7 +144,8 @@ class BenchOutcome:
     `summary` is the headline, and `read` describes what was verified. `rows` are printed before the standard rows. If `tables`
     are given, they are printed instead of any rows. `span` describes the interval over which the rate was measured. `also`
     counts anomalies other than lost, duplicated and reordered messages. `panels` are plotted from left to right, and a nested
-    list is stacked vertically.
+    list is stacked vertically. `warnings` follow the figures. `spread` is the rate of the run's fastest part, divided by
+    that of its slowest.
     """
 
     result: BenchResult
@@ -149,6 +160,9 @@ class BenchOutcome:
     panels: Sequence[Any] = ()
     widths: Sequence[int] = (3, 2)
     height: float = 4.6
+    warnings: Sequence[str] = ()
+    spread: float = 1.0
+    has_own_latency: bool = False  # whether `rows` replace the standard row for the latency
 
     @property
     def failed(self) -> bool:
@@ -186,6 +200,8 @@ def show(outcome: BenchOutcome, console: Console) -> None:
         console.print()
     if not outcome.tables:
         console.print(_single_run_table(outcome))
+    for warning in outcome.warnings:
+        console.print(Text(printable_text(warning), "yellow"), soft_wrap=True)
     names = (name.replace("_per_s", "/s").replace("_", " ") for name in result.settings)
     values = (", ".join(value) if isinstance(value, list) else value for value in result.settings.values())
     settings = " · ".join(f"{name} {value}" for name, value in zip(names, values, strict=True))
@@ -203,9 +219,8 @@ def _single_run_table(outcome: BenchOutcome) -> Table:
     cpu = outcome.result.cpu_us_per_message
     seconds = f"{result.seconds:.2f} s" if result.seconds >= 1 else f"{result.seconds * 1000:.3g} ms"
     table.add_row("rate", f"{result.messages_per_s:,.0f} messages/s", f"{result.messages:,} in {seconds}, {outcome.span}")
-    if latency.max:
-        rest = f"p99 {latency.p99:.2f}, p99.9 {latency.p999:.2f}, longest {latency.max:.2f}"
-        table.add_row("latency", f"{latency.p50:.2f} ms p50", rest)
+    if latency.max and not outcome.has_own_latency:
+        table.add_row(*latency.row("latency"))
     if result.command != "floor":
         floor = result.floor
         measured = f"{floor.latency_ms_p50:.3f} ms p50; bare sockets and synced files, in this run"

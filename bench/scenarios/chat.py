@@ -58,8 +58,10 @@ def _callers(bench: Bench, workloads: Collection[str], seconds: int, processes: 
     shapes = [shape for shape in CLOSED_LOOPS if shape.name in workloads or (is_open and shape in (LONE, CALLERS))]
     with bench.system() as system, ExitStack() as stack:
         floor = bench.baseline(system.scratch)
-        endpoint, clients = trilogue_endpoint(system.target), system.clients()
+        clients, budget = system.clients(), system.target.budget
         processes = processes or min(clients.machines, CALLER_PROCESSES_MAX)
+        share = budget and budget.share(processes, sum(shape.sessions for shape in shapes))
+        endpoint = trilogue_endpoint(replace(system.target, budget=share))
         loads = shares_of(callers.serve, processes, endpoint=endpoint, seed=bench.seed)
         trial = Trial(stack, loads, clients, bench.progress, system.prefix)
         trial.run(WARM_UP, seconds / 3)

@@ -3,7 +3,7 @@
 import numpy as np
 
 from trilogue.bench import limits
-from trilogue.bench.harness.baseline import MESSAGE_BYTES, RATE_FRAME_BYTES
+from trilogue.bench.harness.baseline import RATE_FRAME_BYTES
 from trilogue.bench.harness.measure import Bench, MeasuredRun
 from trilogue.bench.harness.system import scratch_directory
 from trilogue.bench.load.checker import Anomalies
@@ -21,7 +21,7 @@ def floor(bench: Bench) -> BenchOutcome:
     report = Report.of_waits(small_ns, messages=measured.messages, seconds=measured.seconds, cpu_s={}, verdict=Anomalies())
     settings = {
         "copies": limits.COPIES,
-        "latency_frame_bytes": MESSAGE_BYTES,
+        "latency_frame_bytes": measured.body_bytes,
         "rate_frame_bytes": RATE_FRAME_BYTES,
         "seed": bench.seed,
     }

@@ -38,7 +38,7 @@ def redis_recipe(
     singles = min(limits.SINGLE_MESSAGES, messages)
     workload = at_random(warm_up + messages + singles, sessions, body_bytes, bench.seed)
     with scratch_directory(bench.options) as directory:
-        before = bench.baseline(directory)
+        before = bench.baseline(directory, body_bytes=body_bytes)
         with _redis_servers(binary, directory, wait) as servers:
             url, version = servers[0].url, _version(servers[0])
             report = bench.run(send_by_recipe, url, wait, [one.pid for one in servers], workload, warm_up, singles)
@@ -46,7 +46,8 @@ def redis_recipe(
             if crashes:
                 reports = crash(url, wait, crashes, body_bytes, bench.seed, progress.phase)
                 lost, wrong = uvloop.run(count_losses(url, reports, body_bytes, bench.seed))
-        floor, machine = before.merged_with(bench.baseline(directory)), machine_facts(directory)
+        floor = before.merged_with(bench.baseline(directory, body_bytes=body_bytes))
+        machine = machine_facts(directory)
     ours = _measure_trilogue(bench, messages, sessions, body_bytes) if compare else None
     settings = {
         "sessions": sessions,

@@ -18,7 +18,8 @@ def replay(bench: Bench, *, file: Path) -> BenchOutcome:
     sessions, senders = len(counts), len({line.sender for line in lines})
     settings = {"file": file.name, "sessions": sessions, "senders": senders, "outbox": "memory", "seed": bench.seed}
     with bench.system() as system:
-        run = bench.measure(system, settings, send_all, conversation_workload(lines, system.prefix))
+        workload = conversation_workload(lines, system.prefix)
+        run = bench.measure(system, settings | {"body_bytes": workload.body_bytes}, send_all, workload)
     result = run.result("replay", failovers=run.failovers)
     read = f"{counted(len(lines), 'message')} of {counted(senders, 'sender')} in {counted(sessions, 'session')} read back"
     title = f"{sessions} sessions" if sessions <= plots.BARS_MAX else f"The {plots.BARS_MAX} largest of {sessions} sessions"

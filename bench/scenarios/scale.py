@@ -13,7 +13,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.bench.harness.clients import ClientWork
 from trilogue.bench.harness.measure import Bench, MeasuredRun, merged_runs, warm_up_count
 from trilogue.bench.harness.rounds import Rounds
-from trilogue.bench.harness.system import MeasuredSystem, ray_nodes, running_system
+from trilogue.bench.harness.system import MeasuredSystem, ray_nodes
 from trilogue.bench.harness.trial import Measurement, Trial, combined
 from trilogue.bench.limits import BODY_BYTES, OWN_DEFERRAL_S
 from trilogue.bench.load.driver import CLIENT_CALLS, LoadTarget, Report, Shape, send_share
@@ -50,7 +50,7 @@ def scale(
             name = counted(count, "partition") + " again" * counts[:k].count(count)
             bench.progress.about = f"{name}: "
             options = replace(bench.options, partitions=count, name=f"partitions-{k}")
-            systems[name] = stack.enter_context(running_system(options, bench.progress))
+            systems[name] = stack.enter_context(replace(bench, options=options).system())
         first = next(iter(systems.values()))
         processes = processes or min(first.clients().machines, messages, sessions)
         rounds = min(repeats, messages // processes)  # Each process needs a message in each round.

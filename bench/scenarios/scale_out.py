@@ -166,7 +166,10 @@ def scale_out(
     available = machine_count(bench.options.ray_address)
     fleet = real_fleet(available, machines, cores) if available > 1 else simulated_fleet(machines, cores)
     systems = fleet.control_systems() if control else 0
-    write_lines(fleet.description, stderr=True)
+    is_ray_too_small = fleet.is_simulated and bench.options.ray_address is not None
+    write_lines(
+        f"The Ray at {bench.options.ray_address} has only one machine. " * is_ray_too_small + fleet.description, stderr=True
+    )
     shapes = [shape for shape in SHAPES if shape.name in workloads]
     with ExitStack() as stack:
         entrants = [_started(stack, bench, count, [f"machines-{count}"]) for count in fleet.counts]
@@ -191,6 +194,8 @@ def _started(stack: ExitStack, bench: Bench, size: int, names: Sequence[str]) ->
     bench.progress.about = f"{counted(size, 'machine')}: "
     options = [replace(bench.options, partitions=size, machines=size, name=name) for name in names]
     entrant = _Entrant([stack.enter_context(running_system(one, bench.progress)) for one in options], size, Freezer())
+    for system in entrant.systems:
+        bench.note_problems(system)
     stack.callback(entrant.freezer.thaw)
     entrant.freeze_later(entrant.statuses())
     entrant.freezer.freeze()

@@ -28,16 +28,23 @@ from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.driver import Report
 from trilogue.bench.load.machine import commit
 from trilogue.bench.output import plots
+from trilogue.bench.output.conditions import with_conditions
 from trilogue.bench.output.report import BaselineFigures, BenchOutcome, BenchResult, CpuUs, Latency, show, spread, write_json
 from trilogue.bench.scenarios import floor, redis_recipe
 from trilogue.cli.main import run
 from trilogue.cluster.files import PROGRAM, RayRun, RunFile
+from trilogue.cluster.health import kinds
 
 
 @pytest.mark.parametrize(
     ("arguments", "named"),
     [
         ("throughput --messages 0", "--messages"),
+        ("throughput --rate 0", "--rate"),
+        ("throughput --messages 5 --seconds 5", "leave one out"),
+        ("throughput --rate 1000000 --seconds 1m", "exceeds 20,000,000 messages"),
+        ("throughput --skew -1", "from 0 to 5"),
+        ("throughput --skew nan", "from 0 to 5"),
         ("throughput --sessions 0", "--sessions"),
         ("throughput --body-bytes 3", "--body-bytes"),
         ("throughput --partitions 0", "--partitions"),
@@ -233,7 +240,7 @@ def test_json_has_the_common_keys_followed_by_command_specific_keys(tmp_path: Pa
     assert list(written) == [*KEYS, "stalls", "lag_ms"]
     assert list(written["latency_ms"]) == list(written["lag_ms"]) == ["p50", "p99", "p999", "max"]
     assert written["cpu_us_per_message"] == {"client": 4, "session": None, "store": 2}
-    assert list(written["floor"]) == ["latency_ms_p50", "messages_per_s"]
+    assert list(written["floor"]) == ["latency_ms_p50", "messages_per_s", "spread"]
     assert set(written["rows"][0]) == {*KEYS, "partitions", "nodes"} - {"rows"}
 
 
@@ -264,6 +271,21 @@ def test_run_with_anomalies_fails_and_reports_them_first(found: dict[str, int]) 
     assert text.startswith("FAILED: ")
     assert f"{next(iter(found))} 2" in text
     assert "room seq 7" in text
+
+
+def test_a_result_names_the_problems_of_its_system() -> None:
+    outcome = with_conditions(BenchOutcome(result=result(), summary="fast"), [kinds.LOW_PRIORITY.problem("niceness is 15")])
+    assert "The system has a problem: niceness is 15: start Ray with" in shown(outcome)
+    assert [one["sentence"] for one in outcome.result.as_json()["problems"]] == ["niceness is 15"]
+
+
+@pytest.mark.parametrize(("floor_spread", "load_spread", "is_unsteady"), [(1.4, 1.4, False), (2, 1, True), (1, 2, True)])
+def test_a_result_names_an_unsteady_machine(floor_spread, load_spread, is_unsteady) -> None:
+    measured = result(floor=BaselineFigures(0.3, 400_000, floor_spread))
+    outcome = with_conditions(BenchOutcome(result=measured, summary="fast", spread=load_spread), [])
+    assert outcome.result.as_json()["unsteady"] == is_unsteady
+    assert outcome.headline == ("fast (unsteady machine)" if is_unsteady else "fast")
+    assert ("ran 2.0 times as fast" in shown(outcome)) == is_unsteady
 
 
 def test_percentiles_round_up_to_an_observed_latency() -> None:

@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 
 from trilogue.actors.protocol.errors import Overloaded, Unavailable
-from trilogue.bench import limits
 from trilogue.bench.load import driver as load
 from trilogue.bench.load.driver import LoadTarget, send_all, send_steadily
 from trilogue.bench.load.subprocesses import BenchSubprocess
@@ -26,6 +25,7 @@ from trilogue.client import Ack, Message
 class FakeSystem:
     """A fake `LoadTarget` and client that stores immediately and acks 1 ms later. Every tenth `post` raises `Overloaded`."""
 
+    budget = None
     copies = 3
 
     def __init__(self) -> None:
@@ -198,4 +198,3 @@ def test_load_generator_modules_import_neither_ray_nor_matplotlib() -> None:
     code = f"import sys, {modules}; sys.exit(any(name in sys.modules for name in ('ray', 'matplotlib')))"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
     assert "secret" not in repr(LoadTarget("127.0.0.1:1", "secret", 3, {}))
-    assert limits.FUTURES_MAX > 520_000, "`throughput` collects its acks after the timed span"

@@ -41,7 +41,7 @@ from trilogue.client.ownership import ClientOwner
 from trilogue.client.reading.bulk import BulkReader
 from trilogue.client.reading.cursors import NOW, START, Position, SavedPosition, cursor_text, digest_of
 from trilogue.client.reading.lanes import Lane, LaneSources, divided, joined, lag_of, with_common_ends
-from trilogue.client.reading.page_steps import Step, Stretch, messages_in, position_of, steps_of, table_in
+from trilogue.client.reading.page_steps import Convert, Step, Stretch, messages_in, next_batch, position_of, steps_of, table_in
 from trilogue.client.reading.pattern_source import MarkedSpan, PackedPage
 from trilogue.client.reading.shared_cursors import Piece, Share, SharedCursor, slots_of
 
@@ -151,20 +151,20 @@ class PatternSubscription:
         raise StopAsyncIteration
 
     async def batch(self) -> list[Message]:
-        """Wait for a message, and return it together with the messages that arrived in the same page.
+        """Wait for a message, and return it together with those that have arrived after it, up to about a thousand.
 
         Raises `StopAsyncIteration` at the end.
         """
         return await self._next_batch(messages_in)
 
     async def table(self) -> pyarrow.Table:
-        """Like `batch`, but return the messages as the rows of an Arrow table, which is several times faster.
+        """Like `batch`, but return the messages as the rows of an Arrow table, which is faster, and has many more.
 
         The table has at least one row, and the columns of `Client.table`. Its names are plain strings, not dictionaries.
         """
         return await self._next_batch(table_in)
 
-    async def _next_batch(self, convert: Callable[[list[Stretch | Message]], Batch]) -> Batch:
+    async def _next_batch(self, convert: Convert[Batch]) -> Batch:
         while await self._fill():
             if (batch := self._take_batch(convert)) is not None:
                 return batch
@@ -219,20 +219,14 @@ class PatternSubscription:
         del self._steps[-1]
         return item
 
-    def _take_batch(self, convert: Callable[[list[Stretch | Message]], Batch]) -> Batch | None:
-        """Like `_take`, for all messages before the next gap. If the next step has no message, take only that."""
-        items: list[Stretch | Message] = []
-        for _, _, item in reversed(self._steps):
-            if not isinstance(item, Stretch | Message):
-                break
-            items.append(item)
-        if not items:
+    def _take_batch(self, convert: Convert[Batch]) -> Batch | None:
+        """Like `_take`, for messages before the next gap. If the next step has no message, take only that."""
+        if (taken := next_batch(self._steps, convert)) is None:
             self._take()
             return None
-        batch = convert(items)
-        lane, position, _ = self._steps[left := len(self._steps) - len(items)]
+        batch, lane, position, left, rest = taken
         self._positions[lane] = position
-        del self._steps[left:]
+        self._steps[left:] = rest
         return batch
 
     async def _fill(self) -> bool:

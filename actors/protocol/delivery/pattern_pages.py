@@ -313,7 +313,7 @@ class PageBuilder:
     def _passing(self, sessions: set[str]) -> set[str]:
         """Return the sessions that pass the filters, which may be internal ones."""
         for one in self._globs:
-            sessions = {*filter(one.matches, sessions)}
+            sessions = one.matching(sessions)
         if self._query.slots is not None:
             first, end = self._query.slots
             sessions = {session for session in sessions if first <= slot_of(session) < end}
@@ -340,6 +340,22 @@ class PageBuilder:
         if self.changes is not None and not self._add_changes(LogPosition(frame, max(passed, counted)), records, changed):
             return False
         self.position = LogPosition(upto, max(0, self.position.passed - counted))
+        return True
+
+    def add_whole(self, frame: int, packed: memoryview, sessions: list[str], revised: RevisedAmong) -> bool:
+        """Take all of a frame that has only runs, or none of it. `sessions` has the session of each run.
+
+        Return False, and change nothing, if the frame needs `add`. Messages are not counted: each run has one's overhead.
+        """
+        if self.position.passed or self._is_costly:
+            return False
+        if passing := self._passing(distinct := {*sessions}):
+            size_bytes = len(packed) + MESSAGE_OVERHEAD_BYTES * len(sessions)
+            if len(passing) < len(distinct) or size_bytes > self.room_bytes or _has_hidden(passing) or revised(passing):
+                return False
+            self.entries.append((*self.position, bytes(packed)))
+            self.size_bytes += size_bytes
+        self.position = LogPosition(frame)
         return True
 
     def _add_changes(self, before: LogPosition, records: Iterable[object], changed: Changed) -> bool:

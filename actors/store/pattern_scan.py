@@ -17,7 +17,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache, partial
 from itertools import chain
 from operator import itemgetter
-from typing import Any
+from typing import Any, Final
+
+import msgspec
 
 from trilogue.actors.index.partition import PartitionIndex, ReadRecord
 from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition, expired_frames, has_expired
@@ -54,6 +56,23 @@ from trilogue.actors.protocol.format.spans import last_index_of, span_of
 from trilogue.actors.protocol.format.watermarks import Rules, Watermarks
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.messages import Edit
+
+
+class _RunHead(msgspec.Struct, array_like=True, gc=False, tag=RUN):
+    """The beginning of a RUN record. The decoder skips the rest, which takes a quarter of the time."""
+
+    session: str
+
+
+_decode_heads: Final = msgspec.msgpack.Decoder(list[_RunHead]).decode
+
+
+def _sessions_of_runs(payload: memoryview) -> list[str] | None:
+    """Return the session of each record, or None unless all are of the kind RUN."""
+    try:
+        return [head.session for head in _decode_heads(payload)]
+    except msgspec.ValidationError:
+        return None
 
 
 def origin_of(index: PartitionIndex) -> list[Any]:
@@ -106,6 +125,7 @@ class PatternScan:
         self._read = read
         self._builder = PageBuilder(query, has_time)
         self._baseline_frame = baseline[0] if baseline else 0
+        self._expects_whole = True  # Once the page has taken a part of a frame, the next ones are probably mixed too.
         self._removed = cache(index.removed)
         self._first_available = cache(index.first_available)
         self._removed_at_baseline = cache(partial(index.removed, watermarks=_watermarks_at(baseline, index.watermarks)))
@@ -122,8 +142,8 @@ class PatternScan:
             if version_in(frame) == SPAN_VERSION and (span := span_of(frame)) is not None:
                 upto = min(last, span.link.last)
                 builder.pass_over(upto, span.messages_in(number, upto))
-            elif not self._add(number, payload_of_records(frame), last):
-                break
+            elif builder.room_bytes < min(len(frame), size_bytes) or not self._add(number, payload_of_records(frame), last):
+                break  # A page that is half full ends before a frame that does not fit, rather than inside it.
             # If another such frame does not fit, the page ends here, so that the next page need not decode that frame again.
             if builder.room_bytes < builder.size_bytes - size_bytes or not builder.has_time():
                 break
@@ -131,6 +151,10 @@ class PatternScan:
 
     def _add(self, number: int, payload: memoryview, last: int) -> bool:
         """Add a frame's records, which the index has validated. Return False if the page has ended."""
+        if self._expects_whole and (sessions := _sessions_of_runs(payload)) is not None:
+            if self._builder.add_whole(number, payload, sessions, partial(self._revised_among, number)):
+                return True
+            self._expects_whole = self._builder.position.passed > 0
         runs: Runs = unpack_arrays(payload)
         kinds = {*map(itemgetter(KIND), runs)}
         if kinds & {INHERITED, OMITTED}:

@@ -142,8 +142,8 @@ class MutationOutcome(IntEnum):
 class MutationResult(NamedTuple):
     """The response to a mutation, with the session's resulting state.
 
-    `seq` is the seq of the first message that the mutation appended, or 0 if it appended none. If a batch's number was
-    used before, it is the seq of the earlier batch.
+    `seq` is the seq of the first message that the mutation appended, or 0 if it appended none. If the number was
+    used before, it is the seq of the earlier message or batch. Wire version 15 tells that after OTHER_BODY only for a batch.
     """
 
     outcome: int
@@ -321,7 +321,7 @@ def resolve_duplicate(mutation: Mutation, duplicate: MutationResult, originals: 
     bodies = mutation.bodies
     runs = [one for one in originals if isinstance(one, Run | TrimmedRun)]
     seq = runs[0].first_seq + mutation.n - runs[0].first_n if runs else 0
-    other = duplicate._replace(outcome=MutationOutcome.OTHER_BODY, seq=seq if mutation.batch else 0)
+    other = duplicate._replace(outcome=MutationOutcome.OTHER_BODY, seq=seq)
     if not bodies:
         return duplicate if isinstance(originals[0], Skip) else other
     if len(runs) < len(originals) or (mutation.batch and duplicate.last_n != mutation.last_n):
@@ -342,4 +342,4 @@ def compare_headers(mutation: Mutation, duplicate: MutationResult, stored: Seque
     packed = [headers for _, headers in mutation.batch] or [mutation.headers]
     if not any(drops_headers(one, original) for one, original in zip(packed, stored, strict=True)):
         return duplicate
-    return duplicate._replace(outcome=MutationOutcome.OTHER_BODY, seq=duplicate.seq if mutation.batch else 0)
+    return duplicate._replace(outcome=MutationOutcome.OTHER_BODY)

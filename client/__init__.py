@@ -73,6 +73,7 @@ from trilogue.client.client import Client
 from trilogue.client.connection.state import ClientState
 from trilogue.client.direct.unread_counts import UnreadCount
 from trilogue.client.reading.following import PatternSubscription
+from trilogue.client.reading.shared_cursors import reshare
 from trilogue.client.reading.subscriptions import Subscription
 from trilogue.client.sync import SyncClient, SyncPatternSubscription, SyncSubscription
 from trilogue.client.tracing import disable_tracing, enable_tracing
@@ -99,6 +100,7 @@ __all__ = [
     "disable_tracing",
     "PatternSubscription",
     "SyncPatternSubscription",
+    "reshare",
     "RetentionPolicy",
     "RetentionRule",
     "ActorRef",

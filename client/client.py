@@ -76,8 +76,10 @@ from trilogue.client.parts import ClientParts
 from trilogue.client.paths import absolute_data_path
 from trilogue.client.reading.bulk import PartitionStores
 from trilogue.client.reading.following import OnTrimmed, PatternSubscription
+from trilogue.client.reading.lanes import lag_of
 from trilogue.client.reading.listing import list_sessions
 from trilogue.client.reading.pattern_source import check_patterns
+from trilogue.client.reading.shared_cursors import SharedCursor
 from trilogue.client.reading.subscriptions import MissedMessages, OnChange, Sessions, Subscription
 from trilogue.client.rooms import unread_counts
 
@@ -562,6 +564,8 @@ class Client:
         live: bool = True,
         on_trimmed: OnTrimmed = None,
         changes: bool = False,
+        share: tuple[int, int] | None = None,
+        since: Since | None = None,
     ) -> PatternSubscription:
         """Follow all sessions that match a shell pattern such as "chat-*", or any of several, including future sessions.
 
@@ -571,6 +575,12 @@ class Client:
 
         `cursor` is None or "start" for all retained messages, "now" for new messages only, or an earlier subscription's
         `cursor`. With `live=False`, the iteration ends after the messages that were stored when it started.
+
+        `since` moves the start to the first message stored at or after a `datetime` with a time zone, or a `timedelta` ago. It
+        must not lie in the future, and a cursor's saved position overrides it.
+
+        With ``share=(2, 8)``, the reader gets only the third of eight shares of the sessions, so eight processes divide the
+        work. Its cursor is valid only for that share: any other raises `UsageError`. `reshare` changes the number of shares.
 
         If messages are trimmed, expired or deleted before the reader gets to them, the iteration raises `HistoryTrimmed`, and
         can then continue. If `on_trimmed` is given, it is called with the error instead. With the cursor "start", two cases
@@ -586,9 +596,21 @@ class Client:
         `Unavailable` if a partition does not respond at the start. Once started, a live subscription waits
         through any outage.
         """
+        filters = [check_patterns(pattern)]
         return PatternSubscription(
-            parts_of(self), [check_patterns(pattern)], cursor, live=live, on_trimmed=on_trimmed, changes=changes
+            parts_of(self), filters, cursor, live=live, on_trimmed=on_trimmed, changes=changes, share=share, since=since
         )
+
+    async def lag_s(self, pattern: str | Iterable[str], cursor: str | None) -> float:
+        """Return the age in seconds of the oldest matching message after a cursor of `follow`, or 0 if there is none.
+
+        A share's cursor counts only its own sessions. The servers are asked each time, and the log's clock measures the age, so
+        the result is true also if the reader is stuck or dead. Removed messages and edits do not count.
+
+        Raises the errors of `follow`, and `Unavailable` if a partition does not respond.
+        """
+        parts = parts_of(self)
+        return await lag_of(parts.links, parts.bulk, [check_patterns(pattern)], SharedCursor.of(cursor))
 
     def sync(self, cursors: Mapping[str, int]) -> MissedMessages:
         """Iterate over the messages after each session's given seq, up to its last message at the time of the call.

@@ -21,6 +21,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, Future
 from functools import partial
+from itertools import islice
 from time import monotonic, time_ns
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -28,7 +29,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, UsageError
 from trilogue.actors.protocol.format.headers import BatchHeaders, Content, Headers
 from trilogue.actors.protocol.ids import check_key
-from trilogue.actors.protocol.limits import ABANDONED_OPENING_S, DEFAULT_LIMITS, Limits
+from trilogue.actors.protocol.limits import ABANDONED_OPENING_S, DEFAULT_LIMITS, WINDOW_MESSAGES, Limits
 from trilogue.actors.protocol.messages import Ack, Edit, Message, SessionInfo
 from trilogue.actors.protocol.retention_policy import RetentionPolicy
 from trilogue.actors.runtime.green_threads import are_threads_green, green_runner
@@ -39,7 +40,7 @@ from trilogue.client.calls.call_messages import ActorId
 from trilogue.client.calls.references import SyncActorRef
 from trilogue.client.client import Client
 from trilogue.client.commits.forgetting import check_not_own_session
-from trilogue.client.connection.queries import START, Since
+from trilogue.client.connection.queries import SEQ_MAX, START, Since, check_count
 from trilogue.client.connection.state import ClientState
 from trilogue.client.direct.batches import bodies_of
 from trilogue.client.direct.unread_counts import UnreadCount
@@ -397,6 +398,8 @@ class SyncClient:
         live: bool = True,
         on_trimmed: OnTrimmed = None,
         changes: bool = False,
+        share: tuple[int, int] | None = None,
+        since: Since | None = None,
     ) -> SyncPatternSubscription:
         """Follow all sessions that match a pattern. See `Client.follow`.
 
@@ -404,9 +407,15 @@ class SyncClient:
         """
 
         async def follow() -> PatternSubscription:
-            return await self._client.follow(pattern, cursor, live=live, on_trimmed=on_trimmed, changes=changes).__aenter__()
+            return await self._client.follow(
+                pattern, cursor, live=live, on_trimmed=on_trimmed, changes=changes, share=share, since=since
+            ).__aenter__()
 
         return SyncPatternSubscription(self, self._call(follow))
+
+    def lag_s(self, pattern: str | Iterable[str], cursor: str | None) -> float:
+        """Return the age in seconds of the oldest matching message after a cursor, or 0. See `Client.lag_s`."""
+        return self._call(lambda: self._client.lag_s(pattern, cursor))
 
     def sync(self, cursors: Mapping[str, int]) -> Iterator[Message]:
         """Return a blocking iterator over the missed messages of several sessions. See `Client.sync`."""
@@ -757,6 +766,16 @@ class SyncSubscription(_Messages):
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         self.close()
 
+    def batch(self, messages_max: int = WINDOW_MESSAGES) -> list[Message]:
+        """See `Subscription.batch`. Raises `StopIteration` after `close`."""
+        messages_max = check_count("messages_max", messages_max, 1, SEQ_MAX)
+        taken = self._taken
+        while not taken or self._pid != ownership.pid:
+            if not self._client._call(self._fill):
+                raise StopIteration
+        messages, self._taken = [*islice(taken, messages_max)], deque(islice(taken, messages_max, None))
+        return messages
+
     def confirm(self, message: Message | HistoryTrimmed) -> None:
         """Confirm a message and wait until the cursor is on disk.
 
@@ -781,6 +800,10 @@ class SyncPatternSubscription(Iterator[Message]):
     def cursor(self) -> str:
         """The current position. Pass it to `follow` to resume right after the last returned message."""
         return self._source.cursor
+
+    def lag_s(self) -> float:
+        """See `PatternSubscription.lag_s`. Any thread may call this."""
+        return self._client._call(self._source.lag_s)
 
     def __next__(self) -> Message:
         source = self._source

@@ -28,6 +28,7 @@ __all__ = [
     "Message",
     "Ack",
     "Limits",
+    "reshare",
     "launch",
     "read_sessions",
     "write_sessions",
@@ -64,6 +65,7 @@ if TYPE_CHECKING:
         TerminalError,
         TrilogueError,
         UnexpectedSeq,
+        reshare,
     )
     from trilogue.cluster import (
         App,

@@ -220,7 +220,8 @@ class MessageType(IntEnum):
     # Run. Since version 16, so may a store, and both may send `ScatteredRuns`.
     # If the page is None, the client must query a store. The request may end with a `Mark` to check. The response then
     # ends with the mark of the last committed frame. A query may end with a `ChangePosition`. Its page then ends with one too,
-    # and may have changes (``pattern_changes``)
+    # and may have changes (``pattern_changes``). Since version 16, a query may name hash slots, and the response to one of size
+    # 0 without a mark ends with the log time
     FOLLOW = 118
     # [id, partition, upto, `PageQuery`, last, baseline] -> page: a store builds a page from the frames up to `last`
     # (``pattern_scan``)

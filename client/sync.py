@@ -52,7 +52,7 @@ from trilogue.client.outbox.outbox import ManyMessages, with_headers
 from trilogue.client.outbox.submit_pacing import PIPELINE_MESSAGES_MIN
 from trilogue.client.ownership import CLOSED, new_loop
 from trilogue.client.reading.following import OnTrimmed, PatternSubscription
-from trilogue.client.reading.page_steps import Stretch, messages_in, table_in
+from trilogue.client.reading.page_steps import Convert, messages_in, table_in
 from trilogue.client.reading.subscriptions import MissedMessages, OnChange, Sessions, Subscription
 
 if TYPE_CHECKING:
@@ -820,7 +820,7 @@ class SyncPatternSubscription(Iterator[Message]):
         """See `PatternSubscription.table`. Raises `StopIteration` at the end."""
         return self._next_batch(table_in)
 
-    def _next_batch(self, convert: Callable[[list[Stretch | Message]], Result]) -> Result:
+    def _next_batch(self, convert: Convert[Result]) -> Result:
         """The batch is taken in the caller's thread, so that an interrupted wait loses no message."""
         while self._client._call(self._source._fill):
             if (batch := self._source._take_batch(convert)) is not None:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+import trilogue.client
 from fake_session_actor import TOKEN, FakeSessionActor, opened, threaded_actor
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.client import (
@@ -24,6 +25,7 @@ from trilogue.client import (
     Unsent,
     UsageError,
 )
+from trilogue.client.calls import events
 
 
 @pytest.fixture
@@ -200,6 +202,17 @@ def test_the_on_change_callback_must_be_a_plain_function(actor: FakeSessionActor
         client.subscribe("room", on_change=on_change)
 
 
+def test_a_blocking_subscription_returns_batches_in_order(actor: FakeSessionActor) -> None:
+    with opened(actor) as client:
+        for number in range(5):
+            client.send("room", b"%d" % number)
+        with client.subscribe("room", after=0) as messages:
+            batches = [[next(messages)], messages.batch(2), messages.batch()]
+        assert [[one.seq for one in batch] for batch in batches] == [[1], [2, 3], [4, 5]]
+        with pytest.raises(StopIteration):
+            messages.batch()
+
+
 def public_calls(kind: type) -> dict[str, object]:
     """Map each public attribute to "property", or to its parameters with their kinds, defaults and annotations."""
     members = {name: getattr(kind, name) for name in dir(kind) if name == "__init__" or not name.startswith("_")}
@@ -213,6 +226,26 @@ def public_calls(kind: type) -> dict[str, object]:
 
 def test_both_clients_have_the_same_calls_and_parameters() -> None:
     assert public_calls(SyncClient) == public_calls(Client)
+
+
+TWINS = [
+    (getattr(module, name), getattr(module, name.removeprefix("Sync")))
+    for module, names in ((trilogue.client, trilogue.client.__all__), (events, ["SyncCallEvents"]))
+    for name in names
+    if name.startswith("Sync")
+]
+
+
+@pytest.mark.parametrize(("blocking", "awaited"), TWINS, ids=lambda kind: kind.__name__)
+def test_each_blocking_class_has_the_names_and_parameters_of_its_async_twin(blocking, awaited) -> None:
+    def calls(kind):
+        return {
+            "close" if name == "aclose" else name: [*inspect.signature(member).parameters] if callable(member) else None
+            for name, member in inspect.getmembers(kind)
+            if not name.startswith("_")
+        }
+
+    assert calls(blocking) == calls(awaited)
 
 
 def test_send_in_a_done_callback_raises_instead_of_blocking_the_client(actor: FakeSessionActor) -> None:

@@ -125,8 +125,8 @@ def _last_item(steps: list[Step]) -> Stretch | Message | HistoryTrimmed | None:
     return item
 
 
-Convert = Callable[[list[Stretch | Message]], Batch]
-"""`messages_in` or `table_in`."""
+Convert = Callable[[Iterable[Stretch | Message]], tuple[Batch, int, Stretch | None]]
+"""Returns a batch, the number of items from which it has taken, and what remains of the last of those."""
 
 
 class Taken(NamedTuple, Generic[Batch]):
@@ -144,17 +144,20 @@ def next_batch(steps: list[Step], convert: Convert[Batch]) -> Taken[Batch] | Non
 
     Return None if the next step has no message.
     """
-    items: list[Any] = [*takewhile(lambda item: isinstance(item, Stretch | Message), map(itemgetter(-1), reversed(steps)))]
-    if not items:
+    if not _has_messages(steps[-1][-1]):
         return None
-    batch: Any
-    batch, used, rest = _first_messages(items) if convert is messages_in else (convert(items), len(items), None)
+    items: Iterable[Any] = takewhile(_has_messages, map(itemgetter(-1), reversed(steps)))
+    batch, used, rest = convert(items)
     partition, end, _ = steps[left := len(steps) - used]
     return Taken(batch, partition, rest.start if rest else end, left, [(partition, end, rest)] if rest else [])
 
 
-def _first_messages(items: Iterable[Stretch | Message]) -> tuple[list[Message], int, Stretch | None]:
-    """Return a batch of messages, the number of items from which it has taken, and what remains of the last of those."""
+def _has_messages(item: object) -> bool:
+    return isinstance(item, Stretch | Message)
+
+
+def messages_in(items: Iterable[Stretch | Message]) -> tuple[list[Message], int, Stretch | None]:
+    """A `Convert` that returns the first messages as a list."""
     messages: list[Message] = []
     used, rest = 0, None
     for item in items:
@@ -171,19 +174,8 @@ def _first_messages(items: Iterable[Stretch | Message]) -> tuple[list[Message], 
     return messages, used, rest
 
 
-def messages_in(items: list[Stretch | Message]) -> list[Message]:
-    """Return the messages of these items."""
-    return [
-        *chain.from_iterable(messages_of_packed(_packed(one.runs)) if isinstance(one, Stretch) else (one,) for one in items)
-    ]
-
-
-def _packed(runs: bytes | list[Any]) -> bytes:
-    return runs if isinstance(runs, bytes) else pack_records(runs)
-
-
-def table_in(items: list[Stretch | Message]) -> pa.Table:
-    """Return the messages of these items as a table."""
+def table_in(items: Iterable[Stretch | Message]) -> tuple[pa.Table, int, None]:
+    """A `Convert` that returns all messages as a table."""
     from trilogue.client.reading.packed_tables import table_of  # Imported lazily, because Arrow is slow to load.
 
     packed: list[bytes] = []
@@ -191,7 +183,7 @@ def table_in(items: list[Stretch | Message]) -> pa.Table:
     for kind, same in groupby(parts, type):
         group = [*same]
         packed += group if kind is bytes else [pack_records([*chain.from_iterable(group)])]
-    return table_of(packed)
+    return table_of(packed), len(parts), None
 
 
 def _run_of(message: Message) -> Sequence[Any]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from fnmatch import fnmatchcase
 from typing import Any
 
 import pytest
@@ -61,3 +63,20 @@ def test_only_the_revised_sessions_of_a_frame_are_looked_up_and_unpacked(edited:
     assert len(entries) == edited + 2
     bodies = [run.bodies[0] for *_, run in unpacked_entries(entries)]
     assert bodies == [b"old"] * 5 + [b"new"] * edited + [b"old"] * (45 - edited)
+
+
+@pytest.mark.parametrize("size_bytes", [300, 1500, 1 << 20])
+@pytest.mark.parametrize("pattern", ["*", "a*", "a[*]*", "a/*", "b/1", "[ab]/?"])
+def test_frames_are_taken_whole_skipped_or_split_as_their_sessions_match(pattern: str, size_bytes: int) -> None:
+    frames = [["a/1", "a/2"], ["b/1"], ["a/1", "a0", "a/3"], ["a*x", "a*y"], ["a/1", "~read/ann"], ["a/2", "b/1"], ["a/3"]]
+    log, seqs, wanted = Log([]), Counter[str](), []
+    for names in frames:
+        seqs.update(names)
+        log.append([(RUN, name, SENDERS[0], seqs[name], seqs[name], 5, [7], [b"body"]) for name in names])
+        wanted += [(name, seqs[name]) for name in names if fnmatchcase(name, pattern) and name[0] != "~"]
+    index, found, position, last = log.index(log.keeper()), [], LogPosition(), len(frames) + 1
+    while position.frame < last:
+        scan = PatternScan(index, log.read, PageQuery(position, [[pattern]], size_bytes), (), lambda: True)
+        entries, position = scan.page(last, log.frame)
+        found += [(run.session, run.first_seq) for *_, run in unpacked_entries(entries)]
+    assert found == wanted

@@ -344,6 +344,11 @@ class MessageType(IntEnum):
     # [id, partition, upto, above] -> [[[session, first_seq, last_seq] …], above]: list the non-empty sessions whose names sort
     # after `above`, in order. The response also has the `above` for the next request, which is "" on the last page
     SESSIONS = 62
+    # [id, partition, upto, above] -> [[session …], frame]: the sessions, except internal ones, that the frames after `above`
+    # and up to `frame` have changed. The response is None if those frames may have changed any session
+    CHANGED_SESSIONS = 190
+    # [id, partition, upto, [session …]] -> [[first_seq, last_seq] …]: as in SESSIONS, for as many of these sessions as fit
+    BOUNDS = 191
     # [id] -> a map for `trilogue doctor` (``host_checks``)
     CHECKUP = 63
     # [id, partition, upto, session, revision, above] -> [[Edit …], next]: list the session's edits after `revision`, except
@@ -452,7 +457,9 @@ DELIVER: Final = int(MessageType.DELIVER)
 RETURNED: Final = int(MessageType.RETURNED)
 
 
-SERVED_SINCE: Final = {MessageType.SENT_BY: 16, MessageType.WITH_PROPERTIES: 16}
+SERVED_SINCE: Final = dict.fromkeys(
+    (MessageType.SENT_BY, MessageType.WITH_PROPERTIES, MessageType.CHANGED_SESSIONS, MessageType.BOUNDS), 16
+)
 """The first wire version whose stores serve each of these requests."""
 SUBSCRIBED_TOTAL_SINCE: Final = 16
 """The first wire version whose SUBSCRIBE may announce the sessions of further requests."""

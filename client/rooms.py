@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Container, Sequence
+from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from typing import NamedTuple
 
 from trilogue.actors.net.tokens import patterns_of
 from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.format.grants import Grant, after_in
 from trilogue.actors.protocol.ids import CATALOGUE, HIDDEN, check_session
 from trilogue.actors.protocol.rights import Rights
 from trilogue.client.commits.commits import unpack
@@ -20,9 +21,14 @@ class RoomScope(NamedTuple):
     """What decides which sessions a member's devices list, besides its read positions."""
 
     member: str
-    granted: Collection[str]
-    may_read: Callable[[str], object]  # Whether the member may read a session that is not granted.
+    granted: Mapping[str, Grant]
+    may_read: Callable[[str], object]  # Whether the member may read a whole session without a grant.
     class_names: Container[str]  # Of the actors.
+
+    def hidden_upto(self, room: str) -> int:
+        """Return the last seq that the member may not see in one of its rooms."""
+        after = after_in(self.granted.get(room, "read"))
+        return 0 if after and self.may_read(room) else after
 
 
 def is_room(session: str, granted: Container[str], known: MemberPositions, may_read: Callable[[str], object]) -> bool:
@@ -46,7 +52,8 @@ async def unread_counts_in(parts: ClientParts, scope: RoomScope, session: str | 
     else:
         listed = [session] if check_session(session) in granted or session in joined else []
     depth = depth_for(len(granted) + len(joined))
-    return await count_unread(parts.history, scope.member, {name: known.of(name) for name in listed}, depth)
+    positions = {name: max(known.of(name), scope.hidden_upto(name)) for name in listed}
+    return await count_unread(parts.history, scope.member, positions, depth)
 
 
 async def unread_counts(parts: ClientParts, member: str, read: Sequence[str], session: str | None) -> dict[str, UnreadCount]:
@@ -56,7 +63,7 @@ async def unread_counts(parts: ClientParts, member: str, read: Sequence[str], se
     may_read = Rights(member, read=patterns_of(read, "read")).may("read")
     if (own := parts.links.routes.trust.rights) is not None:  # Such a token can read neither grants nor the catalogue.
         is_allowed = own.may("read")
-        scope = RoomScope(member, (), lambda name: may_read(name) and is_allowed(name), ())
+        scope = RoomScope(member, {}, lambda name: may_read(name) and is_allowed(name), ())
     else:
         catalogue = await parts.history.history(CATALOGUE, START, None, last=1) if session is None else []
         class_names = unpack(catalogue[0].body) if catalogue and catalogue[0].body else ()

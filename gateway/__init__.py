@@ -5,5 +5,6 @@ Needs the `http` extra.
 
 from trilogue.gateway.auth.owner import owner_token
 from trilogue.gateway.routing import Gateway
+from trilogue.gateway.sessions.checks import Draft
 
-__all__ = ["Gateway", "owner_token"]
+__all__ = ["Draft", "Gateway", "owner_token"]

@@ -71,11 +71,13 @@ class ProblemType(StrEnum):
     TOO_LARGE = "too-large"
     UNSUPPORTED_MEDIA_TYPE = "unsupported-media-type"
     CALL_REJECTED = "call-rejected"
+    MESSAGE_REFUSED = "message-refused"
     TOO_MANY_REQUESTS = "too-many-requests"
     CALL_FAILED = "call-failed"
     NOT_SUPPORTED = "not-supported"
     UPGRADE_NEEDED = "upgrade-needed"
     UNAVAILABLE = "unavailable"
+    CHECK_FAILED = "check-failed"
     CALL_TIMEOUT = "call-timeout"
 
 
@@ -173,7 +175,8 @@ def query_of(request: Request, known: Sequence[str] | None = None) -> list[tuple
     except UnicodeDecodeError:
         raise BadRequest(400, "the query is not valid UTF-8") from None
     if known is not None and (unknown := [name for name, _ in pairs if name not in known]):
-        raise BadRequest(400, f"there is no parameter {unknown[0]!r:.100} here: the parameters are {', '.join(known)}")
+        advice = f"the parameters are {', '.join(known)}" if known else "this request takes none"
+        raise BadRequest(400, f"there is no parameter {unknown[0]!r:.100} here: {advice}")
     return pairs
 
 

@@ -47,27 +47,24 @@ from trilogue.actors.protocol.errors import (
     VersionMismatch,
 )
 from trilogue.actors.protocol.format.records import messages_of
-from trilogue.actors.protocol.ids import POSITIONS
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.protocol.replication.disk_space import full_disk_in
 from trilogue.actors.protocol.retention_policy import policy_as_json
-from trilogue.actors.protocol.sequencing.mutations import ANY, APPEND, CREATE, DELETE, Mutation, MutationOutcome, MutationResult
+from trilogue.actors.protocol.sequencing.mutations import Mutation, MutationResult
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks, shielded
 from trilogue.client import Client
 from trilogue.client.client import parts_of
-from trilogue.client.commits.unfinished_work import check_deletable
 from trilogue.client.direct.read_positions import QueuedPosition
 from trilogue.client.direct.unread_counts import COUNTED_MESSAGES_MAX
-from trilogue.client.outbox.outbox import check_size
 from trilogue.client.rooms import RoomScope, unread_counts_in
 from trilogue.cluster.metrics.gateway_reports import STOPPED, Reporter
 from trilogue.cluster.status_types import GatewayReport
 from trilogue.cluster.terminal import write_lines
 from trilogue.gateway import proxies, responses, traces
 from trilogue.gateway.auth import owner
-from trilogue.gateway.auth.access import Access, MemberRights
+from trilogue.gateway.auth.access import READ_PART, Access, MemberRights
 from trilogue.gateway.auth.authentication import Admission, AdmittedRequest, Members, TokenPolicy
 from trilogue.gateway.auth.grant_cache import GrantCache
 from trilogue.gateway.calls import call_events
@@ -94,10 +91,13 @@ from trilogue.gateway.rooms import membership
 from trilogue.gateway.rooms.grant_routes import serve_grants
 from trilogue.gateway.rooms.signals import SignalRoute
 from trilogue.gateway.sessions import batches, listing, streams
+from trilogue.gateway.sessions.backwards import page_before
+from trilogue.gateway.sessions.checks import Check, Checker, check_callable
 from trilogue.gateway.sessions.following import PatternResponse, follow_query_of
 from trilogue.gateway.sessions.live import FollowedSession, Live, LiveReader
 from trilogue.gateway.sessions.session_search import find_page
 from trilogue.gateway.sessions.streams import FIRST, NOW, StreamPage, StreamReadQuery
+from trilogue.gateway.sessions.writing import Writer
 from trilogue.gateway.static_files import static_file
 from trilogue.gateway.sync.events import problem_event
 from trilogue.gateway.sync.hub import SyncHub
@@ -112,6 +112,8 @@ PREFLIGHT: Final = (
     (b"access-control-max-age", b"7200"),
 )
 CONSOLE_API: Final = "/console/api/"
+WITHOUT_PARAMETERS: Final = frozenset(("read", "retention", "me", "token/", "openapi.json"))
+"""The other routes check their own queries."""
 LIST_HEADERS: Final = frozenset((b"content-encoding", b"prefer"))
 """Headers that may be repeated. Their values are joined into one list."""
 POSITION_S: Final = 5e-6
@@ -139,6 +141,9 @@ class Gateway:
         audiences: If given, a token's `aud` must be one of these.
         issuers: If given, a token's `iss` must be one of these.
         leeway_s: Seconds of tolerance for both `nbf` and `exp`. By default a token may be 60 s early, but never late.
+        before_write: A function, plain or async, that gets a `Draft` of each message, edit and signal of a member. It returns
+            the body to store, or raises `TerminalError` to refuse it. After any other outcome, or after 5 s, nothing is stored
+            and the client retries. It may be called again for the same message, and from several threads at once.
     """
 
     def __init__(
@@ -151,7 +156,11 @@ class Gateway:
         audiences: Sequence[str] = (),
         issuers: Sequence[str] = (),
         leeway_s: float | None = None,
+        before_write: Check | None = None,
     ) -> None:
+        if before_write is not None:
+            check_callable(before_write)
+        self._check = before_write
         self._keys = keys
         self._make_client = client
         self._limits = limits
@@ -161,7 +170,6 @@ class Gateway:
         self._opening: asyncio.Task[None] | None = None
         self._renewing: asyncio.Task[None] | None = None
         self._counts = Counter[str]()
-        self._gaps: set[int] = set()  # hashes of recent requests that were refused for skipping a Producer-Seq
         changes: dict[str, Route] = dict.fromkeys(("POST", "PUT", "DELETE"), self._change)
         self._routes: dict[str, dict[str, Route]] = {
             "stream/": {"GET": self._get, "HEAD": self._get, **changes},
@@ -192,6 +200,7 @@ class Gateway:
         self._members, self._admission = Members(self._keys, limits, self._policy, self._system_token), Admission(limits)
         client = await self._open_client()
         self._work = HeavyWork()
+        self._checker = None if self._check is None else Checker(self._check, limits.http_answer_ms / 2000)
         self._serve_with(client, url)
         if self._members.serves_owner and not url:
             self._invite()
@@ -223,9 +232,10 @@ class Gateway:
         self._tasks = Tasks(lambda name, error: logger.error("%s has ended", name, exc_info=error))
         self._live = Live(self._client, self._parts.mutations, self._tasks, limits)
         self._grants = GrantCache(self._parts.links, self._parts.grants, self._tasks, limits.http_answer_ms / 1000)
-        self._signals: SignalRoute = SignalRoute(self._parts.links)
+        self._signals: SignalRoute = SignalRoute(self._parts.links, self._checker)
         self._hub = SyncHub(self._client, self._open_client, lambda: self._actors.class_names())
         self._actors: ActorRoutes = ActorRoutes(self._client, self._tasks, self._work, limits)
+        self._writer = Writer(self._parts, self._actors, self._checker, self._system_token, limits)
         self._calls: CallRoutes = CallRoutes(self._parts, self._actors, self._work)
         self._console: ConsoleRoutes = ConsoleRoutes(self._client, self._tasks, self._work, self._actors)
         self._loop = self._open_in = asyncio.get_running_loop()
@@ -317,7 +327,7 @@ class Gateway:
         while True:
             await self._live.wake_and_expire()
             self._admission.drop_idle_accounts()
-            self._gaps.clear()
+            self._writer.forget_gaps()
 
     async def _watch_keys(self) -> None:
         while True:
@@ -415,6 +425,8 @@ class Gateway:
         if scope["query_string"].count(b"&") >= responses.QUERY_PARAMETERS_MAX:
             return problem(400, f"a query has {responses.QUERY_PARAMETERS_MAX} parameters at most")
         request = Request(method, name, scope["query_string"], headers)
+        if request.query and route in WITHOUT_PARAMETERS:
+            responses.query_of(request, ())
         connection, access = DisconnectWatch(receive), Access(rights, self._grants)
         try:
             with self._members.watching(access, key):
@@ -507,52 +519,7 @@ class Gateway:
         return await self._mutate(call, mutation._replace(of_anyone=may_trim), "")
 
     async def _mutate(self, call: AdmittedRequest, mutation: Mutation, producer: str) -> HttpResponse:
-        rights = call.rights
-        await call.access.check(mutation._replace(closes=False))
-        if mutation.if_head != ANY:
-            streams.check_condition(call.request, self._restore)
-        if mutation.headers:
-            check_size(mutation.size_bytes, self._limits)
-        if mutation.session.startswith(POSITIONS):
-            return problem(403, "positions are changed by POST /v1/read")
-        await self._actors.check_change(rights, mutation)
-        call.access.check_unchanged()
-        if mutation.action == CREATE:
-            created = await self._parts.mutations.create(mutation, rights.name)
-            if created.outcome != MutationOutcome.OVERTAKEN:
-                return streams.changed(mutation, created)
-        if mutation.closes and not rights.may("trim")(mutation.session):
-            life = (
-                await self._parts.mutations.created_life(mutation.session, rights.name) if mutation.action == APPEND else None
-            )
-            if life is None:
-                return problem(403, f"{rights.name} has not created this session: closing it needs the right to trim")
-            mutation = mutation._replace(life=life)
-        result = await self._submit(mutation, rights.name, producer)
-        stored_type = result.properties.content_type
-        if result.outcome == MutationOutcome.OTHER_TYPE and streams.fits_type(mutation.content_type, stored_type):
-            result = await self._submit(mutation._replace(content_type=stored_type), rights.name, producer)
-        if result.outcome == MutationOutcome.GAP:
-            await self._delay_repeated_gap(hash((rights.name, mutation.session, producer, mutation.n, result.last_n)))
-        if mutation.batch:
-            return batches.stored(mutation, result)
-        if result.outcome == MutationOutcome.OTHER_LIFE:
-            return streams.missing(result)
-        return streams.changed(mutation, result, producer)
-
-    async def _submit(self, mutation: Mutation, sender: str, producer: str) -> MutationResult:
-        if mutation.action == DELETE:
-            await check_deletable(self._parts, mutation.session)
-            return await self._parts.grants.delete_with_grants(mutation, sender)
-        mutations = self._parts.mutations
-        return await (mutations.of_producer(mutation, sender, producer) if producer else mutations.once(mutation, sender))
-
-    async def _delay_repeated_gap(self, gap: int) -> None:
-        """Slow down a producer that repeats the same out-of-order Producer-Seq, as it may after a session is recreated."""
-        if gap in self._gaps:
-            await asyncio.sleep(self._limits.http_repeated_gap_ms / 1000)
-        elif len(self._gaps) < self._limits.http_connections_max:
-            self._gaps.add(gap)
+        return await self._writer.write(call, mutation, producer, self._restore)
 
     # ------------------------------------------------------------------ members
 
@@ -580,7 +547,7 @@ class Gateway:
         scope = RoomScope(call.rights.name, call.access.granted, partial(call.access.may, "read"), class_names)
         counts, messages = await unread_counts_in(self._parts, scope, sessions[0] if sessions else None)
         self._charge(call, len(counts) + messages * self._limits.http_request_sessions_max // COUNTED_MESSAGES_MAX)
-        return json_response({room: count._asdict() for room, count in counts.items() if call.access.may("read", room)})
+        return json_response({room: count._asdict() for room, count in counts.items() if call.access.may(READ_PART, room)})
 
     def _charge(self, call: AdmittedRequest, sessions: int) -> None:
         call.account.budget.spend(call.rights, self._loop.time(), requests=sessions // self._limits.http_request_sessions_max)
@@ -589,7 +556,7 @@ class Gateway:
         body, most = call.request.body, self._limits.heads_sessions_max
         estimate_s = responses.parsing_s(body) + min(body.count(b":"), most) * POSITION_S
         positions, unmatched = await self._work.run(call, estimate_s, membership.positions_of, body, call.rights, most)
-        await call.access.require("read", unmatched)
+        await call.access.require(READ_PART, unmatched)
         self._charge(call, len(positions))
         is_queued = any(isinstance(one, QueuedPosition) for one in positions.values())
         if is_queued and len(unmatched) < len(positions):  # A session that the token allows may be granted as well.
@@ -612,9 +579,13 @@ class Gateway:
 
     async def _get(self, call: AdmittedRequest) -> HttpResponse | None:
         request, session = call.request, call.request.name
-        await call.access.require("read", [session])
-        query, state = streams.read_query_of(request, self._limits), await self._parts.mutations.look(session)
-        query = streams.in_restore(query, self._restore)
+        await call.access.require(READ_PART, [session])
+        query = streams.in_restore(streams.read_query_of(request, self._limits), self._restore)
+        if call.access.hidden_upto(session) > max(query.after, 0) and query.after != NOW:
+            await call.access.refresh()  # A wider grant works as soon as it is acked.
+            await call.access.require(READ_PART, [session])
+        hidden_upto = call.access.hidden_upto(session)
+        state = await self._parts.mutations.look(session)
         if not state.exists:
             return streams.missing(state)
         if request.method == "HEAD":
@@ -623,21 +594,21 @@ class Gateway:
             bulk = self._parts.bulk
             edits, more = await bulk.with_stores_of(session, partial(bulk.edits, after=(session, query.revision)))
             _, resume_after = more or (session, None)
+            edits = [one for one in edits if one.seq > hidden_upto]
             estimate_s = streams.encoding_s(state, (one.body or b"" for one in edits), query.view)
             return await self._work.run(call, estimate_s, streams.edits_read, state, edits, resume_after)
         if query.is_since_joining and isinstance(query.since, datetime):
             await call.access.refresh()
             is_granted = session in call.access.granted
             after = await membership.seq_at_joining(self._parts, call.rights.name, session, query.since, is_granted=is_granted)
-            query = query._replace(after=min(max(after, state.properties.after), state.head), since=None)
-        if query.after > state.head:
+            query = query._replace(after=max(min(max(after, state.properties.after), state.head), hidden_upto), since=None)
+        if query.after > max(state.head, hidden_upto):
             return problem(400, "this offset is past the session's end: begin again with offset=-1")
+        page = await self._first_page(session, query, state, hidden_upto)
         if query.live == "sse":
-            page = await self._first_page(session, query, state)
             call.access.check_unchanged()
             await self._send_events(call, query, page)
             return None
-        page = await self._first_page(session, query, state)
         if query.live and not page.messages and not page.is_end:
             page = await self._poll(call, query, page)
         if page.state.properties.life != state.properties.life:
@@ -646,11 +617,16 @@ class Gateway:
         estimate_s = streams.encoding_s(page.state, (one.body for one in page.messages), query.view)
         return await self._work.run(call, estimate_s, streams.read, request, query, page, cursor)
 
-    async def _first_page(self, session: str, query: StreamReadQuery, state: MutationResult) -> StreamPage:
+    async def _first_page(self, session: str, query: StreamReadQuery, state: MutationResult, hidden_upto: int) -> StreamPage:
+        if query.before:
+            return await page_before(self._parts.history, session, query, state, hidden_upto, self._limits.page_bytes_max)
+        if 0 <= query.after < hidden_upto:
+            raise HistoryTrimmed(session, query.after + 1, hidden_upto + 1)
         after = {FIRST: state.properties.after, NOW: state.head}.get(query.after, query.after)
         if query.since is not None:
             position = (await self._parts.history.seek([session], query.since))[session]
             after = min(max(after, position.start(0)), state.head)
+        after = max(after, hidden_upto)
         while True:
             try:
                 return await self._page(session, state, after, query.limit)
@@ -753,6 +729,7 @@ class Gateway:
 
     async def _result(self, call: AdmittedRequest) -> HttpResponse | None:
         if not call.request.name.endswith(call_events.SUFFIX):
+            responses.query_of(call.request, ())
             return await self._actors.result(call)
         restore = self._restore
         source = await self._calls.events(call, restore)

@@ -319,13 +319,15 @@ def gateway(
     leeway: Leeway = None,
     certificate: Certificate = None,
     certificate_key: CertificateKey = None,
+    before_write: Annotated[str | None, option("MODULE:FUNCTION", "Check, refuse or rewrite what members write.")] = None,
 ) -> None:
     import uvloop
 
-    from trilogue.cli.operations.gateway_launcher import parse_gateway_options
+    from trilogue.cli.operations.gateway_launcher import load_check, parse_gateway_options
     from trilogue.cli.operations.sign_in import sign_in_lines
 
     options = parse_gateway_options(f"{listen}:{port}", key, origin, audience, issuer, leeway, certificate, certificate_key)
+    check = None if before_write is None else load_check(before_write)
     system = locate(address, data)
     from trilogue.gateway.serving.standalone import serve  # The `http` extra was checked during option parsing.
 
@@ -337,7 +339,7 @@ def gateway(
         write_lines(f"the gateway and its chat page are at {url}", *sign_in_lines(url, options, system.token))
 
     with contextlib.suppress(KeyboardInterrupt):
-        run(serve(system, options, announce), uvloop.run)
+        run(serve(system, options, announce, check), uvloop.run)
 
 
 @app.command(help="Stop the system that `up` started. The data is kept. Exit code 0: nothing is running any more.")

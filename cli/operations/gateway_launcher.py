@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import sys
 from importlib.util import find_spec
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.protocol.errors import LaunchError, UsageError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.cli.operations.user_code import import_module_of
 from trilogue.client.connection.ray_calls import call_ray
 from trilogue.client.extras import install_advice
 from trilogue.cluster.config.settings import LOOPBACK, split_listen
@@ -19,6 +21,7 @@ from trilogue.cluster.running.locate import wait_for
 # The gateway's module needs the `http` extra. At run time it is imported only after a check that the extra is installed.
 if TYPE_CHECKING:
     from trilogue.gateway.serving.standalone import GatewayOptions
+    from trilogue.gateway.sessions.checks import Check
 
 UP_FLAGS: Final = {
     "keys": "--http-key",
@@ -79,6 +82,16 @@ def parse_gateway_options(
     chain, chain_key = str(certificate.absolute()), str((certificate_key or certificate).absolute())
     Certificate(chain, chain_key)
     return options._replace(certificate=chain, certificate_key=chain_key)
+
+
+def load_check(target: str) -> Check:
+    """Import the function of `--before-write`. Raises `UsageError` or `LaunchError`."""
+    sys.path.insert(0, os.getcwd())
+    module = import_module_of(target, "MODULE:FUNCTION")
+    check: Check | None = getattr(module, name := target.partition(":")[2], None)
+    if not callable(check):
+        raise UsageError(f"{module.__name__} has no function named {name!r}: write --before-write MODULE:FUNCTION")
+    return check
 
 
 def parse_up_http_options(

@@ -12,10 +12,11 @@ import traceback
 from collections.abc import Callable, Iterator
 from importlib.machinery import SourceFileLoader
 from itertools import islice
-from types import CodeType, FrameType
+from types import CodeType, FrameType, ModuleType
 from typing import Final
 
 from trilogue.actors.printable import printable_block
+from trilogue.actors.protocol.errors import LaunchError, UsageError
 from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
 from trilogue.cluster.terminal import one_line, write_lines
 
@@ -58,6 +59,27 @@ def importing_from_source(before_reading: Callable[[str], object] = lambda _: No
     finally:
         _listeners.pop()
         SourceFileLoader.get_code = get_cached  # type: ignore[method-assign]
+
+
+def import_module_of(target: str, form: str) -> ModuleType:
+    """Import the module of a `target` such as `MODULE:APP`, which is its `form`, from its source files.
+
+    If the code fails, print its traceback, and raise an error that names the file and line: a `UsageError` for a missing module
+    or a misuse of trilogue, and otherwise a `LaunchError`.
+    """
+    module = target.partition(":")[0].removesuffix(".py")
+    advice = f"write {form}, in the folder of MODULE.py"
+    if not all(module.split(".")):
+        raise UsageError(f"{target} names no module: {advice}")
+    try:
+        with importing_from_source():
+            return importlib.import_module(module)
+    except (Exception, SystemExit) as error:
+        if isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}."):
+            raise UsageError(f"{target} cannot be imported ({error}): {advice}") from None
+        print_traceback(error)
+        kind = UsageError if isinstance(error, ModuleNotFoundError | UsageError) else LaunchError
+        raise kind(f"{target} cannot be imported: {describe_failure(error)}") from None
 
 
 def describe_failure(error: BaseException) -> str:

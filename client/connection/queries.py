@@ -123,20 +123,29 @@ class History:
         self._messages_max = links.limits.history_messages_max
 
     async def history(
-        self, session: str, after: int, limit: int | None, last: int | None, since: Since | None = None
+        self,
+        session: str,
+        after: int,
+        limit: int | None,
+        last: int | None,
+        since: Since | None = None,
+        before: int | None = None,
     ) -> list[Message]:
         """Implement `Client.history`."""
         check_session(session)
         after = check_after(after)
         if limit is not None:
             limit = check_count("limit", limit, 1, LIMIT_MAX)
+        if last is not None:
+            last = check_count("last", last, 1, LIMIT_MAX)
+            if after:
+                raise InvalidRange("last= and after= must not be combined: leave after= out")
+        if before is not None:
+            return await self._up_to(session, check_count("before", before, 1, SEQ_MAX) - 1, after, limit, last, since)
         if last is None and since is not None:
             return await self._since(session, int(after), limit, since)
         if last is None:
             return await (self._first(session, limit) if isinstance(after, Start) else self._pages(session, after, limit))
-        last = check_count("last", last, 1, LIMIT_MAX)
-        if after:
-            raise InvalidRange("last= and after= must not be combined: leave after= out")
         if since is not None:
             position = (await self.seek([session], since))[session]
             return await self.left(session, max(position.start(0), position.last_seq - last), position.last_seq)
@@ -151,6 +160,27 @@ class History:
         if len(newest) == head - after and (not newest or newest[-1].seq == head):
             return newest
         return await self.left(session, after, head)
+
+    async def _up_to(
+        self, session: str, upto: int, after: int, limit: int | None, last: int | None, since: Since | None
+    ) -> list[Message]:
+        """Read as if the session ended at seq `upto`."""
+        if limit is not None and last is None and since is None and isinstance(after, Start):
+            raise InvalidRange(f"limit= does not say which end: pass last={limit} for the newest messages, or after=0 too")
+        head, deleted_upto = await self.extent(session)
+        upto, may_omit = min(upto, head), last is not None or (since is not None and not after)
+        if since is not None:
+            after = (await self.seek([session], since))[session].start(int(after))
+        elif isinstance(after, Start):
+            after = deleted_upto
+        if last is not None:
+            after = max(after, upto - last)
+        elif limit is not None:
+            upto = min(upto, after + limit)
+        is_whole = limit is None and last is None
+        if may_omit or after >= upto:
+            return await self.left(session, after, upto, is_whole=is_whole)
+        return await (self._whole(session, after, upto) if is_whole else self._pages(session, after, upto - after))
 
     async def _first(self, session: str, limit: int | None) -> list[Message]:
         """Read from the session's start (rule 5). Most sessions were never deleted, so ask about that only after a gap."""

@@ -20,7 +20,15 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError, Unavailable, VersionMismatch
-from trilogue.actors.protocol.format.grants import ENDINGS_SINCE, SENDER, GrantTable, Level, change_bodies, grants_session
+from trilogue.actors.protocol.format.grants import (
+    ENDINGS_SINCE,
+    SENDER,
+    Grant,
+    GrantTable,
+    change_bodies,
+    grants_session,
+    shown,
+)
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.layout import Layout
@@ -81,11 +89,11 @@ class Grants:
         self._cached_grants = 0
         self._cached_restore: str | None = None
 
-    async def of(self, member: str) -> dict[str, Level]:
+    async def of(self, member: str) -> dict[str, Any]:
         """Implement `Client.grants`."""
-        return dict(sorted((await self.levels(member)).items()))
+        return {session: shown(grant) for session, grant in sorted((await self.levels(member)).items())}
 
-    async def levels(self, member: str) -> Mapping[str, Level]:
+    async def levels(self, member: str) -> Mapping[str, Grant]:
         """Return the member's current grants. A later call reads only the changes since."""
         session = grants_session(member)
         self._links.routes.trust.need_all_rights("read grants")
@@ -102,7 +110,7 @@ class Grants:
             self._cached_grants -= len(self._cached.popitem(last=False)[1].levels) + _MEMBER_GRANTS
         return table.levels
 
-    async def change(self, member: str, changes: Mapping[str, Level | None]) -> None:
+    async def change(self, member: str, changes: Mapping[str, Grant | None]) -> None:
         """Grant or revoke (None) sessions. After `Unavailable`, any of the changes may have been made."""
         session, bodies = grants_session(member), change_bodies(changes)
         self._links.routes.trust.need_all_rights("change grants")

@@ -1,5 +1,5 @@
 """The public names of ``gateway``."""
 
-from trilogue.gateway import Gateway, owner_token
+from trilogue.gateway import Draft, Gateway, owner_token
 
-__all__ = ["Gateway", "owner_token"]
+__all__ = ["Draft", "Gateway", "owner_token"]

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from trilogue.actors.protocol.format.compacted_frame import items_of
-from trilogue.actors.protocol.format.grants import GRANTS, GrantTable, Level, changes_in, is_ending
+from trilogue.actors.protocol.format.grants import GRANTS, Grant, GrantTable, changes_in, common_part, is_ending
 from trilogue.actors.protocol.format.records import (
     BODIES,
     CLEARED,
@@ -34,7 +34,6 @@ from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.messages import Edit
 
 RUNS: Final = RUN, KEYED, GONE
-_RANKS: Final = None, "read", "write"
 
 
 def seqs_of(run: list[Any]) -> range:
@@ -72,7 +71,7 @@ class StoredGrants:
             self._trimmed = max(self._trimmed, trim.before - 1)
             self._messages = {seq: message for seq, message in self._messages.items() if seq > self._trimmed}
 
-    def levels(self, *, with_endings: bool = True) -> dict[str, Level]:
+    def levels(self, *, with_endings: bool = True) -> dict[str, Grant]:
         """Return the member's grants. Without endings, they include those of deleted sessions, unless compacted since."""
         table = GrantTable(self._trimmed)
         for _, (_, body) in sorted(self._messages.items()):
@@ -80,16 +79,16 @@ class StoredGrants:
                 table.take(body)
         return table.levels
 
-    def taken_from(self, earlier: StoredGrants) -> dict[str, Level | None]:
-        """Return the changes that have revoked or lowered grants since an earlier state."""
+    def taken_from(self, earlier: StoredGrants) -> dict[str, Grant | None]:
+        """Return the changes that have revoked, lowered or shortened grants since an earlier state."""
         levels = self.levels(with_endings=False)
         since = [body for at_us, body in self._messages.values() if at_us > earlier.last_us and not is_ending(body)]
         changed = {session for body in since for session in changes_in(body)}
         is_compacted = self._trimmed > 0 and self.last_us > earlier.last_us  # Then only its absence shows a revocation.
         return {
-            session: levels.get(session)
+            session: left
             for session, level in earlier.levels().items()
-            if _RANKS.index(levels.get(session)) < _RANKS.index(level) and (is_compacted or session in changed)
+            if (left := common_part(levels.get(session), level)) != level and (is_compacted or session in changed)
         }
 
 

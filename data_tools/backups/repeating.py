@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.format.compacted_frame import compact_frame, header_of, items_of, last_stored
 from trilogue.actors.protocol.format.frames import ANY_FRAME_BYTES, encode_frame
-from trilogue.actors.protocol.format.grants import GRANTS, change_bodies
+from trilogue.actors.protocol.format.grants import GRANTS, change_bodies, shown
 from trilogue.actors.protocol.format.marks import EPOCH_STEP, SET_BACK_EPOCH
 from trilogue.actors.protocol.format.records import (
     CLEARED,
@@ -65,7 +65,7 @@ class Repetition:
     def __init__(self, later: Sequence[LaterRemovals] = ()) -> None:
         """`later` has the newest state first."""
         self.erased: dict[str, list[int]] = {}
-        self.revoked: dict[str, dict[str, str | None]] = {}
+        self.revoked: dict[str, dict[str, object]] = {}
         self.undeleted: list[str] = []
         self._erasures: dict[str, dict[int, set[int | None]]] = {}
         self._deleted: dict[str, int] = {}
@@ -152,7 +152,7 @@ class Repetition:
     def _mutations_of(self, name: str, session: _RestoredSession) -> list[Mutation]:
         if name.startswith(GRANTS):
             if changes := self._grants[name].taken_from(session.grants):
-                self.revoked[name[len(GRANTS) : -1]] = {**changes}
+                self.revoked[name[len(GRANTS) : -1]] = {one: left and shown(left) for one, left in changes.items()}
             return [Mutation(name, APPEND, body=body) for body in change_bodies(changes)]
         stored = range(session.properties.after + 1, session.head + 1)
         if stored and self._deleted.get(name, 0) >= stored.start:

@@ -98,7 +98,7 @@ def repetition_lines(report: dict[str, Any]) -> list[str]:
         ]
     erased = [f"{session!r} seq {seq}" for session, seqs in report["erased"].items() for seq in seqs]
     revoked = [
-        f"{member!r} {'for writing to' if level else 'for'} {session!r}"
+        f"{member!r} {'for writing to' if level == 'read' else 'for a part of' if level else 'for'} {session!r}"
         for member, changes in report["revoked"].items()
         for session, level in changes.items()
     ]

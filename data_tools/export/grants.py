@@ -19,7 +19,7 @@ import pyarrow as pa
 from pydantic import TypeAdapter
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.actors.protocol.format.grants import GRANTS, GrantTable, Level, check_grantable, grants_session
+from trilogue.actors.protocol.format.grants import GRANTS, Grant, GrantTable, check_grantable, grants_session
 from trilogue.actors.protocol.layout import Layout
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SessionBounds
@@ -37,7 +37,7 @@ class GrantsOfMember(NamedTuple):
 
     member: str
     version: int
-    levels: dict[str, Level]
+    levels: dict[str, Grant]
     unselected: int = 0  # The number of its grants that are outside the export's scope.
 
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 from itertools import count
 from typing import Final, NamedTuple
 
+from trilogue.actors.protocol.format.grants import after_in
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import CATALOGUE
 from trilogue.actors.protocol.layout import Layout
@@ -84,5 +85,8 @@ async def take_survey(
     is_same = members == [*known.values()] and not warnings
     left_behind = {kind: counts[kind] for kind in KINDS if counts[kind]}
     grants = sum(len(one.levels) for one in members)
-    survey = Survey(manifest.run, scope, before.files if is_same else (), grants, left_behind, described.paths, begun)
+    has_partial = any(after_in(grant) for one in members for grant in one.levels.values())
+    survey = Survey(
+        manifest.run, scope, before.files if is_same else (), grants, left_behind, described.paths, begun, has_partial
+    )
     return Surveyed(survey, None if is_same else members, warnings)

@@ -5,7 +5,9 @@
 2. Grants are looked up only when the patterns do not suffice, so only such requests depend on them.
 3. Before a request is refused, the member's grants are read again. So a grant works as soon as it is acked.
 4. A request that has relied on grants *loses* its access when one of those is revoked, or when they cannot be confirmed any
-   more (``grant_cache``). Its waits then end, and it gets nothing that is read later.
+   more (``grant_cache``). Its waits then end, and it gets nothing that is read later. So does one whose grant now begins later.
+5. The verb "read" needs the session's whole history, so a partial grant does not allow it. A route that hides the messages up
+   to `hidden_upto` asks for `READ_PART` instead.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.grants import Level
+from trilogue.actors.protocol.format.grants import AFTER_MAX, Grant, Level, after_in, level_in
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.sequencing.mutations import DELETE, LOOK, REPLACE, Mutation
@@ -27,6 +29,7 @@ from trilogue.gateway.responses import BEARER, RETRY_SOON, BadRequest
 
 GRANTS_MAX: Final = 100_000
 """A member with more grants is refused."""
+READ_PART: Final = "read a part of"
 NO_PATTERNS: Final = 'a `*` in a claim is part of a name. For all names that begin with "room-", write {"prefix": "room-"}'
 
 
@@ -48,7 +51,8 @@ class Access:
         self._cache = cache
         self._by_token: dict[str, Callable[[str], object]] = {}
         self._member: MemberGrants | None = None
-        self._relied: dict[str, str] | None = None  # {session: verb} of `check`. It is None until grants are confirmed.
+        # {(session, verb): the last hidden seq} of `require`. It is None until grants are confirmed.
+        self._relied: dict[tuple[str, str], int] | None = None
         self._loss: tuple[int, str] | None = None  # The status and the detail of the refusal.
         self._watchers: list[Callable[[Collection[str]], object]] = []
         self._enders: list[Callable[[], object]] = []
@@ -80,7 +84,7 @@ class Access:
             if not self._is_granted(verb, session):
                 raise BadRequest(403, self._refusal(verb, session))
             self._relied = self._relied or {}
-            self._relied[session] = verb
+            self._relied[session, verb] = self.hidden_upto(session) if verb == READ_PART else AFTER_MAX
 
     # ------------------------------------------------------------------ many sessions
 
@@ -105,8 +109,13 @@ class Access:
         """Return whether the member may "read", "write" or "trim" the session now. Call `refresh` once before."""
         return self._is_granted(verb, session) or self._token_may(verb, session)
 
+    def hidden_upto(self, session: str) -> int:
+        """Return the last seq that the member may not read now. Call `refresh` or `require` once before."""
+        after = after_in(grant) if (grant := self.granted.get(session)) is not None else AFTER_MAX
+        return 0 if after and self._token_may("read", session) else after
+
     @property
-    def granted(self) -> Mapping[str, Level]:
+    def granted(self) -> Mapping[str, Grant]:
         """The member's current grants. Call `refresh` once before."""
         return {} if self._member is None else self._member.table.levels
 
@@ -117,10 +126,10 @@ class Access:
         """
         await self.refresh()
         patterns: dict[Level, set[str]] = {"read": set(), "write": set()}
-        for session, level in self.granted.items():
+        for session, grant in self.granted.items():
             name, slash, _ = session.partition("/")
             if slash and name in classes:
-                patterns[level].add(f"{glob.escape(name)}/*")
+                patterns[level_in(grant)].add(f"{glob.escape(name)}/*")
         rights, writable = self._rights, patterns["write"]
         return replace(rights, read=(*rights.read, *patterns["read"], *writable), write=(*rights.write, *writable))
 
@@ -170,9 +179,11 @@ class Access:
 
     def grants_changed(self, sessions: Collection[str]) -> None:
         """See `GrantListener`."""
-        for session, verb in (self._relied or {}).items():
+        for (session, verb), hidden_upto in (self._relied or {}).items():
             if not self._is_granted(verb, session):
                 self._lose(403, self._refusal(verb, session))
+            elif self.hidden_upto(session) > hidden_upto:
+                self._lose(503, f"the grant of session {session!r} has changed: try again")
         for on_change in [*self._watchers]:
             on_change(sessions)
 
@@ -198,15 +209,19 @@ class Access:
 
     def _token_may(self, verb: str, session: str) -> bool:
         if (is_allowed := self._by_token.get(verb)) is None:
-            is_allowed = self._by_token[verb] = self._rights.may(verb)
+            is_allowed = self._by_token[verb] = self._rights.may("read" if verb == READ_PART else verb)
         return bool(is_allowed(session))
 
     def _is_granted(self, verb: str, session: str) -> bool:
-        level = self.granted.get(session)
-        return level is not None and verb in ("read", level)
+        if (grant := self.granted.get(session)) is None:
+            return False
+        return not after_in(grant) if verb == "read" else verb in (READ_PART, level_in(grant))
 
     def _refusal(self, verb: str, session: str) -> str:
         name = self._rights.name
+        if verb == "read" and session in self.granted:
+            return f"this needs the whole of session {session!r}, but the grant of {name} hides its beginning"
+        verb = "read" if verb == READ_PART else verb
         if any("[*]" in pattern for pattern in getattr(self._rights, verb)):
             return f"the token of {name} may not {verb} session {session!r}: {NO_PATTERNS}"
         if self.has_grants and verb != "trim":

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from trilogue.actors.protocol.format.grants import LEVELS, Level, check_grantable, grants_session
+from trilogue.actors.protocol.format.grants import Grant, check_grantable, grant_of, grants_session, shown
 from trilogue.actors.protocol.globs import matcher
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client.direct.grants import Grants
@@ -30,7 +30,7 @@ async def serve_grants(call: AdmittedRequest, grants: Grants, work: HeavyWork, l
     grants_session(request.name)
     if request.method == "GET" and rights.grants and request.name == rights.name:
         await call.access.refresh()
-        return json_response(dict(sorted(call.access.granted.items())))
+        return json_response({session: shown(grant) for session, grant in sorted(call.access.granted.items())})
     if not rights.grant:
         raise BadRequest(403, f'the token of {rights.name} may not read or change grants: that needs the claim "grant"')
     if request.method == "GET":
@@ -47,18 +47,28 @@ async def serve_grants(call: AdmittedRequest, grants: Grants, work: HeavyWork, l
     return response
 
 
-def _listed(levels: Mapping[str, Level], patterns: Sequence[str]) -> HttpResponse:
+def _listed(levels: Mapping[str, object], patterns: Sequence[str]) -> HttpResponse:
     is_visible = matcher((*patterns,))
     return json_response({session: level for session, level in levels.items() if is_visible(session)})
 
 
-def _changes_of(body: bytes, granter: str, patterns: Sequence[str]) -> dict[str, Level | None]:
+def _changes_of(body: bytes, granter: str, patterns: Sequence[str]) -> dict[str, Grant | None]:
     changes, may_grant = value_of(body), matcher((*patterns,))
     if not isinstance(changes, dict) or len(changes) > CHANGES_MAX:
         raise BadRequest(400, f'send an object with up to {CHANGES_MAX} sessions: {{"kitchen": "write", "attic": null}}')
-    for session, level in changes.items():
+    for session in changes:
         if not may_grant(check_grantable(session)):
             raise BadRequest(403, f"the token of {granter} may not grant or revoke session {session!r}: nothing was changed")
-        if level is not None and level not in LEVELS:
-            raise BadRequest(400, f'the grant of {session!r} must be "read", "write" or null')
-    return changes
+    return {session: _grant_in(session, value) for session, value in changes.items()}
+
+
+def _grant_in(session: str, value: object) -> Grant | None:
+    match value:
+        case None:
+            return None
+        case "read" | "write":
+            return grant_of(value == "write")
+        case {"level": "read" | "write" as level, "after": after, **others} if not others:
+            return grant_of(level == "write", after)
+    forms = '"read", "write", null, or an object such as {"level": "write", "after": 17}'
+    raise BadRequest(400, f"the grant of {session!r} must be {forms}")

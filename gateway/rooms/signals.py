@@ -4,6 +4,7 @@
 2. Its value is JSON of at most `SIGNAL_BYTES_MAX`. Line breaks become spaces, so that it fits into one line of an event.
 3. In each gateway, a member may send `SIGNALS_PER_S`, after a burst of `SIGNALS_AT_ONCE`. Further signals are refused and not
    queued, because they would be outdated.
+4. A signal reaches other members, so it passes the program's check like a message.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from trilogue.client.connection.links import Links, SessionSignal
 from trilogue.client.connection.signals import send_signal
 from trilogue.gateway.auth.authentication import AdmittedRequest
 from trilogue.gateway.responses import RETRY_SOON, HttpResponse, problem, query_of, value_of
+from trilogue.gateway.sessions.checks import Checker, Draft
 
 SIGNALS_PER_S: Final = 10
 SIGNALS_AT_ONCE: Final = 30
@@ -48,7 +50,8 @@ class SignalRates:
 class SignalRoute:
     """Sends the signals of one gateway's members."""
 
-    def __init__(self, links: Links) -> None:
+    def __init__(self, links: Links, checker: Checker | None) -> None:
+        self._checker = checker
         self._links = links
         self._rates = SignalRates()
 
@@ -64,6 +67,11 @@ class SignalRoute:
         value_of(body)
         if not self._rates.admits(member, asyncio.get_running_loop().time()):
             return problem(429, f"{member} may send {SIGNALS_PER_S} signals a second: this one was dropped", RETRY_SOON)
+        if self._checker is not None:
+            body = await self._checker.body_for(Draft(member, session, body.strip(), "signal"))
+            if len(body) > SIGNAL_BYTES_MAX:
+                return problem(413, f"the application has rewritten the signal to more than {SIGNAL_BYTES_MAX} bytes")
+            call.access.check_unchanged()
         try:
             await send_signal(self._links, SessionSignal(session, member, body.translate(_ONE_LINE).strip()))
         except Unavailable:

@@ -8,6 +8,7 @@ from trilogue.cluster.running.locate import LocatedSystem, check_system_responds
 from trilogue.gateway.routing import Gateway
 from trilogue.gateway.serving import server
 from trilogue.gateway.serving.https import Certificate
+from trilogue.gateway.sessions.checks import Check
 
 
 class GatewayOptions(NamedTuple):
@@ -24,7 +25,9 @@ class GatewayOptions(NamedTuple):
     certificate_key: str = ""
 
 
-async def serve(known: LocatedSystem, options: GatewayOptions, on_ready: Callable[[str], object]) -> None:
+async def serve(
+    known: LocatedSystem, options: GatewayOptions, on_ready: Callable[[str], object], before_write: Check | None = None
+) -> None:
     """Run the gateway until cancelled."""
     await check_system_responds(known)
     settle_process()
@@ -35,6 +38,7 @@ async def serve(known: LocatedSystem, options: GatewayOptions, on_ready: Callabl
         audiences=options.audiences,
         issuers=options.issuers,
         leeway_s=options.leeway_s,
+        before_write=before_write,
     )
     certificate = Certificate(options.certificate, options.certificate_key) if options.certificate else None
     with server.bind(options.host, options.port) as listener:

@@ -8,6 +8,7 @@
 4. The servers filter by the member's patterns and granted names. When its grants change, a stream drops what it has not sent,
    and subscribes again after its last event.
 5. With `changes=true`, an edited message is sent again, and `trimmed` also reports the removal of messages that were read.
+6. The gateway itself leaves out the messages that a partial grant hides, with their edits and trims.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import glob
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.printable import text_or_base64
@@ -131,17 +132,17 @@ class PatternResponse:
                 while len(rows) < self._query.limit and room > 0 and not is_up_to_date:
                     try:
                         message = await anext(self._subscription)
-                        rows.append(_row_of(message))
-                        room -= cost_of_messages([message])
+                        if self._may_see(message.session, message.seq):
+                            rows.append(_row_of(message))
+                            room -= cost_of_messages([message])
                     except HistoryTrimmed as error:
                         trimmed |= error.gone
                         room -= len(error.gone) * MESSAGE_OVERHEAD_BYTES
                     except StopAsyncIteration:
                         is_up_to_date = True
         if self._has_new_grants:
-            rows = [row for row in rows if self._access.may("read", row["session"])]
-            trimmed = {session: first for session, first in trimmed.items() if self._access.may("read", session)}
-        cursor = self._subscription.cursor
+            rows = [row for row in rows if self._may_see(row["session"], row["seq"])]
+        trimmed, cursor = self._visible_trims(trimmed), self._subscription.cursor
         return json_response({"messages": rows, "trimmed": trimmed, "cursor": cursor, "upToDate": is_up_to_date})
 
     async def send_events(self, reader: LiveReader, send: Callable[[bytes], Awaitable[None]]) -> None:
@@ -185,12 +186,21 @@ class PatternResponse:
         return cursor
 
     async def _next_event(self) -> bytes | None:
-        try:
-            return self._event("data", [*map(_row_of, await self._subscription.batch())])
-        except HistoryTrimmed as error:
-            return self._event("trimmed", error.gone)
-        except TrilogueError:
-            return None
+        while True:
+            try:
+                if rows := [_row_of(one) for one in await self._subscription.batch() if self._may_see(one.session, one.seq)]:
+                    return self._event("data", rows)
+            except HistoryTrimmed as error:
+                if gone := self._visible_trims(error.gone):
+                    return self._event("trimmed", gone)
+            except TrilogueError:
+                return None
+
+    def _may_see(self, session: str, seq: int) -> bool:
+        return not self._access.has_grants or seq > self._access.hidden_upto(session)
+
+    def _visible_trims(self, first_seqs: Mapping[str, int]) -> dict[str, int]:
+        return {session: first for session, first in first_seqs.items() if self._may_see(session, first - 1)}
 
     def _event(self, name: str, value: Any) -> bytes:
         return b"event: %b\ndata:%b\nid:%b\n\n" % (name.encode(), json_of(value), self._subscription.cursor.encode())

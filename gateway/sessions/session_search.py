@@ -9,7 +9,7 @@ from typing import Final
 from trilogue.actors.protocol.messages import SessionInfo
 from trilogue.client.connection.links import Links
 from trilogue.client.reading.listing import list_sessions
-from trilogue.gateway.auth.access import Access
+from trilogue.gateway.auth.access import READ_PART, Access
 from trilogue.gateway.sessions.listing import ListingQuery
 
 GRANTS_PER_SEARCH: Final = 200
@@ -26,6 +26,12 @@ async def find_page(links: Links, query: ListingQuery, access: Access, charge: C
             break
         literals = tuple(map(glob.escape, granted[at : at + GRANTS_PER_SEARCH]))
         found = await list_sessions(links, wanted._replace(readable=literals), after, limit, charge)
-        known = {one.session: one for one in (*page, *found) if access.may("read", one.session)}
+        known = {one.session: one for one in (*page, *found) if access.may(READ_PART, one.session)}
         page = sorted(known.values())[:limit]
-    return page
+    return [_visible_part(one, access.hidden_upto(one.session)) for one in page]
+
+
+def _visible_part(info: SessionInfo, hidden_upto: int) -> SessionInfo:
+    session, first_seq, last_seq, at_us = info
+    first_seq = max(first_seq, min(hidden_upto, last_seq) + 1)
+    return SessionInfo(session, first_seq, last_seq, at_us if first_seq <= last_seq else None)

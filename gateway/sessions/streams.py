@@ -15,6 +15,8 @@
 8. A message's headers arrive as a JSON object in Message-Headers. They are returned only inside JSON, never as HTTP headers.
 9. A POST's Idempotency-Key names a producer that sends one message, so a key belongs to its member and its session. Producer
    numbers take precedence over a key. The other methods are idempotent without one.
+10. The protocol demands that a read at an offset ignores unknown parameters. Those that resemble the gateway's own, or come
+    with one of them, are refused like all others.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ import codecs
 import re
 from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
+from difflib import get_close_matches
 from functools import lru_cache
 from typing import Final, NamedTuple
 from urllib.parse import parse_qsl
@@ -67,10 +70,12 @@ from trilogue.gateway.responses import (
     json_of,
     parsing_s,
     problem,
+    query_of,
     value_of,
 )
 from trilogue.gateway.sessions.listing import since_of
 from trilogue.gateway.sessions.message_json import needs_text
+from trilogue.gateway.sessions.rewrites import REWRITTEN
 
 BYTES: Final = "application/octet-stream"
 FIRST, NOW = -1, -2
@@ -95,6 +100,9 @@ NOT_BUILT: Final = {
     b"stream-expires-at": (400, "sessions do not expire individually: use `trilogue up --keep-for`"),
     b"stream-forked-from": (501, "forks are not supported: copy the messages into a new session"),
 }
+_PROTOCOL_PARAMETERS: Final = "offset", "live", "cursor"
+_OWN_PARAMETERS: Final = "view", "limit", "before", "last", "since", "joined", "revision"
+_IGNORED_PARAMETERS_MAX: Final = 16
 _KEY_PRODUCER: Final = "\N{OLD KEY} "  # Outside Latin-1, so no Producer-Id header can name it. Never change it.
 # These headers stop a browser from running a session's content as a page of this origin.
 _NO_PAGE: Final = (b"content-security-policy", b"sandbox"), (b"cross-origin-resource-policy", b"same-origin")
@@ -128,9 +136,9 @@ def offset_of(seq: int) -> bytes:
     return b"%016d" % seq
 
 
-def _number(name: str, text: bytes, most: int) -> int:
-    if not _NUMBER.fullmatch(text) or int(text) > most:
-        raise BadRequest(400, f"{name} must be a whole number from 0 to {most}")
+def _number(name: str, text: bytes, most: int, least: int = 0) -> int:
+    if not _NUMBER.fullmatch(text) or not least <= int(text) <= most:
+        raise BadRequest(400, f"{name} must be a whole number from {least} to {most}")
     return int(text)
 
 
@@ -140,6 +148,7 @@ def _number(name: str, text: bytes, most: int) -> int:
 def change_of(request: Request) -> tuple[Mutation, str]:
     """Parse a PUT, POST or DELETE of a session into (mutation, producer id or ""). Raises `BadRequest`."""
     method, session, _, headers, raw = request
+    query_of(request, ())
     for name in NOT_BUILT.keys() & headers.keys():
         raise BadRequest(*NOT_BUILT[name], kind=ProblemType.NOT_SUPPORTED)
     closes = headers.get(b"stream-closed", b"").lower() == b"true"
@@ -170,6 +179,8 @@ def message_headers(headers: dict[bytes, bytes], *, has_message: bool = True) ->
         own = None
     if type(own) is not dict:
         raise BadRequest(400, 'Message-Headers must be one JSON object of strings, such as {"tenant": "acme"}')
+    if REWRITTEN in own:
+        raise BadRequest(400, f"Message-Headers: only the gateway sets {REWRITTEN}")
     try:
         return pack_headers(own) if own else b""
     except InvalidHeaders as error:
@@ -181,12 +192,14 @@ def edit_of(request: Request) -> Mutation:
     if b"if-match" in request.headers:
         raise BadRequest(400, "an edit cannot be conditional: leave If-Match out")
     message_headers(request.headers, has_message=False)
+    if (form := dict(query_of(request, ["form"])).get("form")) not in (None, "value"):
+        raise BadRequest(400, "form must be value, or left out")
     session, _, seq = request.name.rpartition("/")
     kind, body = _message(request) if request.method == "PUT" else ("", None)
     edit = Mutation(session, REPLACE, body=body, content_type=kind, seq=_number("the seq", seq.lstrip("0").encode(), 2**53))
     if body is None:
         return edit
-    return edit._replace(form=BodyForm.VALUE if b"form=value" in request.query.split(b"&") else BodyForm.POSTED)
+    return edit._replace(form=BodyForm.VALUE if form else BodyForm.POSTED)
 
 
 def _message(request: Request) -> tuple[str, bytes]:
@@ -323,7 +336,10 @@ def _refused(mutation: Mutation, result: MutationResult, headers: list[Header]) 
 
 
 class StreamReadQuery(NamedTuple):
-    """The parsed query of a GET. `after` is a seq, `FIRST` or `NOW`. `since` is set only with `FIRST`."""
+    """The parsed query of a GET. `after` is a seq, `FIRST` or `NOW`. `since` is set only with `FIRST`.
+
+    With `before`, the read goes backwards: it is for the newest `limit` messages below that seq.
+    """
 
     after: int
     live: str
@@ -335,6 +351,7 @@ class StreamReadQuery(NamedTuple):
     resumed_restore: int | None = None  # The `restore_number` of the live read that this one resumes, if that is known.
     restore: int = 0  # The system's `restore_number`.
     is_since_joining: bool = False
+    before: int = 0
 
 
 class StreamPage(NamedTuple):
@@ -343,6 +360,7 @@ class StreamPage(NamedTuple):
     state: MutationResult
     upto: int
     messages: Sequence[Message] = ()
+    has_older: bool = False  # Only a read backwards tells.
 
     @property
     def is_end(self) -> bool:
@@ -352,7 +370,9 @@ class StreamPage(NamedTuple):
 
 def read_query_of(request: Request, limits: Limits) -> StreamReadQuery:
     """Parse the query of a GET. Raises `BadRequest`."""
-    pairs = parse_qsl(request.query.decode("latin-1"), keep_blank_values=True)
+    pairs = query_of(request)
+    if not _has_only_ignored({name for name, _ in pairs}):
+        query_of(request, (*_PROTOCOL_PARAMETERS, *_OWN_PARAMETERS))
     params, offsets = dict(pairs), [value for name, value in pairs if name == "offset"]
     live = params.get("live", "")
     view = params.get("view", "")
@@ -374,6 +394,11 @@ def read_query_of(request: Request, limits: Limits) -> StreamReadQuery:
     if after is None:
         raise BadRequest(400, "an offset must be -1, now, or the Stream-Next-Offset of an earlier response")
     limit, revision = (_number(name, params.get(name, "0").encode(), 2**53) for name in ("limit", "revision"))
+    before = 0
+    if params.keys() & {"before", "last"}:
+        before, limit = _backwards(params)
+    if params.get("joined", "true") not in ("true", "false"):
+        raise BadRequest(400, "joined must be true or false")
     limit = min(limit or limits.page_messages_max, limits.page_messages_max)
     since = since_of(params["since"]) if "since" in params else None
     if since is not None and after == NOW:
@@ -390,7 +415,25 @@ def read_query_of(request: Request, limits: Limits) -> StreamReadQuery:
         since,
         resumed_restore,
         is_since_joining=params.get("joined") == "true",
+        before=before,
     )
+
+
+def _has_only_ignored(names: set[str]) -> bool:
+    """Return whether these are the parameters of a protocol's read, and others that it must ignore (rule 10)."""
+    others = names.difference(_PROTOCOL_PARAMETERS)
+    if "offset" not in names or len(others) > _IGNORED_PARAMETERS_MAX:
+        return False
+    meaningful = *_PROTOCOL_PARAMETERS, *_OWN_PARAMETERS, "after"
+    return not any(get_close_matches(name[:32].lower(), meaningful, cutoff=0.75) for name in others)
+
+
+def _backwards(params: dict[str, str]) -> tuple[int, int]:
+    """Parse a backward read into `before` and the number of messages, which is 0 for a whole page."""
+    if params.keys() & {"offset", "since", "live", "limit"} or params.get("view") == "edits":
+        raise BadRequest(400, "a read backwards takes only before=SEQ, last=COUNT and view=messages")
+    numbers = {name: _number(name, params[name].encode(), 2**53, least=1) for name in ("before", "last") if name in params}
+    return numbers.get("before", 2**53), numbers.get("last", 0)
 
 
 def restore_number(restore_id: str | None) -> int:
@@ -549,14 +592,16 @@ def described(state: MutationResult) -> HttpResponse:
 def read(request: Request, query: StreamReadQuery, page: StreamPage, cursor: int) -> HttpResponse:
     """Return the response to a plain GET or a long poll."""
     headers = [*_offset_headers(page), *_NO_PAGE]
+    if page.has_older:
+        headers.append((b"stream-before", b"%d" % page.messages[0].seq))
     if query.live:
         headers.append((b"stream-cursor", b"%d" % cursor))
     if query.live and not page.messages:
         return HttpResponse(204, [*headers, NO_STORE])
     version = page.upto, len(page.messages), page.state.properties.revision, page.upto >= page.state.head
     tag = b'"%d:%d:%d:%d%b"' % (*version, suffix_of(query.restore))
-    headers += [NO_STORE] if query.after == NOW else [(b"etag", tag), (b"cache-control", b"private, no-cache")]
-    if tag in request.headers.get(b"if-none-match", b""):
+    headers += [NO_STORE] if query.after == NOW or query.before else [(b"etag", tag), (b"cache-control", b"private, no-cache")]
+    if not query.before and tag in request.headers.get(b"if-none-match", b""):
         return HttpResponse(304, headers)
     return HttpResponse(200, [*headers, (b"content-type", _kind(page.state, query.view).encode())], body_of(page, query.view))
 

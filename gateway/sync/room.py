@@ -5,7 +5,7 @@
 2. To count (``unread_counts``), the room keeps the senders of its newest messages.
 3. A new revision may mean an edit, or that the session was deleted and begun again. The messages after it are therefore *held*
    until ``loading`` has looked. If there are too many, or some are missing, the room is reset and each place gets a row.
-4. An event is encoded once, for all places.
+4. An event is encoded once, for all places. A place that may not see all of it gets a row instead.
 """
 
 from __future__ import annotations
@@ -55,18 +55,40 @@ class Outlet(Protocol):
 class RoomPosition:
     """One stream's state in one room. While it `is_current`, the client has been told everything up to the room's head."""
 
-    __slots__ = ("is_capped", "is_current", "is_shown", "joined_at", "next_position", "outlet", "position", "room", "unread")
+    __slots__ = (
+        "hidden_upto",
+        "is_capped",
+        "is_current",
+        "is_shown",
+        "joined_at",
+        "next_position",
+        "outlet",
+        "position",
+        "room",
+        "unread",
+    )
 
     def __init__(self, outlet: Outlet, room: Room, joined_at: int) -> None:
         self.outlet = outlet
         self.room = room
         self.joined_at = joined_at  # A moment (``loading``). The first row must reflect all trims before it.
+        self.hidden_upto = 0  # The last seq that the member's grant hides.
         self.position = 0  # The read position for which `unread` is counted.
         self.next_position = 0  # The newest known read position.
         self.unread = 0
         self.is_capped = False
         self.is_current = False
         self.is_shown = False
+
+    @property
+    def counted_after(self) -> int:
+        """The seq after which messages are unread."""
+        return max(self.position, self.hidden_upto)
+
+    @property
+    def last_at_us(self) -> int:
+        """The time of the last message that the member may see, or 0."""
+        return self.room.last_at_us if self.hidden_upto < self.room.head else 0
 
     def tag(self, may_write: bool, is_actor: bool) -> int:
         """Return the tag of the place's row (``summary``)."""
@@ -81,12 +103,12 @@ class RoomPosition:
         flags += b'"closed":true,' if room.properties.closed else b""
         flags += b'"deleted":true,' if room.is_deleted else b""
         flags += b'"actor":true,' if is_actor else b""
-        last = room.last if room.first_seq <= room.head else events.NO_MESSAGE
+        last = room.last if max(room.first_seq, self.hidden_upto + 1) <= room.head else events.NO_MESSAGE
         return _ROW % (json_of(room.name), *self._numbers(), flags, b"true" if may_write else b"false", last)
 
     def _numbers(self) -> tuple[int, ...]:
         room = self.room
-        first_seq = min(room.first_seq, room.head + 1)
+        first_seq = min(max(room.first_seq, self.hidden_upto + 1), room.head + 1)
         return first_seq, room.head, room.properties.revision, room.properties.life, self.position, self.unread
 
 
@@ -183,14 +205,15 @@ class Room(CountedRoom):
 
     def missing_for(self, place: RoomPosition) -> int:
         """Return how many more senders a count for the place needs."""
-        return max(0, min(self.available_after(place.next_position), place.outlet.depth) - len(self.senders))
+        position = max(place.next_position, place.hidden_upto)
+        return max(0, min(self.available_after(position), place.outlet.depth) - len(self.senders))
 
     def count(self, place: RoomPosition) -> None:
         """Count with the known senders (rule 2)."""
         outlet = place.outlet
         before = place.position, place.unread, place.is_capped
         place.position = place.next_position
-        place.unread, place.is_capped = self.unread(outlet.member, place.position, outlet.depth)
+        place.unread, place.is_capped = self.unread(outlet.member, place.counted_after, outlet.depth)
         outlet.counted(place, before != (place.position, place.unread, place.is_capped))
 
     def hold(self) -> None:
@@ -245,10 +268,10 @@ class Room(CountedRoom):
         for seq in erased:
             if self.head - seq < len(self.senders):
                 self.senders[seq - self.head - 1] = None
-        newest_erased = max(erased, default=0)
+        newest_erased, oldest = max(erased, default=0), min(one.seq for one in edits)
         for place in self.places:
             if place.is_current:
-                place.outlet.offer(place, event)
+                place.outlet.offer(place, event if place.hidden_upto < oldest else None)
             is_affected = place.position < newest_erased and place.unread
             if last is not None or (is_affected and not place.is_current):
                 place.outlet.outdated(place)
@@ -288,10 +311,11 @@ class Room(CountedRoom):
         read_before = max(before, self.first_seq - 1)
         for place in self.places:
             outlet = place.outlet
-            if place.position <= before == read_before:
+            is_visible = place.hidden_upto <= before
+            if is_visible and place.position <= before == read_before:
                 place.unread += visible - sent_by.get(outlet.member, 0)
-            else:  # The position or a trim has overtaken this delivery.
-                place.unread += unread_among(senders[max(place.position, read_before) - before :], outlet.member)
+            else:  # The position, the grant or a trim has overtaken this delivery.
+                place.unread += unread_among(senders[max(place.counted_after, read_before) - before :], outlet.member)
             if place.is_current:
-                outlet.offer(place, prefix, events.unread_suffix(place.unread, place.is_capped))
+                outlet.offer(place, prefix if is_visible else None, events.unread_suffix(place.unread, place.is_capped))
         return True

@@ -167,20 +167,25 @@ class SyncStream:
     def _update(self, sessions: Collection[str]) -> None:
         """Join, leave or recount each of these sessions, as needed (rule 1)."""
         moment = self._rooms.now() if self._is_ready else self._opened_at
-        left = set()
+        withdrawn = set()
         for session in sessions:
             place = self._places.get(session)
             if not self._is_room(session):
                 if place is not None:
                     self._leave(place)
-                    left.add(place)
+                    withdrawn.add(place)
             elif place is None:
                 self._join(session, moment)
+            elif place.hidden_upto != (hidden_upto := self._access.hidden_upto(session)):
+                place.hidden_upto, place.next_position = hidden_upto, self._positions.known.of(session)
+                withdrawn.add(place)
+                self.outdated(place)
+                self._recount(place)
             elif place.next_position != (position := self._positions.known.of(session)):
                 place.next_position = position
                 self._recount(place)
-        if left:
-            self.output.withdraw(left)
+        if withdrawn:
+            self.output.withdraw(withdrawn)
 
     def _join(self, session: str, moment: int) -> None:
         try:
@@ -189,7 +194,7 @@ class SyncStream:
             self.fail(error)
             return
         self._places[place.room.name] = place
-        place.next_position = self._positions.known.of(session)
+        place.hidden_upto, place.next_position = self._access.hidden_upto(session), self._positions.known.of(session)
         self.output.unpaid_requests += 1 / REQUEST_ROOMS
         self._recount(place)
 
@@ -237,7 +242,7 @@ class SyncStream:
         return events.RESUMED if self._buckets else events.READY
 
     async def _send_all(self, is_shallow: bool) -> None:
-        places = sorted(self._places.values(), key=lambda place: (-place.room.last_at_us, place.room.name))
+        places = sorted(self._places.values(), key=lambda place: (-place.last_at_us, place.room.name))
         if is_resumable := self._buckets is not None and not self._cursor:
             places[EVENT_ROWS_MAX:] = sorted(places[EVENT_ROWS_MAX:], key=lambda place: summary.rank_of(place.room.name))
         for at in range(0, len(places), EVENT_ROWS_MAX):

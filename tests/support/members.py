@@ -19,8 +19,8 @@ BOUND_S = 5
 
 
 @contextlib.asynccontextmanager
-async def keyed_gateway(client: Callable[..., Client]) -> AsyncIterator[Gateway]:
-    gateway = Gateway(client=client, keys=[KEY_FILE])
+async def keyed_gateway(client: Callable[..., Client], **options: Any) -> AsyncIterator[Gateway]:
+    gateway = Gateway(client=client, keys=[KEY_FILE], **options)
     await gateway.open()
     try:
         yield gateway

@@ -10,6 +10,8 @@
    snapshot that is older than the trim. Any other reader ignores all snapshots.
 5. The deletion of a session revokes its grants (``session.grant_changes``). Such an *ending* has the key "ended" as well, so
    that a restore which undoes the deletion does not repeat it.
+6. Grants that begin after a seq are written as a revocation with two more keys: "grant" has their level, and "after" a seq for
+   each session. So a release that does not know them allows nothing, instead of the whole history.
 """
 
 from __future__ import annotations
@@ -17,10 +19,12 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, Final, Literal
+from itertools import batched
+from typing import Any, Final, Literal, NamedTuple
 
-from trilogue.actors.protocol.errors import InvalidSender, InvalidSession, UsageError
+from trilogue.actors.protocol.errors import InvalidRange, InvalidSender, InvalidSession, UsageError
 from trilogue.actors.protocol.ids import HIDDEN, RESERVED, check_sender, check_session
+from trilogue.actors.protocol.plain_numbers import plain_number
 
 GRANTS: Final = f"{RESERVED}grants/"
 MEMBER_BYTES_MAX: Final = 230
@@ -37,6 +41,40 @@ _REVOCATION: Final = b'{"revoke":'
 Level = Literal["read", "write"]
 """What a grant allows. "write" includes reading."""
 LEVELS: Final[tuple[Level, ...]] = "read", "write"
+AFTER_MAX: Final = 2**53 - 1
+
+
+class PartialGrant(NamedTuple):
+    """A grant that hides the messages up to the seq `after`, which is at least 1."""
+
+    level: Level
+    after: int
+
+
+Grant = Level | PartialGrant
+"""A bare level covers the session's whole history."""
+
+
+def level_in(grant: Grant) -> Level:
+    """Return what the grant allows."""
+    return grant if isinstance(grant, str) else grant.level
+
+
+def after_in(grant: Grant) -> int:
+    """Return the last seq that the grant hides, or 0."""
+    return 0 if isinstance(grant, str) else grant.after
+
+
+def common_part(one: Grant | None, other: Grant | None) -> Grant | None:
+    """Return the grant that allows only what both allow. None is no grant."""
+    if one is None or other is None:
+        return None
+    return grant_of(level_in(one) == level_in(other) == "write", max(after_in(one), after_in(other)))
+
+
+def shown(grant: Grant) -> str | dict[str, Any]:
+    """Return the form in which clients and HTTP list a grant."""
+    return grant if isinstance(grant, str) else grant._asdict()
 
 
 def grants_session(member: object) -> str:
@@ -59,14 +97,22 @@ def check_grantable(session: object) -> str:
     return name
 
 
-def level_of(write: object) -> Level:
-    """Return the level for the argument `write` of a grant. Raises `UsageError` unless that is a bool."""
+def grant_of(write: object, after: object = 0) -> Grant:
+    """Return the grant for the arguments `write` and `after`. Raises `UsageError` unless they are a bool and a seq."""
     if type(write) is not bool:
         raise UsageError(f"write={write!r:.40}: pass True or False")
-    return "write" if write else "read"
+    if type(after := plain_number(after)) is not int or not 0 <= after <= AFTER_MAX:
+        raise InvalidRange(f"after={after!r:.40}: pass the last seq that the member must not see, or 0")
+    level: Level = "write" if write else "read"
+    return PartialGrant(level, after) if after else level
 
 
-def change_bodies(changes: Mapping[str, Level | None]) -> list[bytes]:
+def level_of(write: object) -> Grant:
+    """Return the grant of a whole session."""
+    return grant_of(write)
+
+
+def change_bodies(changes: Mapping[str, Grant | None]) -> list[bytes]:
     """Return the messages that make these changes. None revokes, and comes first. Raises `InvalidSession`."""
     for session in changes:
         check_grantable(session)
@@ -84,10 +130,21 @@ def is_ending(body: bytes) -> bool:
     return "ended" in _fields_of(body)
 
 
-def changes_in(body: bytes) -> dict[str, Level | None]:
-    """Return the levels in a change or a snapshot. None stands for a revocation."""
-    fields = _fields_of(body)
-    return {session: level for level in (None, *LEVELS) for session in _sessions_in(fields.get(level or REVOKE))}
+def changes_in(body: bytes) -> dict[str, Grant | None]:
+    """Return the grants in a change or a snapshot. None stands for a revocation."""
+    return _changes_of(_fields_of(body))
+
+
+def _changes_of(fields: dict[str, Any]) -> dict[str, Grant | None]:
+    changes: dict[str, Grant | None] = {
+        session: level for level in (None, *LEVELS) for session in _sessions_in(fields.get(level or REVOKE))
+    }
+    match fields:
+        case {"grant": "read" | "write" as level, "after": list(seqs), "revoke": list(sessions)}:
+            for session, after in zip(sessions, seqs, strict=False):
+                if type(session) is str and session in changes and type(after) is int and 0 < after <= AFTER_MAX:
+                    changes[session] = PartialGrant(level, after)
+    return changes
 
 
 def is_revocation(session: str, body: bytes) -> bool:
@@ -95,12 +152,17 @@ def is_revocation(session: str, body: bytes) -> bool:
     return session.startswith(GRANTS) and body.startswith(_REVOCATION)
 
 
-def _bodies(levels: Mapping[str, Level | None], more: Mapping[str, int]) -> Iterator[bytes]:
+def _bodies(grants: Mapping[str, Grant | None], more: Mapping[str, int]) -> Iterator[bytes]:
+    def body(fields: dict[str, Any]) -> bytes:
+        return json.dumps({**fields, **more}, separators=(",", ":"), ensure_ascii=False).encode()
+
     for level in (None, *LEVELS):
-        sessions = [session for session, its_level in levels.items() if its_level == level]
-        for at in range(0, len(sessions), MESSAGE_SESSIONS_MAX):
-            fields = {level or REVOKE: sessions[at : at + MESSAGE_SESSIONS_MAX], **more}
-            yield json.dumps(fields, separators=(",", ":"), ensure_ascii=False).encode()
+        for sessions in batched((name for name, one in grants.items() if one == level), MESSAGE_SESSIONS_MAX, strict=False):
+            yield body({level or REVOKE: sessions})
+    for level in LEVELS:
+        seqs = {name: one.after for name, one in grants.items() if isinstance(one, PartialGrant) and one.level == level}
+        for sessions in batched(seqs, MESSAGE_SESSIONS_MAX, strict=False):
+            yield body({"grant": level, "after": [seqs[name] for name in sessions], REVOKE: sessions})
 
 
 class GrantTable:
@@ -109,7 +171,7 @@ class GrantTable:
     __slots__ = ("_changed", "_trimmed", "entries", "levels", "upto")
 
     def __init__(self, trimmed: int = 0) -> None:
-        self.levels: dict[str, Level] = {}
+        self.levels: dict[str, Grant] = {}
         self.upto = trimmed
         self.entries = 0  # The sessions that the messages name, counted each time.
         self._trimmed = trimmed
@@ -120,17 +182,16 @@ class GrantTable:
         self.upto += 1
         fields = _fields_of(body)
         changed: list[str] = []
-        for level in (None, *LEVELS):
-            sessions = [*_sessions_in(fields.get(level or REVOKE))]
-            self.entries += len(sessions)
-            for session in self._applicable(sessions, fields.get("upto")):
-                if self.levels.get(session) == level:
-                    continue
-                changed.append(session)
-                if level is None:
-                    del self.levels[session]
-                else:
-                    self.levels[sys.intern(session)] = level  # The members of a room share its name.
+        changes = _changes_of(fields)
+        self.entries += len(changes)
+        for session in self._applicable([*changes], fields.get("upto")):
+            if self.levels.get(session) == (grant := changes[session]):
+                continue
+            changed.append(session)
+            if grant is None:
+                del self.levels[session]
+            else:
+                self.levels[sys.intern(session)] = grant  # The members of a room share its name.
         return changed
 
     def copy(self) -> GrantTable:

@@ -120,8 +120,10 @@ export async function keepRow(tx, row, member, absentAt) {
   room.latestRevision = Math.max(room.latestRevision, row.revision)
   await keepPosition(tx, room, row, wasJoining)
   trim(tx, room, row.first_seq)
+  const isWidened = row.first_seq < room.firstSeq  // The grant now begins earlier.
+  room.firstSeq = row.first_seq
   extend(tx, room, row.last_seq)
-  if (row.last && isNews) {
+  if (row.last && (isNews || isWidened)) {
     if (!row.last.shortened) await keepMessage(tx, room, row.last, member)
     else if (row.last.seq >= (room.last?.seq ?? 0) && row.revision >= room.revision) room.last = row.last
   }

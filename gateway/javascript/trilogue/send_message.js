@@ -31,15 +31,15 @@ async function post(gateway, entry, signal) {
   })
   const seq = Number(response.headers.get("stream-next-offset"))
   if (!seq) throw new ForeignError(200)
-  return { seq, isNew: response.status === 200 }
+  return { seq, isAsSent: response.status === 200 && !response.headers.has("trilogue-rewritten") }
 }
 
-/** @param {Transaction} tx @param {EntryRecord} entry @param {{ seq: number, isNew: boolean }} ack @param {string} member */
-async function keepAck(tx, entry, { seq, isNew }, member) {
+/** @param {Transaction} tx @param {EntryRecord} entry @param {{ seq: number, isAsSent: boolean }} ack @param {string} member */
+async function keepAck(tx, entry, { seq, isAsSent }, member) {
   const message = { seq, sender: member, at: Date.now(), values: [entry.value], headers: { [ID_HEADER]: entry.id } }
   await changeRoom(tx, queueOf(entry), async room => {
-    if (isNew) await keepMessage(tx, room, { ...message, isProvisional: true }, member)
-    else await markSent(tx, room, seq, entry.id)  // It was stored some time ago, and may have been erased since.
+    if (isAsSent) await keepMessage(tx, room, { ...message, isProvisional: true }, member)
+    else await markSent(tx, room, seq, entry.id)  // It was rewritten, or stored some time ago and perhaps erased since.
   })
   if (await getEntry(tx, entry.id)) await deliver(tx, entry, { seq })
 }

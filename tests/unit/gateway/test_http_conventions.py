@@ -310,7 +310,7 @@ async def test_a_waiting_request_ends_when_its_connection_closes(system, method,
         one = bearer(connections_max=1)
         waiting = http(method, path, {"amount": 1} if path.endswith("add") else b"", prefer="wait=120", **one)
         await asyncio.wait([waiting.task], timeout=0.5)
-        following = http("GET", "me?live=1" if "live" in path else "me", **one)
+        following = http("HEAD", "stream/s?offset=now&live=sse", **one) if "live" in path else http("GET", "me", **one)
         assert not (await asyncio.wait([waiting.task, following.task], timeout=0.5))[0]
         await asyncio.wait_for(asyncio.gather(waiting.leave().task, following.task), SOON_S)
         assert following.status == 200

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from trilogue.actors.protocol.format import grants
-from trilogue.actors.protocol.format.grants import GrantTable, change_bodies, grants_session
+from trilogue.actors.protocol.format.grants import GrantTable, PartialGrant, change_bodies, grants_session
 from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation
 
 pytestmark = pytest.mark.quick
@@ -26,11 +26,11 @@ def test_interleaved_and_abandoned_compactions_change_no_grant(seed, monkeypatch
     monkeypatch.setattr(grants, "MESSAGE_SESSIONS_MAX", 2)
     choices, model, log, trimmed = random.Random(seed), {}, [], 0
     compactions: list[tuple[int, list[bytes]]] = []
-    follower = GrantTable()
+    follower, partial = GrantTable(), [PartialGrant("read", 3), PartialGrant("write", 3), PartialGrant("write", 7)]
     for _ in range(400):
         step = choices.random()
         if step < 0.35:
-            session, level = choices.choice("abcdefg"), choices.choice(["read", "write", None])
+            session, level = choices.choice("abcdefg"), choices.choice(["read", "write", None, *partial])
             model[session] = level
             log += change_bodies({session: level})
         elif step < 0.45:

@@ -1,0 +1,162 @@
+"""Runs a program's check (`Gateway(before_write=…)`) on what members write. Rules:
+
+1. The check gets each message, edit and signal after the member's rights are confirmed. A batch is stored only if all pass.
+2. Only returned bytes are written. `TerminalError` is a refusal. Any other outcome is a failure, which clients retry.
+3. A plain function runs in a thread, which cannot be ended. It keeps its place until it returns, and one member has only a few
+   places. So a member whose message makes the check hang delays no other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import threading
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any, Final, Literal
+from weakref import WeakValueDictionary
+
+from trilogue.actors.protocol.errors import TerminalError, UsageError
+from trilogue.actors.protocol.format.body_forms import BodyForm
+from trilogue.actors.protocol.format.headers import unpack_headers
+from trilogue.actors.protocol.provenance import values_of
+from trilogue.actors.protocol.sequencing.mutations import REPLACE, Mutation
+from trilogue.durable.workers.calls.step_threads import ThreadJob
+from trilogue.gateway.responses import JSON, RETRY_SOON, BadRequest, ProblemType, value_of
+
+logger = logging.getLogger(__name__)
+
+RUNNING_MAX: Final = 256
+MEMBER_RUNNING_MAX: Final = 8
+REASON_CHARACTERS_MAX: Final = 1_000
+
+
+@dataclass(frozen=True, slots=True)
+class Draft:
+    """What a member wants to write, as the gateway's `before_write` gets it.
+
+    Attributes:
+        member: The name in the member's token. It becomes the sender, also of a rewritten message.
+        session: The session's name.
+        body: The bytes that would be stored. A posted JSON array is here without its outer brackets.
+        kind: "message", "edit" for the new body of a message, or "signal" for a value that is passed on but not stored.
+        content_type: The type that the member has declared.
+        headers: A new message's headers. A check can refuse them, but not change them.
+    """
+
+    member: str
+    session: str
+    body: bytes
+    kind: Literal["message", "edit", "signal"] = "message"
+    content_type: str = JSON
+    headers: Mapping[str, str] = field(default_factory=dict)
+
+    @property
+    def values(self) -> list[Any]:
+        """The JSON values in the body, of which there may be several. A body that is not JSON gives its text instead."""
+        text = self.body.decode(errors="replace")
+        return values_of(text, BodyForm.POSTED) or [text]
+
+
+Check = Callable[[Draft], bytes | Awaitable[bytes]]
+
+
+def check_callable(check: object) -> None:
+    """Raise `UsageError` unless `check` can be called with one draft."""
+    try:
+        inspect.signature(check).bind(None)  # type: ignore[arg-type]
+    except TypeError:
+        raise UsageError("before_write must be a function that takes one Draft, and returns the body to store") from None
+    except ValueError:  # It has no known signature.
+        pass
+
+
+class Checker:
+    """Runs one check in one event loop, with `timeout_s` for each draft."""
+
+    def __init__(self, check: Check, timeout_s: float) -> None:
+        self._check = check
+        self._is_async = inspect.iscoroutinefunction(check) or inspect.iscoroutinefunction(type(check).__call__)
+        self._timeout_s = timeout_s
+        self._places = asyncio.Semaphore(RUNNING_MAX)
+        self._member_places = WeakValueDictionary[str, asyncio.Semaphore]()
+
+    async def checked(self, mutation: Mutation, member: str) -> Mutation:
+        """Return the mutation with the bodies that the check returns. Raises `BadRequest`."""
+        kind: Literal["message", "edit"] = "edit" if mutation.action == REPLACE else "message"
+        draft = Draft(member, mutation.session, b"", kind, mutation.content_type)
+
+        async def passed(body: bytes, headers: bytes) -> bytes:
+            return await self.body_for(replace(draft, body=body, headers=unpack_headers(headers)))
+
+        if mutation.body is not None:
+            return mutation._replace(body=await passed(mutation.body, mutation.headers))
+        return mutation._replace(batch=[(await passed(body, headers), headers) for body, headers in mutation.batch])
+
+    async def body_for(self, draft: Draft) -> bytes:
+        """Return what to write in place of the draft's body. Raises `BadRequest` (rule 2)."""
+        running = asyncio.create_task(self._run(draft))
+        try:
+            await asyncio.wait([running], timeout=self._timeout_s)  # Not `wait_for`: a check may ignore its cancellation.
+        except asyncio.CancelledError:
+            running.cancel()
+            raise
+        if running.cancel() or running.cancelled():
+            raise _failure(draft, f"has not returned within {self._timeout_s:g} s")
+        outcome = running.result()
+        if isinstance(outcome, TerminalError):
+            reason = str(outcome)[:REASON_CHARACTERS_MAX] or "the application has refused this message"
+            raise BadRequest(422, reason, kind=ProblemType.MESSAGE_REFUSED)
+        if isinstance(outcome, BaseException):
+            raise _failure(draft, "has raised an error", outcome)
+        return _valid_body(draft, outcome)
+
+    async def _run(self, draft: Draft) -> object:
+        """Return the check's result or error."""
+        async with self._member_places.setdefault(draft.member, asyncio.Semaphore(MEMBER_RUNNING_MAX)), self._places:
+            try:
+                result = self._check(draft) if self._is_async else await self._in_thread(draft)
+                return await result if inspect.isawaitable(result) else result
+            except (Exception, SystemExit) as error:
+                return error
+
+    async def _in_thread(self, draft: Draft) -> Any:
+        job = ThreadJob(partial(self._check, draft))
+
+        def run() -> None:
+            job.run()
+            job.ended.set_result(None)
+
+        threading.Thread(target=run, name="trilogue-check", daemon=True).start()  # A pool's hung thread would block the exit.
+        try:
+            await asyncio.wrap_future(job.ended)
+        except asyncio.CancelledError:
+            await asyncio.wrap_future(job.ended)  # Keep the place (rule 3).
+            raise
+        return job.take()
+
+
+def _valid_body(draft: Draft, returned: object) -> bytes:
+    if not isinstance(returned, bytes):
+        raise _failure(
+            draft, f"has returned {type(returned).__name__}: return draft.body or other bytes, or raise TerminalError"
+        )
+    if returned == draft.body:
+        return returned
+    if not (body := returned.strip() if draft.content_type == JSON else returned):
+        raise _failure(draft, "has returned an empty body: to refuse a message, raise TerminalError")
+    if draft.content_type == JSON:
+        try:
+            value_of(body if draft.kind == "signal" else b"[%b]" % body)
+        except BadRequest as error:
+            raise _failure(draft, f"has rewritten JSON, but {error}") from None
+    return body
+
+
+def _failure(draft: Draft, what: str, error: BaseException | None = None) -> BadRequest:
+    """Log the cause, which may reveal the program's internals, and return the member's error."""
+    logger.error("before_write %s (member %r, session %r, %s)", what, draft.member, draft.session, draft.kind, exc_info=error)
+    detail = "the application could not check this message: send it again"
+    return BadRequest(503, detail, RETRY_SOON, kind=ProblemType.CHECK_FAILED)

@@ -1,0 +1,158 @@
+"""Applies a member's appends, batches, edits, creations and deletions. Rules:
+
+1. Rights are confirmed first, and then the program's check runs (``checks``), if there is one.
+2. A check may answer differently for a retry. So before its refusal or failure is reported, the system is asked whether the
+   request is stored already. If so, the member gets the original's ack (``rewrites``).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from trilogue.actors.protocol.errors import MessageTooLarge, VersionMismatch
+from trilogue.actors.protocol.ids import POSITIONS
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.sequencing.mutations import (
+    ANY,
+    APPEND,
+    CREATE,
+    DELETE,
+    Mutation,
+    MutationOutcome,
+    MutationResult,
+    split_number,
+)
+from trilogue.client.commits.unfinished_work import check_deletable
+from trilogue.client.connection.queries import SEQ_MAX
+from trilogue.client.outbox.outbox import check_size
+from trilogue.client.parts import ClientParts
+from trilogue.gateway.auth.authentication import AdmittedRequest
+from trilogue.gateway.calls.actor_calls import ActorRoutes
+from trilogue.gateway.responses import BadRequest, HttpResponse, problem
+from trilogue.gateway.sessions import batches, rewrites, streams
+from trilogue.gateway.sessions.checks import Checker
+
+
+class Writer:
+    """Writes with one client. `system_token` returns the system's current token."""
+
+    def __init__(
+        self, parts: ClientParts, actors: ActorRoutes, checker: Checker | None, system_token: Callable[[], str], limits: Limits
+    ) -> None:
+        self._parts = parts
+        self._actors = actors
+        self._checker = checker
+        self._system_token = system_token
+        self._limits = limits
+        self._gaps: set[int] = set()  # hashes of recent requests that were refused for skipping a Producer-Seq
+
+    def forget_gaps(self) -> None:
+        """Call this regularly."""
+        self._gaps.clear()
+
+    async def write(self, call: AdmittedRequest, sent: Mutation, producer: str, restore: int) -> HttpResponse:
+        """Apply the mutation, and return the response. Raises `BadRequest` or `TrilogueError`."""
+        member = call.rights.name
+        await call.access.check(sent._replace(closes=False))
+        if sent.if_head != ANY:
+            streams.check_condition(call.request, restore)
+        if sent.headers:
+            check_size(sent.size_bytes, self._limits)
+        if sent.session.startswith(POSITIONS):
+            return problem(403, "positions are changed by POST /v1/read")
+        await self._actors.check_change(call.rights, sent)
+        try:
+            mutation = await self._checked(sent, member, producer)
+        except BadRequest:
+            if (earlier := await self._earlier_result(sent, member, producer)) is None:
+                raise
+            return _response(sent, earlier, producer)
+        call.access.check_unchanged()
+        if mutation.action == CREATE:
+            created = await self._parts.mutations.create(mutation, member)
+            if created.outcome != MutationOutcome.OVERTAKEN:
+                return streams.changed(mutation, created)
+        is_rewritten = mutation is not sent
+        if mutation.closes and not call.rights.may("trim")(mutation.session):
+            life = await self._parts.mutations.created_life(mutation.session, member) if mutation.action == APPEND else None
+            if life is None:
+                return problem(403, f"{member} has not created this session: closing it needs the right to trim")
+            mutation = mutation._replace(life=life)
+        result = await self._submit(mutation, member, producer)
+        stored_type = result.properties.content_type
+        if result.outcome == MutationOutcome.OTHER_TYPE and streams.fits_type(mutation.content_type, stored_type):
+            result = await self._submit(mutation._replace(content_type=stored_type), member, producer)
+        if result.outcome == MutationOutcome.GAP:
+            await self._delay_repeated_gap(hash((member, mutation.session, producer, mutation.n, result.last_n)))
+        if result.outcome == MutationOutcome.OTHER_BODY and is_rewritten:
+            result = await self._earlier_result(sent, member, producer) or result
+        elif result.outcome == MutationOutcome.OTHER_BODY:
+            result = await self._compared(sent, result, member, producer)
+        response = _response(mutation, result, producer)
+        if is_rewritten and result.outcome == MutationOutcome.DONE:
+            return response._replace(headers=[*response.headers, (rewrites.REWRITTEN.encode(), b"true")])
+        return response
+
+    async def _checked(self, sent: Mutation, member: str, producer: str) -> Mutation:
+        """Return `sent` itself unless the check rewrites it."""
+        if self._checker is None or (sent.body is None and not sent.batch):
+            return sent
+        mutation = await self._checker.checked(sent, member)
+        if (mutation.body, mutation.bodies) == (sent.body, sent.bodies):
+            return sent
+        if producer:
+            mutation = rewrites.marked(mutation, rewrites.mark_of(sent, member, producer, self._system_token()))
+        try:
+            check_size(mutation.size_bytes, self._limits)
+        except MessageTooLarge as error:
+            raise BadRequest(413, f"the application has rewritten the message, and now {error}") from None
+        return mutation
+
+    async def _earlier_result(self, sent: Mutation, member: str, producer: str) -> MutationResult | None:
+        """Return the result that the request gets because of an earlier one, or None if it would be new (rule 2)."""
+        if sent.action == CREATE:
+            state = await self._parts.mutations.look(sent.session)
+            exists = state.properties.content_type or state.properties.closed
+            return state._replace(outcome=MutationOutcome.EXISTS) if exists else None
+        if not producer:
+            return None
+        result = await self._submit(sent._replace(if_head=SEQ_MAX), member, producer)  # No session ends there.
+        if result.outcome == MutationOutcome.OTHER_BODY:
+            return await self._compared(sent, result, member, producer)
+        return result if result.outcome in (MutationOutcome.DUPLICATE, MutationOutcome.STALE) else None
+
+    async def _compared(self, sent: Mutation, other: MutationResult, member: str, producer: str) -> MutationResult:
+        """Turn the system's OTHER_BODY into DUPLICATE if the stored messages were rewritten from those of `sent`."""
+        count = len(sent.bodies)
+        if not other.seq and count and not other.properties.closed and self._checker is not None:
+            raise VersionMismatch("a SessionActor is too old to find the original of a checked message")
+        if not (other.seq and count) or (sent.batch and split_number(other.last_n)[1] != count - 1):
+            return other
+        stored = await self._parts.history.left(sent.session, other.seq - 1, other.seq - 1 + count)
+        is_same = rewrites.are_rewritten_from(stored, rewrites.mark_of(sent, member, producer, self._system_token()))
+        return other._replace(outcome=MutationOutcome.DUPLICATE) if is_same else other
+
+    async def _submit(self, mutation: Mutation, sender: str, producer: str) -> MutationResult:
+        if mutation.action == DELETE:
+            await check_deletable(self._parts, mutation.session)
+            return await self._parts.grants.delete_with_grants(mutation, sender)
+        mutations = self._parts.mutations
+        return await (mutations.of_producer(mutation, sender, producer) if producer else mutations.once(mutation, sender))
+
+    async def _delay_repeated_gap(self, gap: int) -> None:
+        """Slow down a producer that repeats the same out-of-order Producer-Seq, as it may after a session is recreated."""
+        if gap in self._gaps:
+            await asyncio.sleep(self._limits.http_repeated_gap_ms / 1000)
+        elif len(self._gaps) < self._limits.http_connections_max:
+            self._gaps.add(gap)
+
+
+def _response(mutation: Mutation, result: MutationResult, producer: str) -> HttpResponse:
+    if mutation.batch:
+        return batches.stored(mutation, result)
+    if result.outcome == MutationOutcome.OTHER_LIFE:
+        return streams.missing(result)
+    if result.outcome == MutationOutcome.OTHER_BODY:
+        result = result._replace(seq=0)  # A refusal shows the session's end.
+    return streams.changed(mutation, result, producer)

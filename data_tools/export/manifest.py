@@ -118,6 +118,8 @@ class Round:
         restore: The id of the system's last restore, if it had one.
         closing: In the last round, the system's `MoveState.closing`.
         key_files: They hold the idempotency keys (``keys``).
+        keys_listed_us: The `began_us` of the run that has written those files.
+        marks: For each partition, a `Mark` from before the run has read it (``changes``).
     """
 
     began_us: int
@@ -125,6 +127,8 @@ class Round:
     closing: str = ""
     key_files: tuple[str, ...] = ()
     retention: RetentionPolicy = field(default_factory=RetentionPolicy)
+    keys_listed_us: int = 0
+    marks: tuple[tuple[int, int], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -151,7 +151,7 @@ class PatternSubscription:
         raise StopAsyncIteration
 
     async def batch(self) -> list[Message]:
-        """Wait for a message, and return it together with those that have arrived after it, up to about a thousand.
+        """Wait for a message, and return it together with some that have arrived after it, typically up to a thousand.
 
         Raises `StopAsyncIteration` at the end.
         """

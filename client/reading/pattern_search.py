@@ -11,7 +11,7 @@ from heapq import merge
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.delivery.pattern_pages import LogPosition, RemovedMessages
-from trilogue.actors.protocol.format.records import messages_of_all
+from trilogue.actors.protocol.format.records import messages_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.connection.links import Links
@@ -58,7 +58,7 @@ async def _last_messages(source: PatternSource, last: int, count: int) -> list[M
         window = deque[Message](maxlen=count - len(found))
         above = max(expired, last - frames)
         async for page in source.stored(LogSpan(LogPosition(above), last)):
-            window += messages_of_all(run for *_, run in page.entries if not isinstance(run, RemovedMessages))
+            window += (one for *_, run in page.entries if not isinstance(run, RemovedMessages) for one in messages_of(run))
         found = [*window, *found]
         last = above
         frames = min(2 * frames, WINDOW_FRAMES_MAX)

@@ -29,6 +29,7 @@ from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import respond_later
 from trilogue.actors.protocol.delivery.pattern_index import PatternIndex
 from trilogue.actors.protocol.delivery.pattern_pages import FilterKey, PageBuilder, PageQuery, page_for
+from trilogue.actors.protocol.delivery.slotted_runs import SlottedCache
 from trilogue.actors.protocol.errors import InvalidRange, Unavailable
 from trilogue.actors.protocol.format.marks import Mark
 from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, KIND, SESSION, TRIM, Run
@@ -92,6 +93,7 @@ class Followers:
         self._loop = asyncio.get_running_loop()
         self._index = PatternIndex[asyncio.Event](partition.log.committed)
         self._index_of_changes = PatternIndex[asyncio.Event](partition.log.committed)
+        self._slotted = SlottedCache()
         self._turns = _Turns(0)
         self._costly_turns = _Turns(100 / self._limits.principal_time_percent - 1)
         self._requests = Counter[object]()  # by the token's name, or by connection for the system's own token
@@ -179,7 +181,7 @@ class Followers:
         deadline = self._loop.time() + self._limits.feed_wait_ms / 1000
         filters = query.key
         index = self._index if query.changes is None else self._index_of_changes
-        builder = PageBuilder(query, lambda: thread_time() < began_s + SLICE_S)
+        builder = PageBuilder(query, lambda: thread_time() < began_s + SLICE_S, self._slotted)
         while True:
             builder.pass_over(index.skip(filters, builder.position))
             may_serve = await self._await_turn(connection, builder.position.frame, turns)

@@ -11,6 +11,7 @@
    on as it is if the page takes all of it. Otherwise its runs are selected in bulk. Only those of revised sessions, and
    those in which a page begins or ends, are handled one by one.
 7. If a reader asks for changes, a store's pages also have the edits and removals (``pattern_changes``).
+8. The shares of a reader divide the work of decoding a frame or a chunk, too (``slotted_runs``).
 """
 
 from __future__ import annotations
@@ -25,12 +26,14 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition, PageChange, changes_in
+from trilogue.actors.protocol.delivery.slotted_runs import Outline, SlottedCache, SlottedRuns
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.records import (
     BODIES,
     EDIT,
     GONE,
     KIND,
+    RUN,
     SESSION,
     Run,
     TrimmedRun,
@@ -155,6 +158,17 @@ def places_of(runs: Runs, passed: int) -> list[int]:
     return [*accumulate(counts, initial=passed)]
 
 
+def outline_of(runs: Runs, kinds: Iterable[int] = (RUN,)) -> Outline:
+    """Return the outline of consecutive runs. `kinds` are those of the records that they come from."""
+    runs = _visible(runs)
+    trimmed = frozenset(run[SESSION] for run in runs if run[KIND] == GONE)
+    return Outline(pack_records([*runs]), [*map(_session_of, runs)], places_of(runs, 0), trimmed, frozenset(kinds))
+
+
+def _outline_of_chunk(packed: bytes) -> Outline:
+    return outline_of(unpack_arrays(packed))
+
+
 def unpacked_entries(entries: Iterable[Sequence[Any]]) -> Iterator[tuple[int, int, Any]]:
     """Yield the entries of a page, with each packed run as a `Run` in an entry of its own."""
     for frame, passed, item in entries:
@@ -272,8 +286,9 @@ class PageBuilder:
     the bytes of consecutive packed runs, `ScatteredRuns`, or a `PageChange`.
     """
 
-    def __init__(self, query: PageQuery, has_time: Callable[[], bool]) -> None:
+    def __init__(self, query: PageQuery, has_time: Callable[[], bool], cache: SlottedCache | None = None) -> None:
         """The page ends early once `has_time` returns False."""
+        self._cache = cache
         self.position = query.position
         self.has_time = has_time
         self.entries: list[tuple[int, int, Run | RemovedMessages | PageChange | ScatteredRuns | bytes]] = []
@@ -312,17 +327,28 @@ class PageBuilder:
 
     def _passing(self, sessions: set[str]) -> set[str]:
         """Return the sessions that pass the filters, which may be internal ones."""
-        for one in self._globs:
-            sessions = one.matching(sessions)
+        sessions = self._matching(sessions)
         if self._query.slots is not None:
             first, end = self._query.slots
             sessions = {session for session in sessions if first <= slot_of(session) < end}
         return sessions
 
+    def _matching(self, sessions: set[str]) -> set[str]:
+        """Like `_passing`, whatever their slots."""
+        for one in self._globs:
+            sessions = one.matching(sessions)
+        return sessions
+
+    def slotted(self, records: bytes | memoryview, outline: Callable[[bytes], Outline]) -> SlottedRuns | None:
+        """Return packed records in the form that is fastest for a share, or None if the page has no use for that."""
+        if self._query.slots is None or self._cache is None or self._is_costly:
+            return None
+        return self._cache.get(bytes(records), outline)
+
     def add(
         self,
         upto: int,
-        runs: Runs,
+        runs: Runs | SlottedRuns,
         current: Current = _unchanged,
         revised: RevisedAmong = _none_revised,
         records: Iterable[object] = (),
@@ -392,7 +418,8 @@ class PageBuilder:
                 self.position = LogPosition(frame, max(start, skip))
                 return False
             is_first = False
-            if not is_costly:
+            slotted = self.slotted(chunk.runs, _outline_of_chunk)
+            if slotted is None and not is_costly:
                 sessions = {*msgpack.unpackb(chunk.sessions)}
                 if not (passing := self._passing(sessions)):
                     continue
@@ -400,13 +427,13 @@ class PageBuilder:
                     self.entries.append((frame, start, chunk.runs))
                     self.size_bytes += size_bytes
                     continue
-            if self._add_runs(unpack_arrays(chunk.runs), start, b"", _unchanged, _none_revised) is None:
+            if self._add_runs(slotted or unpack_arrays(chunk.runs), start, b"", _unchanged, _none_revised) is None:
                 return False
         self.position = LogPosition(upto, max(0, skip - counted))
         return True
 
     def _add_runs(
-        self, runs: Runs, counted: int, packed: bytes | memoryview, current: Current, revised: RevisedAmong
+        self, runs: Runs | SlottedRuns, counted: int, packed: bytes | memoryview, current: Current, revised: RevisedAmong
     ) -> int | None:
         """Add runs to the page. If the page ends among them, set `position` and return None.
 
@@ -414,6 +441,11 @@ class PageBuilder:
         `counted` plus the messages in these runs.
         """
         frame, skip = self.position
+        if isinstance(runs, SlottedRuns):
+            if (end := self._add_slotted(runs, counted, current, revised)) is None:
+                return counted + runs.places[-1]
+            self.position = LogPosition(frame, max(end, skip))
+            return None
         if _has_hidden(map(_session_of, runs)):
             runs, packed = _visible(runs), b""
         places = places_of(runs, counted)
@@ -421,7 +453,7 @@ class PageBuilder:
         begin = max(0, bisect_right(places, skip) - 1)
         for first in range(begin, len(runs), step):
             if first > begin and not self.has_time():
-                end: int | None = places[first]
+                end = places[first]
             else:
                 some = runs[first : first + step]
                 whole = packed if len(some) == len(runs) else b""
@@ -441,8 +473,38 @@ class PageBuilder:
         if len(passing) < len(distinct):
             mask = [*map(passing.__contains__, sessions)]
             runs, starts, ends, packed = [*compress(runs, mask)], [*compress(starts, mask)], [*compress(ends, mask)], b""
+        return self._add_selected(runs, starts, ends, packed, current, revised(passing))
+
+    def _add_slotted(self, slotted: SlottedRuns, counted: int, current: Current, revised: RevisedAmong) -> int | None:
+        """Like `_add_passing`. The runs stay packed unless one of them needs `current`."""
+        assert self._query.slots is not None
+        places, skip = slotted.places, self.position.passed
+        own = slotted.indexes_in(*self._query.slots)
+        del own[: bisect_left(own, bisect_right(places, skip - counted) - 1)]
+        sessions = [*map(slotted.sessions.__getitem__, own)]
+        if len(passing := self._matching(distinct := {*sessions})) < len(distinct):
+            own = [*compress(own, map(passing.__contains__, sessions))]
+        if not own:
+            return None
+        runs: list[Any] = [*map(slotted.runs.__getitem__, own)]
+        starts, ends = [counted + places[k] for k in own], [counted + places[k + 1] for k in own]
+        is_plain = not (changed := revised(passing)) and starts[0] >= skip and passing.isdisjoint(slotted.trimmed)
+        if is_plain and (count := self._add_packed(runs, starts, ends, b"")):
+            return starts[count] if count < len(runs) else None
+        return self._add_selected(unpack_arrays(pack_records(runs)), starts, ends, b"", current, changed)
+
+    def _add_selected(
+        self,
+        runs: Runs,
+        starts: list[int],
+        ends: list[int],
+        packed: bytes | memoryview,
+        current: Current,
+        changed: Collection[str],
+    ) -> int | None:
+        """Like `_add_passing`, for runs that pass. `changed` has their revised sessions."""
         singly: list[int] = []  # The indexes of the runs that need `current`.
-        if (changed := revised(passing)) or GONE in map(_kind_of, runs):
+        if changed or GONE in map(_kind_of, runs):
             singly = [k for k, run in enumerate(runs) if run[KIND] == GONE or run[SESSION] in changed]
         if runs and starts[0] < self.position.passed and 0 not in singly[:1]:
             singly.insert(0, 0)

@@ -61,7 +61,8 @@ async def test_the_lag_is_the_age_of_the_oldest_message_that_the_program_has_not
     saved, lags = messages.cursor, {}
     assert await messages.lag_s() == about(30), "the reader has fetched them, but the program is stuck"
     for _ in range(3):
-        lags[(await anext(messages)).body] = await messages.lag_s()
+        message = await anext(messages)
+        lags[message.body] = await messages.lag_s()
     assert lags == {b"a": about(30), b"b": about(10), b"c": 0}
     await messages.aclose()
     await asyncio.sleep(5)

@@ -13,8 +13,10 @@ from trilogue.actors.protocol.delivery import pattern_pages
 from trilogue.actors.protocol.delivery.feeds import Feeds, WorkerSlot
 from trilogue.actors.protocol.delivery.pattern_index import PatternIndex
 from trilogue.actors.protocol.delivery.pattern_pages import LogPosition, PageBuilder, PageQuery, RemovedMessages, gap_of
+from trilogue.actors.protocol.delivery.slotted_runs import SlottedCache
 from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.actors.protocol.format.records import GONE, RUN, Run, TrimmedRun, part_of
+from trilogue.actors.protocol.format.records import GONE, RUN, Run, TrimmedRun, pack_records, part_of
+from trilogue.actors.protocol.ids import SLOTS, slot_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
 pytestmark = pytest.mark.quick
@@ -25,7 +27,8 @@ SESSIONS = "chat-a", "chat-b", "other", "$trilogue/alarms/x", "$trilogue/commits
 class World:
     """One partition. `frames[k]` has the runs of frame k + 1, and `gone` the (session, seq) of all trimmed messages."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, slots: tuple[int, int] | None = None) -> None:
+        self.slots, self.cache = slots, SlottedCache()
         self.random, self.now_ms = random.Random(seed), 0
         self.frames: list[list[Run | TrimmedRun]] = []
         self.feeds, self.heads = Feeds(0, DEFAULT_LIMITS), Counter[str]()
@@ -70,15 +73,17 @@ class World:
         def revised(sessions: set[str]) -> set[str]:
             return {name for name in sorted(sessions) if self.random.random() < 0.4}
 
-        query = PageQuery(position, [["*"], ["chat-*", "$*", "~*"]], self.random.choice((1, 500, 10_000)))
-        builder = PageBuilder(query, lambda: self.random.random() < 0.95)
+        query = PageQuery(position, [["*"], ["chat-*", "$*", "~*"]], self.random.choice((1, 500, 10_000)), None, self.slots)
+        builder = PageBuilder(query, lambda: self.random.random() < 0.95, self.cache)
         builder.pass_over(self.index.skip(query.key, position))
         self.served["skipped"] += builder.position != position
         self.index.add(query.key, "reader")
         self.index.remove(query.key, "reader", self.now_ms)
         is_fed = self.feeds.fill(builder, len(self.frames), self.now_ms, may_serve=self.random.random() < 0.9)
         for number in () if is_fed else range(builder.position.frame + 1, len(self.frames) + 1):
-            if not builder.add(number, self.frames[number - 1], current, revised) or self.random.random() < 0.2:
+            runs = self.frames[number - 1]
+            slotted = builder.slotted(pack_records(runs), lambda packed: pattern_pages.outline_of(msgpack.unpackb(packed)))
+            if not builder.add(number, slotted or runs, current, revised) or self.random.random() < 0.2:
                 break
         for *_, entry in builder.entries:
             self.served["feed" if is_fed else "store"] += 1
@@ -113,12 +118,15 @@ def read_part_of_a_page(world: World, position: LogPosition, got: dict[str, int]
 
 
 @pytest.mark.guarantee("G17")
-def test_every_message_is_delivered_once_in_order_or_reported_as_a_gap(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("slots", [None, (0, SLOTS), (slot_of("chat-a"), slot_of("chat-a") + 1)], ids=str)
+def test_every_message_is_delivered_once_in_order_or_reported_as_a_gap(monkeypatch: pytest.MonkeyPatch, slots) -> None:
     """This holds whether a page comes from the feed or from a store."""
     served = Counter[str]()
     for seed in range(60):
         monkeypatch.setattr(pattern_pages, "CHUNK_RUNS_MAX", 1 + seed % 4)
-        world, position, got = World(seed), LogPosition(), {"chat-a": 0, "chat-b": 0}
+        world, position, got = World(seed, slots), LogPosition(), {"chat-a": 0}
+        if slots in (None, (0, SLOTS)):
+            got["chat-b"] = 0
         for _ in range(100):
             [event] = world.random.choices((world.commit, world.trim_and_compact, world.idle, world.take_over), (20, 2, 1, 1))
             event()
@@ -128,8 +136,8 @@ def test_every_message_is_delivered_once_in_order_or_reported_as_a_gap(monkeypat
             position = read_part_of_a_page(world, position, got)
         assert got == {name: world.heads[name] for name in got}, f"seed {seed}"
         served += world.served
-    assert min(served["bytes"], served["Run"], served["feed"], served["store"], served["skipped"]) > 200
-    assert served["ScatteredRuns"] > 10
+    assert min(served["bytes"], served["Run"], served["feed"], served["store"], served["skipped"]) > (100 if slots else 200)
+    assert served["ScatteredRuns"] > (3 if slots else 10)
 
 
 def test_workers_and_pattern_readers_get_the_same_runs_of_a_large_commit() -> None:

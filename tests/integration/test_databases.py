@@ -1,18 +1,13 @@
-"""The manual's recipes for Django and SQLAlchemy, on Debian's PostgreSQL with its default settings."""
+"""The manual's recipes for Django and SQLAlchemy, on a PostgreSQL with its default settings."""
 
-import os
 import re
-import shutil
-import subprocess
-import tempfile
 from contextlib import closing
-from pathlib import Path
 
 import pytest
 
-from local_system.ports import unused_port
 from local_system.scripts import Scripts
 from manual import block_with
+from postgres_server import postgres_server
 
 pytestmark = [pytest.mark.part("programs"), pytest.mark.long]
 
@@ -50,25 +45,8 @@ with launch(in_process=True, data="data", allow_tmpfs=True), app.start(), SyncCl
 
 @pytest.fixture
 def postgres():
-    """Yield a new server's port, and a function that runs `pg_ctl` on it."""
-    program = max(Path("/usr/lib/postgresql").glob("*/bin/pg_ctl"), default=None)
-    if program is None:
-        pytest.skip("NOT TESTED: databases. They require Debian's package postgresql")
-    user, port = "postgres" if os.geteuid() == 0 else None, unused_port()
-    with tempfile.TemporaryDirectory() as folder:
-
-        def control(*words):
-            environment = os.environ | {"PGPORT": str(port)}
-            subprocess.run([program, "-sD", "data", "-l", "log", *words], cwd=folder, user=user, env=environment, check=True)
-
-        if user:
-            shutil.chown(folder, user)
-        control("init", "-o", "--no-sync --auth=trust --username=postgres --encoding=utf8")
-        control("start", "-o", "-k ''")
-        try:
-            yield port, control
-        finally:
-            control("stop")
+    with postgres_server() as server:
+        yield server
 
 
 @pytest.mark.case("django", "sqlalchemy", marks=pytest.mark.fixed)

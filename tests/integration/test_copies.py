@@ -64,6 +64,26 @@ def test_acks_report_two_copies_until_the_lost_store_returns(
 
 
 @pytest.mark.fault("No spare store is left")
+@pytest.mark.guarantee("G1", "G2")
+def test_acks_continue_with_two_copies_while_a_store_is_frozen(tmp_path: Path) -> None:
+    """The store's connections stay open. A failover meets it too."""
+    with BareSystem(tmp_path, stores=3, sessions=2, record=NEW._replace(min_copies=2)) as system:
+        system.start(*system.stores, *system.sessions)
+        system.take("session-0")
+        send(system, b"1")
+        system.pause("store-2")
+        assert [(ack.seq, ack.copies) for ack in send(system, b"2")] == [(2, 2)]
+        system.resume("store-2")
+        system.until("session-0", copies=3, ranges=lambda ranges: len(ranges) == 1)
+
+        system.pause("store-1")
+        system.kill("session-0")
+        system.take("session-1")
+        assert [(ack.seq, ack.copies) for ack in send(system, b"3")] == [(3, 2)]
+        assert read(system) == [b"1", b"2", b"3"]
+
+
+@pytest.mark.fault("No spare store is left")
 @pytest.mark.guarantee("G1", "G8")
 def test_writes_wait_for_a_lost_store_if_all_copies_are_required(tmp_path: Path) -> None:
     """There is no spare to replace the store."""

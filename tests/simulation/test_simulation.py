@@ -10,6 +10,7 @@ import subprocess
 import sys
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
+from random import Random
 
 import pytest
 from bug_table import TABLE, first_anomaly, known_seeds
@@ -17,8 +18,8 @@ from caspaxos.bugs import REGISTER_BUGS, REGISTER_MODEL
 from real_shells.bugs import REAL_BUGS
 from simulated.bugs import ABSENT, BUGS, DETECTED_WITHOUT_INVARIANTS, LOG_MODEL
 from simulated.checker import check_run
-from simulated.plan import FAULTS
-from simulated.seeded_run import PartitionRun, play
+from simulated.plan import FAULTS, FAULTS_END_MS
+from simulated.seeded_run import STORES, PartitionRun, play
 from simulated.shrink import anomalies_of, shrunk
 from soak import failures_of, play_until_covered
 
@@ -92,6 +93,27 @@ def test_same_seed_gives_the_same_run_regardless_of_pythonhashseed() -> None:
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_regression_seeds_violate_no_guarantee(name: str) -> None:
     assert anomalies_of(*SCENARIOS[name]) == []
+
+
+@pytest.mark.guarantee("G1", "G2", "G11")
+@sizes("seeds", ci=3, long=150)
+def test_two_copies_suffice_while_a_replica_and_the_spare_store_are_frozen(seeds: int) -> None:
+    """Each seed runs with its other faults, for safety, and without them, for the progress during the freeze."""
+
+    def frozen(seed: int, only: set[int] | None) -> tuple[PartitionRun, list[str]]:
+        run, rng = PartitionRun(seed, "joins", only), Random(seed)
+        names = [rng.choice(STORES[:3]), STORES[3]]
+        for name in names:
+            run.at(rng.randrange(100, 400), None, lambda name=name: setattr(run.stores[name], "paused", True))
+        return run, names
+
+    for seed in range(seeds):
+        assert frozen(seed, None)[0].play().anomalies == [], seed
+        run, names = frozen(seed, {step.number for step in PartitionRun(seed, "joins").steps if step.who})
+        seen = []
+        run.at(FAULTS_END_MS + 1_499, None, lambda run=run, seen=seen: seen.extend(run.register.value.ranges[-1].members))
+        assert run.play(FAULTS_END_MS + 1_500).anomalies == [], seed
+        assert {member.name for member in seen} == set(STORES).difference(names), seed
 
 
 def test_removing_steps_from_a_seeded_run_leaves_its_other_steps_unchanged() -> None:

@@ -7,7 +7,7 @@ The set of replicas is the *ensemble*; ``log_writer`` carries out changes to it.
 2. If most replicas (and at least two) are unreachable, the writer is probably isolated itself, so it changes nothing. A replica
    does not count as unreachable if a new store has taken its name, because that replica can never return.
 3. Without a spare store, the partition waits. If `min_copies` is below `copies`, it continues with fewer replicas until a spare
-   store is available.
+   store is available. A frozen store then counts as lost, but a replica that is merely slow stays.
 4. The partition record divides the log into ranges of frames (`Range`), each with its own replicas. An ensemble change starts a
    new range at the first frame not known to be committed. If the last range starts at that frame or later, the new range
    replaces it.
@@ -69,10 +69,10 @@ def choose_replicas(
 ) -> tuple[Replica, ...] | None:
     """Return the new set of replicas, or None if nothing should change.
 
-    `up` maps keys to connected stores. `failed` lists stores that are lost, full or damaged. A `slow` replica is replaced only
-    by a store that is not slow, and a slow store is chosen only as a last resort. `machines` maps stores to machines, where
-    known. `settled` lists the stores that have been connected for a while. Only these stores may replace a healthy replica in
-    order to spread the copies across machines. `partial` lists the replicas that lack older frames.
+    `up` maps keys to connected stores. `failed` lists stores that are lost, frozen, full or damaged. A `slow` replica is
+    replaced only by a store that is not slow, and a slow store is chosen only as a last resort. `machines` maps stores to
+    machines, where known. `settled` lists the stores that have been connected for a while. Only these stores may replace a
+    healthy replica in order to spread the copies across machines. `partial` lists the replicas that lack older frames.
 
     Even if all replicas have lost data, their stores can be chosen again: the writer still has the frames that they confirmed.
     """

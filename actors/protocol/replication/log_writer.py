@@ -436,10 +436,7 @@ class LogWriter:
         members = self.members
         if self.move is None or not self._can_continue(self.move):
             self.move = None
-            failed = {member.key for member in members if self._is_gone(member)} | self._bad.keys()
-            if self._without_room:
-                working = [member.key for member in members if member.key not in failed]
-                failed |= stores_to_do_without(self._without_room, working, self._options.min_copies)
+            failed = self._failed()
             settled = [key for key, ms in self._up_since_ms.items() if self._now_ms - ms >= self._limits.spread_after_ms]
             partial = [member.key for member in members if member not in self.record.ranges[0].members]
             avoided = self._avoided()
@@ -448,6 +445,22 @@ class LogWriter:
                 return wanted
             self.move = move
         return self.move.next_replicas(members, self.whole)
+
+    def _failed(self) -> set[str]:
+        """Return the stores that the next ensemble must not have.
+
+        Those are the lost and the damaged ones. Silent and full ones are among them if `min_copies` allows it.
+        """
+        keys = [member.key for member in self.members]
+        options = self._options
+        failed = {member.key for member in self.members if self._is_gone(member)} | self._bad.keys()
+        if silent := self._pace.silent_stores(keys, is_one_lost=not failed.isdisjoint(keys)):
+            eligible = {key for key, store in self._up.items() if key in keys or store.name not in options.leaving}
+            if len(eligible - failed - silent) >= options.min_copies:
+                failed |= silent
+        if self._without_room:
+            failed |= stores_to_do_without(self._without_room, [key for key in keys if key not in failed], options.min_copies)
+        return failed
 
     def _can_continue(self, move: ReplicaMove) -> bool:
         unfit = {*self._slow, *self._bad}
@@ -546,6 +559,7 @@ class LogWriter:
         require(record is not None, "a compare-and-set is settled that was never asked for")
         assert record is not None
         self._adopt(record, event.version)
+        self._pace.unjoined.clear()
         inside = {member.key for member in self.members}
         for key in [key for key in self._votes if key not in inside]:
             del self._votes[key]
@@ -591,10 +605,12 @@ class LogWriter:
             self._waiting_since_ms = now_ms
         change = self._change
         silent = [key for key in self._votes if key in self._up and key not in self.connected]
-        self._pace.update(now_ms, silent, self._votes if change is None and not self.missing else {}, self._waiting_since_ms)
+        # A store that is still joining does not hold up commits, so it must not hide a replica that does.
+        is_steady = not self.missing and (change is None or (change.record is None and change.fresh.isdisjoint(self._votes)))
+        self._pace.update(now_ms, silent, self._votes if is_steady else {}, self._waiting_since_ms)
         if change is not None and change.record is None and now_ms - change.began_ms >= self._pace.patience_ms:
             held = {**self._joining, **self._votes}
             behind = [key for key in change.fresh if held.get(key, UNKNOWN) < max(self.open_at, self.committed)]
-            self._pace.mark(behind, now_ms)
+            self._pace.mark_unjoined(behind, now_ms)
             self._drop_change()
         return [*self._commit_if_all(), *self._consider()]

@@ -8,11 +8,13 @@ Pure. ``slow_disks`` detects the replicas that respond, but late. Rules:
 3. A replica that confirms frames is *trailing* once it has stayed a whole tick behind the others for `TRAILING_MS`. This finds
    a slow network link.
 4. Both marks expire. If they were permanent, the partition would run out of spare stores.
+5. A store that has not joined in time has stalled too. While commits are blocked, it counts as silent even after its mark has
+   expired, or the writer could try several frozen spare stores in turn forever.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 from trilogue.actors.protocol.limits import Limits
@@ -30,6 +32,8 @@ class StallDetector:
     def __init__(self, limits: Limits, silent: Iterable[tuple[str, int]] = ()) -> None:
         self.stalled: dict[str, int] = {}  # {store: time in ms at which it was marked}
         self.trailing: dict[str, int] = {}
+        self.blocking: set[str] = set()  # the stalled replicas that were still silent at the last tick
+        self.unjoined: set[str] = set()  # the stores that have not joined in time since the replicas last changed
         self._limits = limits
         self._silent = dict(silent)  # connected replicas that have not responded to the fence: {key: since when, in ms}
         self._behind: dict[str, int] = {}  # {replica that is behind the others: its last confirmed frame}
@@ -45,20 +49,30 @@ class StallDetector:
         least_ms = self._limits.member_lag_ms
         return min(max(least_ms, WAITS_TOLERATED * max(self._longest_ms.values(), default=0)), PATIENCE_FACTOR_MAX * least_ms)
 
-    def mark(self, stores: Iterable[str], now_ms: int) -> None:
-        """Mark these stores as stalled."""
+    def mark_unjoined(self, stores: Collection[str], now_ms: int) -> None:
+        """Record that these stores have not joined in time."""
         self.stalled |= dict.fromkeys(stores, now_ms)
+        self.unjoined.update(stores)
+
+    def silent_stores(self, replicas: Collection[str], *, is_one_lost: bool) -> set[str]:
+        """Return the stores that would block commits if they stayed or became replicas."""
+        blocking = self.blocking.intersection(replicas)
+        spares = {*self.stalled, *(self.unjoined if blocking or is_one_lost else ())}
+        return blocking | spares.difference(replicas)
 
     def forgive(self, store: str) -> None:
         """Remove a store's marks, because it has reconnected."""
         self.stalled.pop(store, None)
         self.trailing.pop(store, None)
+        self.blocking.discard(store)
+        self.unjoined.discard(store)
 
     def update(self, now_ms: int, silent: Iterable[str], stored: Mapping[str, int], waiting_since_ms: int) -> None:
         """Update the marks on a tick.
 
         `silent` lists connected replicas that have not responded to the fence. `stored` maps each replica to its last confirmed
-        frame, and is empty while one is missing or being replaced. The wait for the next commit began at `waiting_since_ms`.
+        frame, and is empty while one is missing or the replicas change. The wait for the next commit began at
+        `waiting_since_ms`.
         """
         self.stalled = {key: ms for key, ms in self.stalled.items() if now_ms - ms < self._limits.member_grace_ms}
         self.trailing = {key: ms for key, ms in self.trailing.items() if now_ms - ms < TRAILING_REMEMBERED_MS}
@@ -68,7 +82,7 @@ class StallDetector:
             self._waited_ms = 0
         self._note_wait(now_ms, now_ms - max(waiting_since_ms, self._disturbed_ms), is_for_all=not behind)
         self._silent = {key: self._silent.get(key, now_ms) for key in silent}
-        self.mark((key for key, since in self._silent.items() if now_ms - since >= self.patience_ms), now_ms)
+        self.blocking = {key for key, since in self._silent.items() if now_ms - since >= self.patience_ms}
         if behind.keys() != self._behind.keys() or any(frame > self._newest for frame in behind.values()):
             self._behind_since_ms = now_ms
         self._newest = max(stored.values(), default=0)
@@ -76,10 +90,11 @@ class StallDetector:
             self._unchanged_since_ms = now_ms
         self._behind = behind
         if behind and now_ms - self._unchanged_since_ms >= self.patience_ms:
-            self.mark(behind, now_ms)
+            self.blocking.update(behind)
             self._behind_since_ms = now_ms
         elif now_ms - self._behind_since_ms >= TRAILING_MS:
             self.trailing |= dict.fromkeys(behind, now_ms)
+        self.stalled |= dict.fromkeys(self.blocking, now_ms)
 
     def _note_wait(self, now_ms: int, waited_ms: int, *, is_for_all: bool) -> None:
         """Remember a wait that has ended, or that no single replica is to blame for."""

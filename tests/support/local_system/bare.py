@@ -110,6 +110,10 @@ class BareSystem:
         """SIGSTOP the actor. Its connections stay open but unresponsive. It is killed at teardown."""
         self._processes[name].send_signal(signal.SIGSTOP)
 
+    def resume(self, name: str) -> None:
+        """Let a paused actor continue."""
+        self._processes[name].send_signal(signal.SIGCONT)
+
     def take(self, session: str, partition: int = 0, epoch: int = 0) -> None:
         """Order the SessionActor, as soon as it responds, to take over the partition from the writer of `epoch`."""
         eventually(

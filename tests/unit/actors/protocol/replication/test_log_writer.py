@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Sequence
 from typing import Any
 
@@ -600,12 +601,78 @@ def test_lagging_replica_that_catches_up_in_time_is_kept(driver: Driver) -> None
 
 
 @pytest.mark.guarantee("G1")
-def test_lagging_replica_is_replaced_only_if_a_spare_is_available() -> None:
+def test_frozen_replica_stays_until_a_spare_is_available_if_all_copies_are_required(driver: Driver) -> None:
+    driver.everybody_stored(driver.propose(), A, B)
+    driver.tick(100)
+    assert driver.tick(100 + LIMITS.member_lag_ms) == []
+    assert asks_join(driver.up(D)) == [(D.key, 1)]
+
+
+@pytest.mark.guarantee("G1")
+def test_frozen_replica_leaves_without_a_spare_if_min_copies_allows_it() -> None:
     driver = Driver(options=REDUCED)
     driver.everybody_stored(driver.propose(), A, B)
     driver.tick(100)
-    assert driver.tick(100 + LIMITS.member_lag_ms) == [], "a slow replica must not reduce the copies"
-    assert asks_join(driver.up(D)) == [(D.key, 1)]
+    assert driver.tick(99 + LIMITS.member_lag_ms) == []
+    assert range_of(driver.tick(100 + LIMITS.member_lag_ms)) == Range(11, (A, B))
+    assert driver.log.committed == 10, "the register has not confirmed the change yet"
+    effects = driver.settled()
+    assert (effects[0], driver.log.copies, asks_join(effects)) == (FramesCommittedEffect(11), 2, [])
+
+
+def test_replica_that_is_merely_slow_does_not_reduce_the_copies() -> None:
+    driver = Driver(options=REDUCED)
+    assert driver.told(SlowDisksEvent(frozenset(keys(C)))) == []
+    for now_ms in range(0, 60_000, 500):
+        frame = driver.propose()
+        driver.everybody_stored(frame, A, B)
+        assert driver.tick(now_ms) == []
+        driver.stored(C, frame)
+
+
+def run_with_frozen(driver: Driver, frozen: set[str], from_ms: int, to_ms: int) -> None:
+    """Propose a frame on each tick. The register and all stores but the frozen ones respond at once."""
+    log = driver.log
+    for now_ms in range(from_ms, to_ms, 100):
+        if log.has_room:
+            driver.propose()
+        effects = driver.tick(now_ms)
+        for store in set(log.connected) - frozen:
+            effects += driver.told(FramesStoredEvent(store, EPOCH, log.last_index, head(driver.frames[-1]).header_crc))
+            effects += log.go_on()
+        for effect in effects:
+            if isinstance(effect, WriteRecordEffect):
+                effects += driver.settled(log.version + 1)
+            elif isinstance(effect, SendJoinEffect) and effect.store not in frozen:
+                held = answer(driver.frames[: effect.first - 1], base=effect.first)
+                effects += driver.told(JoinedEvent(effect.store, effect.number, held))
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_commits_continue_while_min_copies_stores_respond(seed: int) -> None:
+    """A minority of the replicas freezes or is lost, and any of the spare stores are frozen. Then the frozen ones thaw."""
+    rng = random.Random(seed)
+    stores = [A._replace(name=f"store-{k}", store=f"uuid-{k}") for k in range(10)]
+    copies = rng.choice((3, 5))
+    replicas, spares = stores[:copies], stores[copies : copies + rng.randrange(6)]
+    failing = rng.sample(replicas, rng.randint(1, copies // 2))
+    lost = [one for one in failing if rng.random() < 0.3]
+    frozen = set(keys(*failing, *(one for one in spares if rng.random() < 0.85)))
+    responding = set(keys(*replicas, *spares)) - frozen
+    options = ReplicationOptions(copies, rng.randint(2, min(copies, len(responding))), tuple(one.name for one in stores))
+    driver = Driver(*replicas, options=options)
+    for store in spares:
+        driver.up(store)
+    for store in lost:
+        for effect in driver.lost(store):
+            if isinstance(effect, WriteRecordEffect):
+                driver.settled(driver.log.version + 1)
+    run_with_frozen(driver, frozen, 0, 12_000)
+    assert driver.log.committed == driver.log.last_index
+    assert set(keys(*driver.log.members)) <= responding
+    assert len(driver.log.members) >= options.min_copies
+    run_with_frozen(driver, set(), 12_000, 18_000)
+    assert len(driver.log.members) == min(copies, copies + len(spares) - len(lost))
 
 
 def test_replica_that_does_not_respond_to_the_fence_counts_as_lagging(driver: Driver) -> None:

@@ -16,6 +16,7 @@ from typing import Final
 
 _LOCAL_EPOCH: Final = datetime(1970, 1, 1)
 _SECOND: Final = timedelta(seconds=1)
+_VALUES_FROM_LAST_FIELD: Final = (7, 12, 31, 24, 60, 60)
 
 
 def mistake_in(cron: str) -> str | None:
@@ -26,6 +27,18 @@ def mistake_in(cron: str) -> str | None:
         return None if next(_matches(cron, _LOCAL_EPOCH), None) else "it matches no time"
     except CronSimError as error:
         return str(error)
+
+
+def step_beyond_its_field(cron: str) -> str | None:
+    """Return a term of a valid expression whose step is longer than its field, such as `*/90` for minutes, or None.
+
+    crontab(5) reads such a term as the field's first value, which is never what its author means.
+    """
+    for field, values in zip(reversed(cron.split()), _VALUES_FROM_LAST_FIELD, strict=False):
+        for term in field.split(","):
+            if any(step.isdecimal() and int(step) > values for step in term.split("/")[1:]):
+                return term
+    return None
 
 
 def next_time_s(cron: str, zone: tzinfo, after_s: int) -> int | None:

@@ -10,7 +10,7 @@ from zoneinfo import ZoneInfo
 from trilogue.actors.protocol.errors import InvalidRange, UsageError
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND
-from trilogue.client.calls.cron_times import mistake_in, next_time_s
+from trilogue.client.calls.cron_times import mistake_in, next_time_s, step_beyond_its_field
 
 DELAY_S_MAX: Final = 100 * 365 * 86_400
 INTERVAL_S_MIN: Final = 0.01
@@ -76,6 +76,8 @@ def new_schedule(
     if cron is not None:
         cron = _CRON_NICKNAMES.get(str(cron), cron)
         _check_cron(cron, timezone)
+        if term := step_beyond_its_field(cron):  # A stored schedule may have one, and keeps its times.
+            raise UsageError(f"cron={cron!r} is invalid (the step of {term} is longer than its field): pass every= instead")
     return Schedule(
         "" if name is None else check_schedule_name(name),
         UNSET if after is None else microseconds_in("after", after, -math.inf),

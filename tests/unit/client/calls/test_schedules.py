@@ -64,6 +64,8 @@ def test_a_daily_schedule_is_due_exactly_once_on_days_when_clocks_change(day):
         ({"after": "5"}, "seconds or a timedelta"),
         ({"cron": "daily"}, "is invalid"),
         ({"cron": "0 0 30 2 *"}, "is invalid"),
+        *(({"cron": one}, "longer than its field") for one in ("*/90 * * * *", "0 1,2/36 * * *", "0 0 */45 * *")),
+        *(({"cron": one}, "pass every=") for one in ("*/61 * * * * *", "0 0 1 1-12/18 *", "0 0 * * */14")),
         ({"cron": "* * * * *", "timezone": "../Mars"}, "is unknown"),
         ({"after": 1, "timezone": "Europe/Paris"}, "only to cron"),
         ({"after": 1, "name": ""}, "printable characters"),
@@ -72,3 +74,8 @@ def test_a_daily_schedule_is_due_exactly_once_on_days_when_clocks_change(day):
 def test_an_invalid_schedule_is_refused(options, text):
     with pytest.raises(UsageError, match=text):
         schedule(**options)
+
+
+def test_a_stored_schedule_with_a_step_beyond_its_field_keeps_its_times():
+    hourly = schedule(cron="*/60 * * * *")
+    assert schedule_of([*hourly._replace(cron="*/90 * * * *")]).first_us(1) == hourly.first_us(1) == 3_600_000_000

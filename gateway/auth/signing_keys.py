@@ -32,6 +32,7 @@ logger = logging.getLogger(__name__)
 SECRET_BYTES_MIN: Final = 32
 RSA_BITS_MIN: Final = 2048
 KEY_FILE_BYTES_MAX: Final = MIB
+SKIPPED_NAMED_MAX: Final = 10
 _CURVES: Final = {"secp256r1": "ES256", "secp384r1": "ES384", "secp521r1": "ES512"}
 _RSA_ALGORITHMS: Final = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512")
 _PEM_BLOCK: Final = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----([^-]*)-----END \1-----")
@@ -73,16 +74,20 @@ def read_key(path: str | Path, *, allow_empty_jwks: bool = False) -> list[Key]:
         raise InvalidSettings(f"the gateway's key file {path} cannot be read: {error.strerror}") from None
     if "PRIVATE KEY-----" in text:
         raise InvalidSettings(f"{path} has a private key: give its public key (`openssl pkey -pubout`)")
-    if text.startswith(("{", '[{"', "[\n")):
-        keys = _keys_in_json(text, path)
-        if allow_empty_jwks:
-            return keys
+    skipped: list[str] = []
+    if is_jwks := text.startswith(("{", '[{"', "[\n")):
+        keys = _keys_in_json(text, path, skipped)
     elif "-----" in text:
-        keys = [key for block in _PEM_BLOCK.finditer(text) for key in _keys_in_pem(*block.groups())]
+        blocks = [_keys_in_pem(*block.groups()) for block in _PEM_BLOCK.finditer(text)]
+        skipped += (f"block {number}" for number, found in enumerate(blocks, 1) if not found)
+        keys = [key for found in blocks for key in found]
     else:
         keys = _secrets(text, data)
-    if not keys:
-        raise InvalidSettings(f"{path} has no key: {_ADVICE}")
+    unusable = f"the gateway cannot use {', '.join(skipped[:SKIPPED_NAMED_MAX])}"
+    if not keys and not (is_jwks and allow_empty_jwks):
+        raise InvalidSettings(f"{path} has no key{f' ({unusable})' if skipped else ''}: {_ADVICE}")
+    if skipped:
+        logger.warning("%s in %s, and refuses the tokens that are signed with it", unusable, path)
     return keys
 
 
@@ -105,8 +110,8 @@ def _keys_in_pem(label: str, content: str) -> list[Key]:
         return []
 
 
-def _keys_in_json(text: str, path: str | Path) -> list[Key]:
-    """Return the signature keys of a JWKS or a single JWK. Other keys are skipped, as RFC 7517 requires."""
+def _keys_in_json(text: str, path: str | Path, skipped: list[str]) -> list[Key]:
+    """Return the signature keys of a JWKS or a single JWK. Unusable ones are only named in `skipped`, as RFC 7517 requires."""
     try:
         document = json.loads(text)
     except ValueError, RecursionError:
@@ -117,12 +122,17 @@ def _keys_in_json(text: str, path: str | Path) -> list[Key]:
     if not isinstance(entries, list):
         raise InvalidSettings(f'{path} has no key: a JWKS is an object with the array "keys"')
     keys: list[Key] = []
-    for entry in entries:
+    for number, entry in enumerate(entries, 1):
         if isinstance(entry, dict) and "d" in entry:
             raise InvalidSettings(f"{path} has a private key: give the public JWKS of the token issuer")
+        usable: list[Key] = []
         with contextlib.suppress(jwt.PyJWTError, ValueError, TypeError, KeyError, AttributeError):
-            if entry.get("use", "sig") == "sig" and "verify" in entry.get("key_ops", ["verify"]):
-                keys += _usable(jwt.PyJWK(entry).key, entry.get("alg"), entry.get("kid"))
+            if entry.get("use", "sig") != "sig" or "verify" not in entry.get("key_ops", ["verify"]):
+                continue
+            usable = _usable(jwt.PyJWK(entry).key, entry.get("alg"), entry.get("kid"))
+        if not usable and isinstance(entry, dict):
+            skipped.append(f"the key {entry.get('kid', number)!r:.80} for {entry.get('alg', entry.get('kty'))!r:.20}")
+        keys += usable
     return keys
 
 

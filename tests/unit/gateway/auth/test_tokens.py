@@ -119,6 +119,19 @@ def test_keys_are_selected_by_key_id_from_a_reloaded_jwks(tmp_path: Path) -> Non
         assert not accepts(members, jwt.encode({"sub": "auth0|ann", "exp": time.time() + 60, "trilogue": {}}, page))
 
 
+def test_a_signature_key_that_is_skipped_is_named(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    unknown = jwk_of("ES256", kid="new", alg="ESP256")
+    entries = [jwk_of("RS256"), jwk_of("RS256", kid="for-encryption", use="enc"), unknown]
+    assert accepts(members_with(tmp_path / "jwks", json.dumps({"keys": entries})), token("RS256"))
+    members_with(tmp_path / "pem", pem_of(PRIVATE["RS256"]) + pem_of(rsa.generate_private_key(65537, 1024)))
+    assert [message.partition(" in ")[0] for message in caplog.messages] == [
+        "the gateway cannot use the key 'new' for 'ESP256'",
+        "the gateway cannot use block 2",
+    ]
+    with pytest.raises(InvalidSettings, match="cannot use the key 'new' for 'ESP256'"):
+        members_with(tmp_path / "jwks", json.dumps(unknown))
+
+
 def test_a_token_of_another_algorithm_is_told_both_algorithms(tmp_path: Path) -> None:
     members = members_with(tmp_path / "key", secret := SECRET * 2)
     with pytest.raises(BadRequest) as refusal:

@@ -36,7 +36,7 @@ from trilogue.cluster.control.ray_deployment import RayDeployment
 from trilogue.cluster.control.state import NoResponseYet
 from trilogue.cluster.files import Desired
 from trilogue.cluster.machines import host_of_unstarted, this_host
-from trilogue.cluster.metrics.definitions import MetricSample, RayExport, samples_of
+from trilogue.cluster.metrics.definitions import MetricSample, RayExport, samples_of, system_labels
 from trilogue.cluster.ray_support.former_ray import BookWithFormerRay, refuse_if_moved
 from trilogue.cluster.ray_support.node_tasks import setup_s
 from trilogue.cluster.ray_support.runtime_envs import RUNTIME_ENV, setup_failure
@@ -89,13 +89,13 @@ class _Remote:
         return await self._actor.status()
 
 
-def _start_logs_and_metrics(remote: _Remote, data: str, system: str, name: str) -> None:
+def _start_logs_and_metrics(remote: _Remote, data: str, system: str, cluster: str, name: str) -> None:
     """Start this process's logging and metrics. Without `data`, it writes no file of events."""
     if data:
         begin_logs(data, system, name)
 
     async def sample() -> list[MetricSample]:
-        return list(samples_of(system, await remote._actor.status()))
+        return list(samples_of(system_labels(system, cluster), await remote._actor.status()))
 
     spawn(_export(sample), "metrics")
 
@@ -129,7 +129,7 @@ class StoreActor(_Remote):
 
         further_checks.append(guard_facts)
         refuse_if_moved(config.data, config.cluster_id, config.ray_moves)
-        _start_logs_and_metrics(self, config.data, config.system, config.name)
+        _start_logs_and_metrics(self, config.data, config.system, config.cluster_id, config.name)
         self._actor = store_actor.StoreActor(replace(config, listen=_listen_here(config.listen)))
 
 
@@ -140,7 +140,7 @@ class SessionActor(_Remote):
         from trilogue.actors.session import actor as session_actor
 
         refuse_if_moved(config.data, config.cluster_id, config.ray_moves)
-        _start_logs_and_metrics(self, config.data, config.system, config.name)
+        _start_logs_and_metrics(self, config.data, config.system, config.cluster_id, config.name)
         own_book = BookWithFormerRay(book, config.data) if config.ray_moves else book
         self._actor = session_actor.SessionActor(replace(config, listen=_listen_here(config.listen)), own_book)
         spawn(defer_collections(), "garbage collections")
@@ -155,11 +155,12 @@ class Supervisor(_Remote):
         from trilogue.cluster.control import supervisor
 
         refuse_if_moved(desired.data, desired.record.cluster, desired.record.ray_moves)
-        _start_logs_and_metrics(self, desired.data, desired.record.label, name)
+        _start_logs_and_metrics(self, desired.data, desired.record.label, desired.record.cluster, name)
         own, book = replace(desired, host=_host_here(desired.host)), RayAddressBook(desired.record.namespace)
         book.names_slow_nodes = True
         self._actor = supervisor.Supervisor(own, book, deployment_of(desired, here), name=name)
-        spawn(_export_whole_system(self._actor, desired.record.label), "metrics of the whole system")
+        labels = system_labels(desired.record.label, desired.record.cluster)
+        spawn(_export_whole_system(self._actor, labels), "metrics of the whole system")
 
     async def where(self) -> dict[str, Any]:
         return await self._actor.where()
@@ -230,7 +231,7 @@ async def _move_when_due(worker: Worker, namespace: str, group_to_spread: str | 
     worker._thread.stop()
 
 
-async def _export_whole_system(actor: supervisor.Supervisor, system: str) -> None:
+async def _export_whole_system(actor: supervisor.Supervisor, labels: dict[str, str]) -> None:
     """While this Supervisor leads, export the groups' metrics and the problems. No worker could report that none is left."""
     sampler: LeaderSampler | None = None
 
@@ -240,7 +241,7 @@ async def _export_whole_system(actor: supervisor.Supervisor, system: str) -> Non
         from trilogue.cluster.running.locate import LocatedSystem
 
         trust = actor.trust
-        sampler = sampler or LeaderSampler(LocatedSystem([address], trust.token, None, trust.token_file, trust.tls), system)
+        sampler = sampler or LeaderSampler(LocatedSystem([address], trust.token, None, trust.token_file, trust.tls), labels)
         return sampler.sample(leads=leads)
 
     async def sample() -> list[MetricSample]:

@@ -35,7 +35,9 @@ class ProblemKind(NamedTuple):
     about: Label = ""  # The label that has a problem's subject.
     topic: str = "system"  # The heading in `doctor`.
     fails: tuple[Command, ...] = ("doctor",)
-    query: str = "$problem"  # The alert's condition. `$problem` selects this kind in `problems`, and `@name` is a metric.
+    # The alert's condition. `$problem` selects this kind in `problems`, `$system` stands for the labels that tell systems
+    # apart, and `@name` is a metric.
+    query: str = "$problem"
     shares_alert_of: str = ""
 
     def problem(self, sentence: str, remedy: str = "", subject: object = "") -> HealthProblem:
@@ -94,16 +96,26 @@ _START_WORKER: Final = "start its program, or run `trilogue handlers run MODULE:
 # The systems that should be reporting: those that had metrics or a TrilogueSilent alert within the last day. Including the
 # alert keeps it firing when a system is silent for more than a day.
 _KNOWN_SYSTEMS: Final = (
-    "group by (system) (last_over_time(@partition_open[1d]))"
-    ' or group by (system) (last_over_time(ALERTS{alertname="TrilogueSilent"}[1d]))'
+    "group by ($system) (last_over_time(@partition_open[1d]))"
+    ' or group by ($system) (last_over_time(ALERTS{alertname="TrilogueSilent"}[1d]))'
 )
+
+
+def _without(systems: str, metric: str, condition: str = "") -> str:
+    """Return a query for those of `systems` that have no series of `metric` that meets the condition.
+
+    Series of 0.8.0 have no `system_id`, and its alerts no `job`. They match by name, so that an upgrade raises no alert.
+    """
+    present = " or ".join(f"group by ({labels}) ({metric}{condition})" for labels in ("$system", "job, system", "system"))
+    return f'({systems}) unless on ($system) ({present}) unless on (job, system) ({metric}{{system_id=""}}{condition})'
+
 
 # fmt: off
 # ---------------------------------------------------------------------- the monitoring itself
 
 SILENT: Final = _add(ProblemKind(
     "silent", "critical", "2m", "no Supervisor is reporting metrics", "run `trilogue status`, and check the exporter",
-    fails=(), query=f"({_KNOWN_SYSTEMS}) unless group by (system) (@partition_open) or $problem",
+    fails=(), query=f"{_without(_KNOWN_SYSTEMS, '@partition_open')} or $problem",
 ))
 NO_METRICS: Final = _add(ProblemKind(
     "no_metrics", "critical", "10m", "Prometheus gets no metrics of any system",
@@ -113,7 +125,7 @@ NO_METRICS: Final = _add(ProblemKind(
 PROBLEMS_UNKNOWN: Final = _add(ProblemKind(
     "problems_unknown", "warning", "15m", "the metrics lack the list of problems, so most alerts cannot fire",
     "upgrade the exporter and the Supervisors, or see their logs",
-    fails=(), query="group by (system) (@connections) unless group by (system) (@problems)",
+    fails=(), query=_without("group by ($system) (@connections)", "@problems"),
 ))
 APPS_UNEXAMINED: Final = _add(ProblemKind(
     "apps_unexamined", "warning", "15m", "the apps cannot be checked, so their problems are unknown",
@@ -126,11 +138,11 @@ APPS_UNEXAMINED: Final = _add(ProblemKind(
 NO_MAJORITY: Final = _add(ProblemKind(
     "no_majority", "critical", "1m", "the metadata quorum has lost its majority, so no failover is possible",
     "see `trilogue status`",
-    query="max by (system) (@register_spare_votes) < 0 or $problem",
+    query="max by ($system) (@register_spare_votes) < 0 or $problem",
 ))
 PARTITION_CLOSED: Final = _add(ProblemKind(
     "partition_closed", "critical", "1m", "partition {partition} accepts no messages", _SEE_STATUS,
-    about="partition", fails=("status", "doctor"), query="max by (system, partition) (@partition_open) == 0 or $problem",
+    about="partition", fails=("status", "doctor"), query="max by ($system, partition) (@partition_open) == 0 or $problem",
 ))
 PARTITIONS_FULL: Final = _add(ProblemKind(
     "partitions_full", "critical", "1m", "a full store keeps partitions from taking new messages", _ADD_SPACE,
@@ -146,7 +158,7 @@ RAY_HEAD_DOWN: Final = _add(ProblemKind(
 ))
 STORE_CLOSED: Final = _add(ProblemKind(
     "store_closed", "warning", "5m", "{actor} accepts no messages, for example because it is full", _SEE_STATUS,
-    about="actor", fails=("status", "doctor"), query="max by (system, actor) (@store_open) == 0 or $problem",
+    about="actor", fails=("status", "doctor"), query="max by ($system, actor) (@store_open) == 0 or $problem",
 ))
 ACTORS_MISSING: Final = _add(ProblemKind(
     "actors_missing", "warning", "5m", "some of the system's processes do not respond", "`trilogue status` names them",
@@ -156,13 +168,13 @@ GATEWAY_SILENT: Final = _add(ProblemKind(
     "gateway_silent", "warning", "5m", "a gateway has stopped reporting", "`trilogue status` names it; start it again",
     topic="gateways", fails=(),
     # A Supervisor soon forgets a silent gateway, so the alert goes on while none is left.
-    query='$problem or (max by (system) (max_over_time(@problems{kind="gateway_silent"}[1d])) > 0'
-    " unless on (system) @gateway_up == 1)",
+    query="$problem or "
+    + _without('max by ($system) (max_over_time(@problems{kind="gateway_silent"}[1d])) > 0', "@gateway_up", " == 1"),
 ))
 COPIES_BELOW_TARGET: Final = _add(ProblemKind(
     "copies_below_target", "warning", "10m", "partition {partition} has too few copies",
     "bring its stores back, or `trilogue up --stores N`",
-    about="partition", query="min by (system, partition) (@missing_copies) > 0 or $problem",
+    about="partition", query="min by ($system, partition) (@missing_copies) > 0 or $problem",
 ))
 COPIES_TOGETHER: Final = _add(ProblemKind(
     "copies_together", "warning", "1h", "several copies of a partition are on one machine",
@@ -171,7 +183,7 @@ COPIES_TOGETHER: Final = _add(ProblemKind(
 ))
 REFILL_DOES_NOT_END: Final = _add(ProblemKind(
     "refill_does_not_end", "warning", "1h", "stores have been missing frames for an hour", SEE_LOGS,
-    query="max by (system) (@refilling_stores) > 0 or max by (system) (@damaged_frames) > 0",
+    query="max by ($system) (@refilling_stores) > 0 or max by ($system) (@damaged_frames) > 0",
 ))
 INDEX_TROUBLE: Final = _add(ProblemKind(
     "index_trouble", "warning", "15m", "{actor} cannot keep its index up to date", SEE_LOGS,
@@ -196,12 +208,12 @@ MOVE_UNFINISHED: Final = _add(ProblemKind(
 ))
 RETENTION_BEHIND: Final = _add(ProblemKind(
     "retention_behind", "warning", "5m", "partition {partition} keeps expired messages", _SEE_STATUS,
-    about="partition", query=f"max by (system, partition) (@retention_behind_seconds) > {RETENTION_BEHIND_S_MAX}",
+    about="partition", query=f"max by ($system, partition) (@retention_behind_seconds) > {RETENTION_BEHIND_S_MAX}",
 ))
 CLOCK: Final = _add(ProblemKind(
     "clock", "warning", "5m", "{actor} has detected a wrong clock", _RUN_DOCTOR,
     about="actor",
-    query=f"max by (system, actor) (abs(@log_time_ahead_seconds) > {CLOCK_ERROR_S_MAX}"
+    query=f"max by ($system, actor) (abs(@log_time_ahead_seconds) > {CLOCK_ERROR_S_MAX}"
     f" or abs(@clock_jump_seconds) > {CLOCK_ERROR_S_MAX})",
 ))
 LOW_PRIORITY: Final = _add(ProblemKind(
@@ -219,16 +231,16 @@ UPGRADE_UNFINISHED: Final = _add(ProblemKind(
 
 DISK_ALMOST_FULL: Final = _add(ProblemKind(
     "disk_almost_full", "warning", "5m", f"{{actor}} has less than {FREE_SHARE_MIN:.0%} of its space left", _ADD_SPACE,
-    about="actor", topic="disk", query=f"min by (system, actor) (@disk_free_bytes / @disk_size_bytes) < {FREE_SHARE_MIN}",
+    about="actor", topic="disk", query=f"min by ($system, actor) (@disk_free_bytes / @disk_size_bytes) < {FREE_SHARE_MIN}",
 ))
 DISK_FULL_IN_A_DAY: Final = _add(ProblemKind(
     "disk_full_in_a_day", "warning", "30m", "{actor} will be full within a day", _ADD_SPACE,
-    about="actor", fails=(), query="min by (system, actor) (predict_linear(@disk_free_bytes[3h], 86400)) <= 0",
+    about="actor", fails=(), query="min by ($system, actor) (predict_linear(@disk_free_bytes[3h], 86400)) <= 0",
 ))
 BACKUP_OLD: Final = _add(ProblemKind(
     "backup_old", "warning", "5m", f"the last backup is more than {BACKUP_AGE_HOURS_MAX} hours old",
     "check the job that runs `trilogue backup`",
-    topic="backup", fails=(), query=f"min by (system) (@backup_age_seconds) > {BACKUP_AGE_HOURS_MAX} * 3600",
+    topic="backup", fails=(), query=f"min by ($system) (@backup_age_seconds) > {BACKUP_AGE_HOURS_MAX} * 3600",
 ))
 CERTIFICATE_EXPIRING: Final = _add(ProblemKind(
     "certificate_expiring", "warning", "5m", "a certificate expires within two weeks",
@@ -263,12 +275,12 @@ WORKERS_MISSING: Final = _add(ProblemKind(
 ))
 WORKER_BLOCKED: Final = _add(ProblemKind(
     "worker_blocked", "warning", "2m", "a call blocks a worker of {group}", _SEE_HANDLERS,
-    about="group", topic="handlers", query="max by (system, group) (@handler_blocked_workers) > 0 or $problem",
+    about="group", topic="handlers", query="max by ($system, group) (@handler_blocked_workers) > 0 or $problem",
 ))
 SESSIONS_PARKED: Final = _add(ProblemKind(
     "sessions_parked", "warning", "5m", "handlers of {group} have failed", _SEE_HANDLERS,
     about="group", topic="handlers", fails=("handlers status", "doctor"),
-    query="max by (system, group) (@handler_parked_sessions) > 0 or $problem",
+    query="max by ($system, group) (@handler_parked_sessions) > 0 or $problem",
 ))
 STEP_FAILING: Final = _add(ProblemKind(
     "step_failing", "warning", "5m", "a step of {group} keeps failing", _SEE_HANDLERS,
@@ -277,7 +289,7 @@ STEP_FAILING: Final = _add(ProblemKind(
 CALL_HUNG: Final = _add(ProblemKind(
     "call_hung", "warning", "5m", "a call of {group} has made no progress for a long time", _SEE_HANDLERS,
     # A busy group of agents always has some long calls, so the alert depends on one call's age, not on their number.
-    about="group", topic="handlers", query="max by (system, group) (@handler_hung_seconds) > 900",
+    about="group", topic="handlers", query="max by ($system, group) (@handler_hung_seconds) > 900",
 ))
 BACKLOG_OLD: Final = _add(ProblemKind(
     "backlog_old", "warning", "5m", f"work has been waiting for {{group}} for more than {BACKLOG_AGE_MINUTES_MAX} minutes",

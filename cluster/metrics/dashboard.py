@@ -11,10 +11,11 @@ import yaml
 
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import write_whole
-from trilogue.cluster.metrics.alerts import alert_rules
+from trilogue.cluster.metrics.alerts import SYSTEM_LABELS, alert_rules
 from trilogue.cluster.metrics.definitions import PREFIX
 
 SOURCE: Final = {"type": "prometheus", "uid": "${datasource}"}
+ONE_SYSTEM: Final = 'job="$job",system="$system",system_id=~"$system_id|"'  # Series of 0.8.0 have no id.
 GRID_WIDTH, PANEL_HEIGHT = 24, 7
 
 
@@ -134,7 +135,6 @@ def dashboard() -> dict[str, Any]:
         position = {"x": 0, "y": top, "w": GRID_WIDTH, "h": 1}
         panels.append({"type": "row", "title": title, "collapsed": False, "panels": [], "gridPos": position})
         panels += (_graph(one, {"x": k * width, "y": top + 1, "w": width, "h": PANEL_HEIGHT}) for k, one in enumerate(row))
-    systems = f"label_values({PREFIX}connections, system)"
     return {
         "uid": "trilogue",
         "title": "trilogue",
@@ -143,18 +143,22 @@ def dashboard() -> dict[str, Any]:
         "refresh": "10s",
         "time": {"from": "now-1h", "to": "now"},
         "templating": {
-            "list": [
-                {"name": "datasource", "type": "datasource", "query": "prometheus"},
-                {"name": "system", "type": "query", "datasource": SOURCE, "query": systems, "refresh": 2},
-            ]
+            "list": [{"name": "datasource", "type": "datasource", "query": "prometheus"}, *map(_variable, SYSTEM_LABELS)]
         },
         "panels": [{"id": number, **panel} for number, panel in enumerate(panels, 1)],
     }
 
 
+def _variable(label: str) -> dict[str, Any]:
+    """Return the menu for a label of the system. It offers the values that fit the menus before it."""
+    chosen = ",".join(f'{one}="${one}"' for one in SYSTEM_LABELS[: SYSTEM_LABELS.index(label)])
+    query = f"label_values({PREFIX}connections{{{chosen}}}, {label})"
+    return {"name": label, "type": "query", "datasource": SOURCE, "query": query, "refresh": 2}
+
+
 def _graph(panel: Panel, position: dict[str, int]) -> dict[str, Any]:
     targets = [
-        {"refId": letter, "legendFormat": legend, "expr": re.sub(r"@(\w+)", rf'{PREFIX}\1{{system="$system"}}', query)}
+        {"refId": letter, "legendFormat": legend, "expr": re.sub(r"@(\w+)", rf"{PREFIX}\1{{{ONE_SYSTEM}}}", query)}
         for letter, (legend, query) in zip("ABCDEF", panel.queries.items(), strict=False)
     ]
     style = {"fillOpacity": 8, "showPoints": "never", "axisSoftMin": 0, "axisSoftMax": 0.01 if panel.unit == "s" else 1}

@@ -3,8 +3,8 @@
 1. A metric is a function of the status of one actor or one handler group, or of the list of problems. So `top`,
    `trilogue metrics` and Ray's exporter show the same values, and no code on the message path depends on metrics.
 2. Names are the same on both routes. Ray prefixes each name with `ray_`, so `trilogue metrics` does too.
-3. The labels are `system`, `actor`, `partition`, `group`, `gateway`, `machine`, `reason`, `kind` and `severity`. No label
-   value comes from a message.
+3. The labels are `system`, `system_id`, `actor`, `partition`, `group`, `gateway`, `machine`, `reason`, `kind` and `severity`.
+   No label value comes from a message.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ if TYPE_CHECKING:  # Every actor imports this module, and only workers need the 
     from trilogue.durable.management.group_status import GroupStatus
 
 PREFIX: Final = "ray_trilogue_"
+ID_CHARACTERS: Final = 12
 PARKED_COUNTED_MAX: Final = 2_000
 """Beyond this many parked sessions in a partition, the metrics estimate their number."""
 USUAL_REFUSALS: Final = dict.fromkeys((Code.FORBIDDEN.name, Code.UNAVAILABLE.name, Code.OUT_OF_ORDER.name), 0)
@@ -196,9 +197,14 @@ class MetricSample(NamedTuple):
     value: float
 
 
-def samples_of(system: str, status: AnyActorStatus) -> Iterator[MetricSample]:
+def system_labels(name: str, cluster: str) -> dict[str, str]:
+    """Return the labels of all series of a system. The name alone is not unique, because most systems are called `default`."""
+    return {"system": name, "system_id": cluster[:ID_CHARACTERS]}
+
+
+def samples_of(system: dict[str, str], status: AnyActorStatus) -> Iterator[MetricSample]:
     """Yield a sample for each time series in an actor's status."""
-    labels = {"system": system, "actor": status["name"]}
+    labels = {**system, "actor": status["name"]}
     yield from _samples(OF_ACTORS, status, labels)
     if status["role"] == "store":
         yield from _samples(OF_STORES, status, labels)
@@ -211,18 +217,18 @@ def samples_of(system: str, status: AnyActorStatus) -> Iterator[MetricSample]:
             yield from _samples(OF_GATEWAYS, gateway, {**labels, "gateway": gateway["name"]})
 
 
-def samples_of_group(system: str, status: GroupStatus) -> Iterator[MetricSample]:
+def samples_of_group(system: dict[str, str], status: GroupStatus) -> Iterator[MetricSample]:
     """Yield a sample for each time series in a handler group's status."""
-    return _samples(OF_GROUPS, status, {"system": system, "group": status["group"]})
+    return _samples(OF_GROUPS, status, {**system, "group": status["group"]})
 
 
-def samples_of_problems(system: str, problems: Iterable[HealthProblem]) -> Iterator[MetricSample]:
+def samples_of_problems(system: dict[str, str], problems: Iterable[HealthProblem]) -> Iterator[MetricSample]:
     """Yield a sample for each kind and subject. The kind `silent` always has one, so that no problems differ from no metric."""
     by_series: dict[tuple[ProblemKind, str], list[HealthProblem]] = {(SILENT, ""): []}
     for one in problems:
         by_series.setdefault((one.kind, one.subject), []).append(one)
     for (kind, subject), some in by_series.items():
-        labels: dict[str, str] = {"system": system, "kind": kind.name, "severity": kind.severity}
+        labels: dict[str, str] = {**system, "kind": kind.name, "severity": kind.severity}
         if kind.about:
             labels[kind.about] = subject
         yield MetricSample(PROBLEMS, PREFIX + PROBLEMS.name, labels, float(PROBLEMS.value(some)))

@@ -24,6 +24,7 @@ from trilogue.cluster.metrics.definitions import (
     samples_of,
     samples_of_group,
     samples_of_problems,
+    system_labels,
 )
 from trilogue.cluster.running.locate import LocatedSystem
 
@@ -35,9 +36,9 @@ def _watch(system: LocatedSystem, set_up_in_s: float) -> Watch:
     return Watch(system, limits.handlers_metrics_ms / 1000, set_up_in_s, PARKED_COUNTED_MAX, 2 * limits.status_ms / 1000)
 
 
-def _of_whole_system(name: str, look: Look) -> list[MetricSample]:
-    of_groups = [sample for one in look.groups for sample in samples_of_group(name, one)]
-    return [*of_groups, *samples_of_problems(name, look.problems)]
+def _of_whole_system(labels: dict[str, str], look: Look) -> list[MetricSample]:
+    of_groups = [sample for one in look.groups for sample in samples_of_group(labels, one)]
+    return [*of_groups, *samples_of_problems(labels, look.problems)]
 
 
 class LeaderSampler:
@@ -46,14 +47,14 @@ class LeaderSampler:
     Ray needs the same labels in all series of a metric, and may keep exporting the last value of a series that has ended.
     """
 
-    def __init__(self, system: LocatedSystem, name: str) -> None:
+    def __init__(self, system: LocatedSystem, labels: dict[str, str]) -> None:
         self._watch = _watch(system, SET_UP_EVERY_S)  # A system that is just starting has no time for measurements.
-        self._name = name
+        self._labels = labels
         self._last: list[MetricSample] = []
 
     def sample(self, *, leads: bool) -> list[MetricSample]:
         """Return the current samples, and zeros for the problems that have ended. Blocks. Raises `Unavailable`."""
-        found = _of_whole_system(self._name, asyncio.run(self._watch.look())) if leads else []
+        found = _of_whole_system(self._labels, asyncio.run(self._watch.look())) if leads else []
         found = [one._replace(labels=_NO_SUBJECT | one.labels) if one.metric is PROBLEMS else one for one in found]
         current = [one.labels for one in found if one.metric is PROBLEMS]
         ended = [one for one in self._last if not leads or (one.metric is PROBLEMS and one.labels not in current)]
@@ -89,7 +90,7 @@ class SystemCollector(Collector):
                 try:
                     self._samples = self._sample()
                 except TrilogueError as error:  # The system is down, or the token has expired.
-                    self._samples = [*samples_of_problems(self._watch.poller.name, [SILENT.problem(str(error))])]
+                    self._samples = [*samples_of_problems(self._labels, [SILENT.problem(str(error))])]
                 self._samples_s = monotonic()
             samples = self._samples
         families: dict[str, prometheus_client.Metric] = {}
@@ -100,8 +101,12 @@ class SystemCollector(Collector):
             families[metric.name].add_sample(name, labels, value)
         return families.values()
 
+    @property
+    def _labels(self) -> dict[str, str]:
+        return system_labels(self._watch.poller.name, self._watch.poller.cluster)
+
     def _sample(self) -> list[MetricSample]:
         look = asyncio.run(self._watch.look())
-        name = self._watch.poller.name
-        of_actors = [sample for one in look.status["actors"].values() for sample in samples_of(name, one)]
-        return of_actors + _of_whole_system(name, look)
+        labels = self._labels
+        of_actors = [sample for one in look.status["actors"].values() for sample in samples_of(labels, one)]
+        return of_actors + _of_whole_system(labels, look)

@@ -86,11 +86,11 @@ async def gather_running(system: LocatedSystem) -> SystemStatus:
 
 
 class StatusPoller:
-    """Polls the status, and follows the actors when their addresses change. `name` is the system's label."""
+    """Polls the status, and follows the actors when their addresses change. `name` and `cluster` identify the system."""
 
     def __init__(self, system: LocatedSystem) -> None:
         self.system = system
-        self.name = ""
+        self.name = self.cluster = ""
         self._first = system.addresses
 
     async def status(self) -> SystemStatus:
@@ -103,8 +103,8 @@ class StatusPoller:
             self.system = self.system._replace(addresses=[*dict.fromkeys(addresses)])
             raise
         self.system = self.system._replace(addresses=status["addresses"])
-        record = record_in(status)
-        self.name = record.label if record is not None else self.name
+        if (record := record_in(status)) is not None:
+            self.name, self.cluster = record.label, record.cluster
         return status
 
 

@@ -13,6 +13,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from string import Template
 from typing import Any
 
 import psutil
@@ -171,6 +172,7 @@ def test_every_metric_in_the_dashboard_and_alerts_is_exported_with_and_without_r
     names = set(re.findall(r"ray_trilogue_\w+", board + rules.read_text()))
     queries = [target["expr"] for panel in json.loads(board)["panels"] for target in panel.get("targets", ())]
     [port] = Path(system.run_file()["ray"]["temp_dir"]).glob("session_latest/metrics_export_port_*")
+    chosen = {"system": "default", "system_id": system.run_file()["cluster"][:12]}
     node = {"targets": [f"127.0.0.1:{port.read_text()}"]}
     with (
         running(system, "handlers run shop:app --workers 1"),
@@ -185,8 +187,8 @@ def test_every_metric_in_the_dashboard_and_alerts_is_exported_with_and_without_r
 
             def lacking() -> list[str]:
                 time.sleep(2)  # Each poll makes about a hundred queries.
-                asked = [f'{name}{{system="$system"}}' for name in names] + queries
-                asked = [one.replace('"$system"', f'"default",job="{job}"') for one in asked for job in jobs]
+                asked = [f'{name}{{job="$job",system="$system",system_id="$system_id"}}' for name in names] + queries
+                asked = [Template(one).safe_substitute(chosen, job=job) for one in asked for job in jobs]
                 return [one for one in asked if not ask("query", query=one.replace("$__rate_interval", "5m"))["result"]]
 
             eventually(lambda: not lacking(), COMMAND_TIMEOUT_S, lambda: f"these have a result: {lacking()}")

@@ -215,6 +215,29 @@ def test_what_only_prometheus_can_see(operator):
     operator.is_alerted("disk_full_in_a_day", well | shrinking)
 
 
+def test_a_healthy_system_hides_no_alert_of_another_with_its_name(operator):
+    def scrape(data):
+        with launch(data=operator.root / data, in_process=True, allow_tmpfs=True):
+            series = series_of(SystemCollector(locate(None, operator.root / data)).text())
+        return {name.replace("{", '{job="a",', 1): values for name, values in series.items()}
+
+    def ending(series):
+        return {name: values.replace(f"x{STEPS}", "x10") for name, values in series.items()}
+
+    def backed_up(series, age_s):
+        [name] = [name for name in series if "register_spare_votes" in name]
+        return series | {name.replace("register_spare_votes", "backup_age_seconds"): f"{age_s}x{STEPS}"}
+
+    well = scrape("well")
+    for ill in (scrape("other"), {name.replace('job="a"', 'job="copy"'): values for name, values in well.items()}):
+        assert "TrilogueSilent" in operator.alerts(well | ending(ill))
+        assert "TrilogueBackupOld" in operator.alerts(backed_up(well, 60) | backed_up(ill, 200_000))
+    former = {re.sub(r',system_id="\w+"', "", name): values for name, values in well.items()}
+    assert former.keys().isdisjoint(well)
+    for before, after in ((former, well), (well, former)):  # an upgrade, and a rollback
+        assert operator.alerts(ending(before) | after) <= {*map(alert_of, OF_THIS_MACHINE)}
+
+
 @causes("apps_unexamined", "token_expiring")
 def test_a_watching_token_that_expires_tomorrow(operator, system, monkeypatch):
     token = new_token(system.token, Rights("grafana", watch=True, expires_s=int(time.time()) + 86_400))
@@ -247,7 +270,7 @@ def test_a_problem_that_has_ended_is_reset_in_rays_metrics(system, shop, monkeyp
     def values(samples):
         return {one.labels["kind"]: one.value for one in samples if one.name.endswith("_problems")}
 
-    sampler = LeaderSampler(system, "s")
+    sampler = LeaderSampler(system, {"system": "s"})
     with monkeypatch.context() as patch:
         patch.setattr(os, "nice", lambda _: 5)
         samples = sampler.sample(leads=True)
@@ -491,7 +514,8 @@ def test_a_gateway_that_is_killed(operator, system):
     series = series_of(operator.run("metrics")[1])
     forgotten = {name: values.replace(f"x{STEPS}", "x2") for name, values in series.items() if "gateway" in name}
     assert "TrilogueGatewaySilent" in operator.alerts(series | forgotten)
-    replaced = {'ray_trilogue_gateway_up{system="default",gateway="new"}': f"1x{STEPS}"}
+    [silent] = [name for name in series if "gateway_up" in name]
+    replaced = {silent.replace('gateway="', 'gateway="new-'): f"1x{STEPS}"}
     assert "TrilogueGatewaySilent" not in operator.alerts(series | forgotten | replaced)
 
 

@@ -138,7 +138,7 @@ async def test_retention_reports_that_it_is_behind_and_catches_up_with_a_lagging
 
     async def reported() -> tuple[list[str], float]:
         status = await gather(system.known)
-        samples = (one for actor in status["actors"].values() for one in samples_of("s", actor))
+        samples = (one for actor in status["actors"].values() for one in samples_of({"system": "s"}, actor))
         behind_s = max(one.value for one in samples if one.name.endswith("retention_behind_seconds"))
         return [one.text for one in system_problems(status) if "retention" in one.kind.name], behind_s
 

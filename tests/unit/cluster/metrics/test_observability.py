@@ -42,7 +42,7 @@ async def test_metrics_count_the_operations_and_contain_no_session_name(system: 
         await asyncio.sleep(1)
         actors = (await gather(system.known))["actors"].values()
     sums = Counter[str]()
-    for sample in (sample for one in actors for sample in samples_of("s", one)):
+    for sample in (sample for one in actors for sample in samples_of({"system": "s"}, one)):
         assert "room" not in str(sample.labels)
         sums[sample.labels.get("reason") or sample.name.removeprefix(PREFIX)] += sample.value
     wanted = {
@@ -64,7 +64,7 @@ def test_a_gateway_stays_listed_for_ten_minutes_after_its_last_report() -> None:
             "partitions": {}, "spare_sessions": [], "register": {"may_lose": 1}, "gateways": gateways.status(now_s),
             "last_backup": None,
         }  # fmt: skip
-        found = [one for one in samples_of("s", leader) if "gateway" in one.labels and one.value]
+        found = [one for one in samples_of({"system": "s"}, leader) if "gateway" in one.labels and one.value]
         return {(one.labels["gateway"], one.name.removeprefix(f"{PREFIX}gateway_")): one.value for one in found}
 
     assert values_at(5) == {("a", "up"): 1, ("a", "readers"): 3, ("a", "requests_total"): 7}

@@ -89,6 +89,7 @@ class ActorThread:
     def __init__(self, name: str, create: Callable[[], Actor], on_exit: Callable[[ActorThread], object]) -> None:
         self.name = name
         self.actor: Any = None
+        self.exit_reason = ""
         self._on_exit = on_exit
         self._loop = _Loop()
         self._closing = threading.Lock()
@@ -102,6 +103,7 @@ class ActorThread:
 
     def _exit(self, reason: str) -> NoReturn:
         if not self._loop.is_cut_off:
+            self.exit_reason = reason
             self._loop.cut_off()
             logger.error("%s exits: %s", self.name, reason)
             threading.Thread(target=self._on_exit, args=(self,), name="trilogue-restart", daemon=True).start()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import time
+from concurrent.futures import CancelledError
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -23,7 +24,7 @@ from trilogue.cluster.in_process.deployment import ThreadDeployment, hosts_of
 from trilogue.cluster.in_process.logs import embedded_logs
 from trilogue.cluster.machines import stores_in
 from trilogue.cluster.restoring.first_start import copy_restored_store, remove_restored_store
-from trilogue.cluster.running.outside_stores import note_home
+from trilogue.cluster.running.outside_stores import check_new_servers, note_home
 from trilogue.cluster.running.setbacks import noting_copy, witness
 from trilogue.cluster.status_types import SupervisorStatus
 
@@ -79,6 +80,7 @@ def _desired(settings: Settings) -> Desired:
     record, token = open_data(settings, 1)
     host, first = listening(settings.listen, 1)
     credentials = redis_credentials() if any(map(record.server_of, store_names(record))) else NOBODY
+    check_new_servers(record, settings.data)
     if is_from_backup := record.is_from_backup:
         copy_restored_store(str(settings.data), record, credentials, settings.allow_tmpfs)
     before = record.places.ports if record.places is not None else {}
@@ -99,6 +101,8 @@ def _address_of(thread: ActorThread, deadline: float) -> str:
         return thread.address.result(max(0.0, deadline - time.monotonic()))
     except TimeoutError:
         raise LaunchError(f"not started in time: {thread.name}; give it more time with timeout_s") from None
+    except CancelledError:
+        raise LaunchError(f"{thread.name} has exited while it was starting: {thread.exit_reason}") from None
 
 
 def _wait_for_partitions(supervisor: ActorThread, deadline: float) -> None:

@@ -19,7 +19,7 @@ from typing import Any
 
 from trilogue.actors.config import NOBODY, Credentials
 from trilogue.actors.journal.identity import try_lock
-from trilogue.actors.journal.media.redis_address import WITNESS, parse_redis_url
+from trilogue.actors.journal.media.redis_address import parse_redis_url
 from trilogue.actors.protocol.errors import (
     DirectoryInUse,
     DirectoryUnusable,
@@ -65,7 +65,7 @@ from trilogue.cluster.restoring import first_start
 from trilogue.cluster.restoring.manifest import FOLDER
 from trilogue.cluster.restoring.unpacking import restore_in_place
 from trilogue.cluster.running.locate import LocatedSystem, first_responding_address, stop_workers, wait_for
-from trilogue.cluster.running.outside_stores import former_directory, note_home, refuse_copy, retire
+from trilogue.cluster.running.outside_stores import check_new_servers, former_directory, note_home, refuse_copy, retire
 from trilogue.cluster.running.setbacks import noting_copy, witness
 from trilogue.cluster.scaling.autoscaling import marked_for_start, scaling_of, warn_of_autoscaler
 from trilogue.cluster.settings_warnings import SettingsWarning, warn
@@ -245,7 +245,7 @@ def _check_start(settings: Settings, record: ClusterRecord) -> None:
         check_host(host)
         if first:
             choose_ports(files.actor_names(record), host, first, {})
-    _check_servers(settings, record)
+    check_new_servers(record, settings.data)
     check_tls(record)
     if record.places is None:
         _check_disk(settings)
@@ -257,25 +257,6 @@ def _check_start(settings: Settings, record: ClusterRecord) -> None:
             first_start.check_servers(settings.data, record, redis_credentials())
         if (settings.data / FOLDER).exists():  # The first store stays on this machine.
             _check_disk(replace(settings, data=Path(own_directory(record, FOLDER, settings.data))))
-
-
-def _check_servers(settings: Settings, record: ClusterRecord) -> None:
-    """Raise `ServerUnusable` if a new store's Redis server does not respond or is not configured for durability.
-
-    A store that already has data is not checked. If its server is unusable, the store waits, and the system starts without it.
-    """
-    places, new = record.places, dict[str, str]()
-    for name, server in ((name, record.server_of(name)) for name in store_names(record)):
-        here = places is None or places.machines == 1
-        is_empty = here and not (Path(own_directory(record, name, settings.data)) / WITNESS).exists()
-        if server and (places is None or name not in places.hosts or is_empty):
-            new[name] = server
-    if new:
-        from trilogue.actors.journal.media.redis import check_server
-
-        credentials = redis_credentials()
-        for name, server in new.items():
-            check_server(parse_redis_url(server), credentials, record.cluster, name)
 
 
 def credentials_for_running(settings: Settings, record: ClusterRecord) -> Credentials:

@@ -137,7 +137,7 @@ def _copy_files(restored: Path, directory: Path) -> None:
 
 def _copy_to_server(restored: Path, record: ClusterRecord, credentials: Credentials) -> None:
     """Copy the frames. The register stays, because a Redis store keeps it in the same directory."""
-    from trilogue.actors.journal.media.redis import RedisMedium, remove_store
+    from trilogue.actors.journal.media.redis import RedisMedium
 
     address, files = parse_redis_url(record.server_of(FOLDER)), FilesMedium(restored)
     identity = read_identity(files, cluster=record.cluster, log_id=record.log_id)
@@ -149,7 +149,6 @@ def _copy_to_server(restored: Path, record: ClusterRecord, credentials: Credenti
         if isinstance(entry, FrameFound):
             positions.append(entry.position)
 
-    remove_store(address, credentials, record.cluster, FOLDER)
     with (
         contextlib.closing(Journal.open(files, identity, note)) as source,
         contextlib.closing(
@@ -160,6 +159,7 @@ def _copy_to_server(restored: Path, record: ClusterRecord, credentials: Credenti
             raise DirectoryUnusable(f"{restored} is damaged: restore the backup again")
         medium.lock(None)
         medium.write_identity(identity)
+        medium.empty()  # A start that failed may have left a copy.
         target = Journal.create(medium, identity)
         batch: list[bytes] = []
         batch_bytes = 0

@@ -14,8 +14,10 @@ import os
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from trilogue.actors.journal.media.redis_address import WITNESS, parse_redis_url
 from trilogue.actors.protocol.errors import DirectoryInUse, DirectoryUnusable
 from trilogue.cluster.config.placement import own_directory
+from trilogue.cluster.config.settings import redis_credentials
 from trilogue.cluster.directory_owners import owners_in
 from trilogue.cluster.files import ClusterRecord, store_names, write_whole
 from trilogue.cluster.running.setbacks import FINGERPRINT, fingerprint, witness
@@ -35,6 +37,25 @@ def outside_stores(record: ClusterRecord, data: Path) -> list[str]:
     places = (record.server_of(name) or os.path.realpath(own_directory(record, name, data)) for name in store_names(record))
     inside = os.path.realpath(data)
     return [place for place in places if not Path(place).is_relative_to(inside)]
+
+
+def check_new_servers(record: ClusterRecord, data: Path) -> None:
+    """Raise `ServerUnusable` if a new store's Redis server does not respond or is not configured for durability.
+
+    A store that already has data is not checked. If its server is unusable, the store waits, and the system starts without it.
+    """
+    places, new = record.places, dict[str, str]()
+    for name, server in ((name, record.server_of(name)) for name in store_names(record)):
+        here = places is None or places.machines == 1
+        is_empty = here and not (Path(own_directory(record, name, data)) / WITNESS).exists()
+        if server and (places is None or name not in places.hosts or is_empty):
+            new[name] = server
+    if new:
+        from trilogue.actors.journal.media.redis import check_server
+
+        credentials = redis_credentials()
+        for name, server in new.items():
+            check_server(parse_redis_url(server), credentials, record.cluster, name)
 
 
 def note_home(record: ClusterRecord, data: Path) -> None:

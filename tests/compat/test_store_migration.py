@@ -18,7 +18,6 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-import redis
 
 import golden
 from local_system.system import LocalSystem
@@ -53,13 +52,14 @@ class OldSystem:
                 self.database(database).hset(key, mapping={name: value.encode("latin-1") for name, value in fields.items()})
 
     def database(self, number):
-        return redis.Redis(port=self.server.port, db=int(number))
+        return self.server.admin(number)
 
     def files(self):
         return {path: path.read_bytes() for path in self.data.rglob("*") if path.is_file()}
 
     def old_keys(self):
-        return [key for number in (2, 4) for key in self.database(number).keys("*:log")]
+        """Return the keys that still have a log. Without the right to delete, a migration leaves empty strings."""
+        return [key for number in (2, 4) for key in self.database(number).scan_iter("*:log", _type="hash")]
 
     def incarnations(self):
         on_redis = [self.database(k).hget(self.database(k).keys("*}")[0], "identity") for k in (2, 4)]
@@ -81,7 +81,7 @@ class OldSystem:
 
 @pytest.fixture
 def server(new_server):
-    return new_server(appendonly="yes", appendfsync="always", maxmemory_policy="noeviction")
+    return new_server("database", appendonly="yes", appendfsync="always", maxmemory_policy="noeviction")
 
 
 @pytest.fixture
@@ -230,16 +230,13 @@ def test_the_original_is_kept_if_the_copy_does_not_verify(old, monkeypatch):
     assert old.files() == before
 
 
-def test_a_redis_user_with_the_documented_rights_can_migrate(old, monkeypatch):
-    rights = "+info +config|get +command|info +eval +hget +hset +hsetnx +hmget +append +strlen +getrange +setrange +set +ping"
-    old.database(0).execute_command("ACL", "SETUSER", "tri", "on", ">pw", "~trilogue:*", "+select", *rights.split())
-    with contextlib.suppress(redis.ResponseError):  # Redis 7.0 has no such command.
-        old.database(0).execute_command("ACL", "SETUSER", "tri", "+waitaof")
-    monkeypatch.setenv("TRILOGUE_REDIS_USERNAME", "tri")
-    monkeypatch.setenv("TRILOGUE_REDIS_PASSWORD", "pw")
+@pytest.mark.parametrize("may_delete", [False, True])
+def test_a_migration_deletes_the_former_keys_on_redis_or_empties_them(old, may_delete):
+    if may_delete:
+        old.database(0).execute_command("ACL", "SETUSER", "default", "+unlink")
     migrate_data(old.data)
     assert old.verified_counts()["sessions"] == len(old.sent)
-    assert {old.database(2).strlen(key) for key in old.database(2).keys("*:log")} == {0}
+    assert {old.database(2).strlen(key) for key in old.database(2).keys("*:log")} == (set() if may_delete else {0})
 
 
 def test_migration_is_refused_while_a_redis_server_syncs_only_once_a_second(old):

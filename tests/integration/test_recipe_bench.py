@@ -68,11 +68,11 @@ def test_checker_detects_stream_entries_that_were_deleted_or_added_externally(ne
     messages = recipe_messages_of(workload)
 
     async def store() -> list[RecipeAck]:
-        async with connected(server.url) as recipe:
+        async with connected(server.admin_url) as recipe:
             return await recipe.store(messages)
 
     async def read() -> list[StreamEntry]:
-        async with connected(server.url) as recipe:
+        async with connected(server.admin_url) as recipe:
             return await recipe.read_all("session-0")
 
     acks = acks_of(workload, messages, dict(enumerate(asyncio.run(store()))), 1)
@@ -85,7 +85,7 @@ def test_checker_detects_stream_entries_that_were_deleted_or_added_externally(ne
         return verdict.lost, verdict.duplicated
 
     assert anomalies() == (0, 0), "the stream spans more than one page"
-    with Redis.from_url(server.url) as client:
+    with Redis.from_url(server.admin_url) as client:
         ((third, _),) = client.xrange("stream:session-0", count=3)[2:]
         client.xdel("stream:session-0", third)
         assert anomalies() == (1, 0)

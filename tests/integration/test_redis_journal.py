@@ -26,7 +26,7 @@ import trimmed_store
 from history_checker.redis_logs import read_redis_store
 from local_system.ports import unused_port
 from local_system.waiting import eventually
-from redis_server import SERVERS, NewServer
+from redis_server import SERVERS, NewServer, documented_rights
 from redis_store import CLUSTER, DURABLE, JUMP, LOG_ID, RedisStore, fence
 from trilogue.actors.config import Credentials
 from trilogue.actors.journal.control_records import FillRecord, IncarnationRaised, JoinRecord, Position
@@ -43,6 +43,7 @@ from trilogue.actors.protocol.format.records import EDIT, RUN
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, tuned
 from trilogue.actors.store.contents import StoreContents
 from trilogue.bench.harness.redis_process import HOST, RedisServer
+from trilogue.cluster import launch
 
 IMPATIENT = tuned(hedge_ms=250, member_lag_ms=500, redis_timeout_ms=1_000)
 KEY = f"trilogue:{{{CLUSTER[:12]}/store-1}}"
@@ -64,7 +65,7 @@ def store(server: RedisServer, tmp_path: Path) -> RedisStore:
 
 
 def client_of(server: RedisServer) -> redis.Redis:
-    return redis.Redis.from_url(server.url)
+    return server.admin()
 
 
 def segment_key(server: RedisServer, number: int = 1) -> str:
@@ -163,6 +164,9 @@ def test_remove_store_deletes_only_that_stores_keys(store: RedisStore) -> None:
     place = parse_redis_url(store.server.url)
     assert remove_store(place, Credentials(), "d" * 32, "store-1") == 0
     assert remove_store(place, Credentials(), CLUSTER, "store-10") == 0
+    with pytest.raises(ServerUnusable, match=r"keeps the keys .* no permissions to run the 'unlink' command"):
+        remove_store(place, Credentials(), CLUSTER, "store-1")
+    client.execute_command("ACL", "SETUSER", "default", *documented_rights("trilogue bench").split())
     assert remove_store(place, Credentials(), CLUSTER, "store-1") == 2
     assert client.keys() == [b"somebody's"]
 
@@ -259,7 +263,55 @@ def test_an_append_fails_unless_the_required_replicas_have_it_on_disk(new_server
     os.kill(replica.pid, signal.SIGSTOP)
     with pytest.raises(JournalBroken, match="not confirmed in time"):
         store.append(store.frame(0, b"on one disk"))
+    with pytest.raises(ServerUnusable, match="not confirmed in time"):
+        store.open()
     server.kill()  # A graceful shutdown would wait for the replica.
+
+
+def replicated(new_server: NewServer, *replicas: dict[str, str]) -> RedisServer:
+    """Start a server with one replica for each of these changes to the durable settings."""
+    server = new_server(**DURABLE, hz="1")
+    for settings in replicas:
+        new_server(**DURABLE | settings, hz="1", replicaof=f"{HOST} {server.port}", shutdown_timeout="0")
+    with client_of(server) as client:
+        client.config_set("shutdown-timeout", "0")
+        eventually(lambda: client.set("a", "b") and client.wait(len(replicas), 200) == len(replicas), 200.0, "they follow")
+    return server
+
+
+@pytest.mark.parametrize("redis_binary", SERVERS[1:], indirect=True)
+def test_appends_do_not_wait_for_the_periodic_tasks_of_a_server_or_its_replica(new_server: NewServer, tmp_path: Path) -> None:
+    """Those run once a second here. A replica that has no append-only file does no harm if it is not needed."""
+    server = replicated(new_server, {}, {"appendonly": "no"})
+    store = RedisStore(server, tmp_path / "store-1", options="?replicas=1")
+    store.open()
+    before = client_of(server).info("server")["uptime_in_seconds"]
+    for _ in range(30):
+        store.append(store.frame())
+    assert client_of(server).info("server")["uptime_in_seconds"] - before < 15, "each append has waited for such a task"
+    assert store.open() == store.book
+
+
+@pytest.mark.parametrize("redis_binary", SERVERS[1:], indirect=True)
+def test_a_server_whose_replicas_cannot_confirm_is_refused(new_server: NewServer, tmp_path: Path) -> None:
+    server = replicated(new_server, {"appendonly": "no"})
+    store = RedisStore(server, tmp_path / "store-1", options="?replicas=1")
+    with pytest.raises(ServerUnusable, match=r"on its replica .*, it has `appendonly no`, .*: set `appendonly yes`"):
+        store.open()
+    with pytest.raises(ServerUnusable, match="`appendonly no`"):
+        launch(in_process=True, data=tmp_path / "data", stores=[f"{server.url}?replicas=1"], copies=1, allow_tmpfs=True)
+    client_of(server).execute_command("ACL", "SETUSER", "default", "-waitaof")
+    with pytest.raises(ServerUnusable, match="allow this user WAITAOF"):
+        store.open()
+
+
+def test_a_server_that_refuses_writes_is_not_blamed_on_another_process(store: RedisStore) -> None:
+    client_of(store.server).config_set("min-replicas-to-write", "1")
+    with pytest.raises(ServerUnusable, match=r"refuses to write: NOREPLICAS") as caught:
+        store.open()
+    assert "other process" not in str(caught.value)
+    client_of(store.server).config_set("min-replicas-to-write", "0")
+    assert store.open() == store.book
 
 
 def test_an_unsafe_setting_change_stops_an_open_store(store: RedisStore) -> None:
@@ -313,13 +365,20 @@ def test_tls_connection_requires_a_trusted_certificate(new_server: NewServer, tm
     subprocess.run(made, check=True, capture_output=True)
     files = {"tls_cert_file": str(certificate), "tls_key_file": str(key), "tls_ca_cert_file": str(certificate)}
     store = RedisStore(new_server(**DURABLE, tls_port=str(port), tls_auth_clients="no", **files), tmp_path / "store-1")
-    with pytest.raises(ServerUnusable, match="certificate verify failed"):
+    with pytest.raises(ServerUnusable, match=r"certificate verify failed.*`\?ca_file=FILE`"):
         store.open(f"rediss://{HOST}:{port}/0")
     url = f"rediss://{HOST}:{port}/0?ca_file={certificate}"
     assert store.open(url) == []
     store.append(store.frame(0, b"in secret"))
     certificate.write_text(certificate.read_text(), "utf-8-sig", newline="\r\n")  # Editors on Windows save it like this.
     assert store.open(url) == store.book
+    client_of(store.server).config_set("tls-auth-clients", "yes")
+    for _ in range(5):  # The refusal has several forms, depending on a race.
+        with pytest.raises(ServerUnusable, match="set `tls-auth-clients no`"):
+            store.open(url)
+    store.server.kill()
+    with pytest.raises(ServerUnusable, match="start it"):
+        store.open(url)
 
 
 def can_wait(server: RedisServer) -> bool:
@@ -651,9 +710,7 @@ def test_a_store_works_as_a_restricted_redis_user_without_revealing_the_user_nam
 ) -> None:
     server = new_server(**DURABLE)
     client = client_of(server)
-    rights = "+info +config|get +command|info +eval +hget +hset +hsetnx +hmget +append +strlen +getrange +ping"
-    rights += " +waitaof" if can_wait(server) else ""
-    client.execute_command("ACL", "SETUSER", "trilogue-7", "on", ">sesame", "~trilogue:*", "-@all", *rights.split())
+    client.execute_command("ACL", "SETUSER", "trilogue-7", "on", ">sesame", *documented_rights().split())  # without WAITAOF
     store = RedisStore(server, tmp_path / "store-1")
     store.credentials = Credentials("trilogue-7", "sesame")
     store.open()

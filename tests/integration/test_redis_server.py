@@ -23,12 +23,12 @@ DURABLE = {"appendonly": "yes", "appendfsync": "always"}
 
 def test_a_server_with_a_password_counts_as_started_only_when_its_data_is_loaded(new_server: NewServer) -> None:
     server = new_server(**DURABLE, requirepass="secret")
-    with redis.Redis.from_url(server.url) as client, client.pipeline(transaction=False) as pipeline:
+    with redis.Redis.from_url(server.admin_url) as client, client.pipeline(transaction=False) as pipeline:
         for k in range(LOADED_KEYS):
             pipeline.set(f"key-{k}", b"")
         pipeline.execute()
     server.restart({"key-load-delay": "100"})  # The delay is in µs per key. The server responds intermittently while loading.
-    with redis.Redis.from_url(server.url, retry=Retry(NoBackoff(), 0)) as client:
+    with redis.Redis.from_url(server.admin_url, retry=Retry(NoBackoff(), 0)) as client:
         assert client.dbsize() == LOADED_KEYS
 
 

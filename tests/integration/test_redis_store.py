@@ -6,13 +6,16 @@ import asyncio
 from pathlib import Path
 
 import pytest
-import redis
 
 from local_system.bare import BareSystem
 from local_system.waiting import eventually
 from redis_server import NewServer
 from redis_store import DURABLE
+from trilogue.actors.journal.media.redis import RedisMedium
+from trilogue.actors.journal.medium import JournalBroken
+from trilogue.actors.protocol.errors import LaunchError
 from trilogue.bench.harness.redis_process import RedisServer
+from trilogue.cluster import launch
 
 WAIT_S = 300.0
 
@@ -66,7 +69,7 @@ def test_acked_messages_survive_when_the_server_is_killed_or_flushed(server: Red
         eventually(lambda: state(system) == "open", WAIT_S, lambda: f"it is open again: {state(system)}")
         send(system, b"three")
 
-        client = redis.Redis.from_url(server.url)
+        client = server.admin()
         client.flushall()
         eventually(lambda: system.status("store-3") == {}, WAIT_S, "the store notices and exits")
         system.start("store-3")
@@ -84,7 +87,7 @@ def test_a_store_with_damaged_data_on_the_server_opens_and_is_backfilled(server:
         system.take("session-0")
         send(system, b"one")
         was = system.status("store-3")["store"]
-        client = redis.Redis.from_url(server.url)
+        client = server.admin()
         [segment] = client.keys("trilogue:*:1")
         client.setrange(segment, 70, b"x")
         client.hset(client.keys("trilogue:*}")[0], "owner", "a test")
@@ -102,7 +105,7 @@ def test_a_store_reports_a_misconfigured_server_until_it_is_fixed(new_server: Ne
     with BareSystem(tmp_path, stores=3, urls={"store-3": f"redis://{server.address}/0"}) as system:
         system.start("store-3")
         eventually(lambda: "set `maxmemory-policy noeviction`" in state(system), WAIT_S, lambda: f"its line: {state(system)}")
-        redis.Redis.from_url(server.url).config_set("maxmemory-policy", "noeviction")
+        server.admin().config_set("maxmemory-policy", "noeviction")
         eventually(lambda: state(system) == "open", WAIT_S, lambda: f"it is open: {state(system)}")
 
 
@@ -113,7 +116,7 @@ def test_a_full_redis_server_is_freed_by_a_deletion(new_server: NewServer, tmp_p
         system.start(*system.stores, "session-0")
         system.take("session-0")
         send(system, *(bytes([k]) * 1_000_000 for k in range(40)))
-        redis.Redis.from_url(server.url).config_set("maxmemory", "35mb")
+        server.admin().config_set("maxmemory", "35mb")
         system.until("session-0", refuses_messages=lambda text: "the Redis server of store-3 is full" in text)
 
         async def delete() -> bool:
@@ -123,3 +126,12 @@ def test_a_full_redis_server_is_freed_by_a_deletion(new_server: NewServer, tmp_p
         assert asyncio.run(delete())
         send(system, b"again")
         assert read(system) == [b"again"]
+
+
+def test_a_store_that_exits_during_a_launch_gives_its_reason(server: RedisServer, tmp_path: Path, monkeypatch) -> None:
+    def refuse(medium, identity):
+        raise JournalBroken("the server has gone")
+
+    monkeypatch.setattr(RedisMedium, "write_identity", refuse)
+    with pytest.raises(LaunchError, match=r"store-1 has exited while it was starting: .*the server has gone"):
+        launch(in_process=True, data=tmp_path / "data", stores=[server.url], copies=1, allow_tmpfs=True)

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import redis
 
 from history_checker.redis_logs import read_redis_store
 from redis_server import NewServer
@@ -50,7 +49,7 @@ def store(server: RedisServer, tmp_path: Path) -> Store:
 
 def memory(server: RedisServer) -> int:
     """Return the total size of all keys on the server, in bytes."""
-    client = redis.Redis.from_url(server.url)
+    client = server.admin()
     return sum(int(client.memory_usage(key, samples=0) or 0) for key in client.keys("trilogue:*"))
 
 
@@ -124,7 +123,7 @@ def test_the_journal_checker_reads_compacted_frames_on_redis_with_its_own_parser
     store.append((TRIM, "s", LAST + 1, 9))
     store.thin()
     assert is_compacted(store.frame(1))
-    seen = read_redis_store(redis.Redis.from_url(server.url), "store-1")
+    seen = read_redis_store(server.admin(), "store-1")
     assert seen.damage == []
     assert seen.partitions[0].last == store.places.last_index
     assert sum(frame.thin for frame in seen.partitions[0].frames) > 0

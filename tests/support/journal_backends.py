@@ -12,8 +12,6 @@ import json
 from pathlib import Path
 from typing import Any, Protocol
 
-import redis
-
 from trilogue.actors.config import Credentials
 from trilogue.actors.journal.media.files import FilesMedium
 from trilogue.actors.journal.media.redis import RedisMedium, Witness, store_key, write_witness
@@ -128,7 +126,7 @@ class RedisPlace(_WithSummaries):
         self.directory = directory
         self.name = f"store-{next(_numbers)}"
         self._server = server
-        self._client: Any = redis.Redis.from_url(server.url)
+        self._client: Any = server.admin()
         self._key = store_key(CLUSTER, self.name)
         self._segment_bytes = 0
         self._prefix = ""  # The prefix of the segments' keys.

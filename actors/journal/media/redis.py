@@ -29,7 +29,8 @@ import json
 import logging
 import os
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from itertools import batched
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -44,9 +45,12 @@ from trilogue.actors.journal.media.redis_server import (
     GET_SYNC_SETTINGS,
     CheckedRedisServer,
     Command,
+    RedisConnection,
     RedisConnectionLost,
     RedisErrorReply,
     Word,
+    check_replicas,
+    is_synced,
     not_durable_message,
     sync_problem,
 )
@@ -104,6 +108,13 @@ redis.call('HSET', KEYS[1], 'changes', ARGV[2])
 return 1
 """
 
+DROP_LAST: Final = f"""{_ALLOWED_WHEN_FULL}{_CHECK_OWNER}
+redis.call('SET', KEYS[2], '')
+redis.call('HSET', KEYS[1], 'segments', ARGV[2])
+return 1
+"""
+"""ARGV: owner, new `segments`. The key stays, because a store's user has no right to delete."""
+
 REPLACE: Final = f"""{_ALLOWED_WHEN_FULL}{_CHECK_OWNER}
 if tonumber(head[3]) <= tonumber(ARGV[2]) then return 'this segment may still grow' end
 redis.call('SET', KEYS[2], ARGV[3])
@@ -114,6 +125,18 @@ return 1
 def store_key(cluster: str, name: str) -> str:
     """Return the Redis key of a store's hash."""
     return f"trilogue:{{{cluster[:ID_CHARACTERS]}/{name}}}"
+
+
+def _key_of_segment(key: str, store: str, segment: int) -> str:
+    return f"{key}:{store[:ID_CHARACTERS]}:{segment}"
+
+
+def _store_in(identity: bytes | None) -> str:
+    """Return the store's UUID in a stored identity, or "" if that is missing or damaged."""
+    try:
+        return str(json.loads(identity or b"{}")["store"])
+    except ValueError, TypeError, KeyError:
+        return ""
 
 
 class Witness(NamedTuple):
@@ -224,15 +247,14 @@ class RedisMedium:
     def read_identity(self) -> bytes | None:
         """Return the `identity` field of the store's hash."""
         stored: bytes | None = self._reads.ask("HGET", self._key, "identity")
-        with contextlib.suppress(ValueError, TypeError, KeyError):
-            self._store = str(json.loads(stored or b"{}")["store"])
+        self._store = _store_in(stored) or self._store
         return stored
 
     def lock(self, known: Identity | None) -> None:
         """Become the log's owner.
 
-        Raises `ServerUnusable` if another process is opening the log at the same time, or if the server has no room for a new
-        store.
+        Raises `ServerUnusable` if another process is opening the log at the same time, if the server has no room for a new
+        store, or if it cannot make a write durable.
         """
         owner, changes = (word.decode() if word else "" for word in self._reads.ask("HMGET", self._key, "owner", "changes"))
         if known is not None and known.incarnation:
@@ -240,11 +262,15 @@ class RedisMedium:
         elif not self._server.promise.has_room:
             raise ServerUnusable(str(self._full()))
         try:
-            response = self._ask_all(CLAIM, "", owner)[0]
+            response, problem = self._run(self._server.link, CLAIM, "", owner)
         except RedisConnectionLost as lost:
             raise ServerUnusable(str(lost)) from None
+        if isinstance(response, RedisErrorReply):
+            raise ServerUnusable(f"{self.name} refuses to write: {response.text}")
         if response != 1:
             raise ServerUnusable(f"{self.name}: {_text(response)}: wait, or stop the other process")
+        if problem:
+            raise ServerUnusable(problem)
         changes, segments = self._reads.ask("HMGET", self._key, "changes", "segments")
         self._changes = int(changes)
         self._segment = int(segments)
@@ -312,7 +338,7 @@ class RedisMedium:
         )
 
     def _segment_key(self, segment: int) -> str:
-        return f"{self._key}:{self._store[:ID_CHARACTERS]}:{segment}"
+        return _key_of_segment(self._key, self._store, segment)
 
     # ------------------------------------------------------------------ writing
 
@@ -326,8 +352,14 @@ class RedisMedium:
         if self.reserve is None and not self._server.promise.has_room:
             raise self._full()
 
+    def empty(self) -> None:
+        """Discard the whole log, so that it can be written again. Raises `JournalBroken`."""
+        while self._segment:
+            self._change(DROP_LAST, self._segment_key(self._segment), self._segment - 1)
+            self._segment -= 1
+
     def append(self, segment: int, offset: int, buffers: Sequence[Buffer], total: int, following: int = 0) -> None:
-        """Append with one round trip to the server."""
+        """Append with one round trip to the server, and then wait for its replicas if the URL names any."""
         with self._appending:
             changes = self._changes + 1
             key = self._segment_key(segment)
@@ -348,42 +380,35 @@ class RedisMedium:
         if self._stopped is not None:
             raise JournalBroken(*self._stopped.args)
         try:
-            response, *proofs = self._ask_all(script, segment_key, *arguments)
+            response, problem = self._run(self._server.link, script, segment_key, *arguments)
         except RedisConnectionLost as lost:
             raise self._stop(str(lost)) from None
         if isinstance(response, RedisErrorReply) and response.code == "OOM":
             raise self._full()
         if response != 1:
             raise self._stop(f"{self.name}: {_text(response)}")
-        if problem := self._unconfirmed(proofs):
+        if problem:
             raise self._stop(problem)
 
-    def _ask_all(self, script: str, segment_key: str, *arguments: Word) -> list[Any]:
-        return self._server.link.ask_all(self._commands(script, segment_key, *arguments))
-
-    def _commands(self, script: str, segment_key: str, *arguments: Word) -> list[Command]:
-        """Return the commands that run the script, query the sync settings and, if supported, call WAITAOF.
-
-        The WAITAOF timeout is shorter than the connection timeout.
-        """
+    def _run(self, link: RedisConnection, script: str, segment_key: str, *arguments: Word) -> tuple[Any, str]:
+        """Run a script. Return its response, and why its write may not be durable, or "". Raises `RedisConnectionLost`."""
         keys = (self._key, segment_key) if segment_key else (self._key,)
         commands: list[Command] = [("EVAL", script, len(keys), *keys, self._owner, *arguments), GET_SYNC_SETTINGS]
-        if self._server.promise.waits:
-            commands.append(("WAITAOF", 1, self._address.replicas, self._timeout_ms * 3 // 4))
-        return commands
-
-    def _unconfirmed(self, responses: Sequence[Any]) -> str:
-        """Check the responses to the commands sent after a write script. Return why the write may not be durable, or ""."""
-        settings, *waited = responses
+        replicas = self._address.replicas
+        wait_ms = self._timeout_ms * 3 // 4  # This is shorter than the connection's timeout.
+        if self._server.promise.waits and not replicas:
+            commands.append(("WAITAOF", 1, 0, wait_ms))
+        response, settings, *waited = link.ask_all(commands)
         if problem := sync_problem(settings):
-            return not_durable_message(self._address, problem)
-        for response in waited:
-            if isinstance(response, RedisErrorReply):
-                return f"{self.name}: {response.text}"
-            own_disks, replica_disks = response
-            if own_disks < 1 or replica_disks < self._address.replicas:
-                return f"{self.name}: its disk or its replicas' have not confirmed in time: {response}"
-        return ""
+            return response, not_durable_message(self._address, problem)
+        if replicas and response == 1:
+            waited.append(link.wait_for_disks(replicas, wait_ms / 1000))
+        for disks in waited:
+            if isinstance(disks, RedisErrorReply):
+                return response, f"{self.name}: {disks.text}"
+            if not is_synced(disks, replicas):
+                return response, f"{self.name}: its disk or its replicas' have not confirmed in time: {disks}"
+        return response, ""
 
     def _full(self) -> JournalFull:
         return JournalFull(f"{self.name} is out of memory: give it more (maxmemory), then start the store again")
@@ -405,14 +430,14 @@ class RedisMedium:
         return MemoryDraft(self, segment, self._replace)
 
     def _replace(self, segment: int, data: bytearray) -> None:
-        commands = self._commands(REPLACE, self._segment_key(segment), segment, bytes(data))
         try:
-            response, *proofs = self._reads.ask_all(commands)
+            with self._reads.connection() as link:
+                response, problem = self._run(link, REPLACE, self._segment_key(segment), segment, bytes(data))
         except RedisConnectionLost as lost:
             raise self._stop(str(lost)) from None
         if response != 1:
             raise Unavailable(f"{self.name}: {_text(response)}: it will be retried")
-        if problem := self._unconfirmed(proofs):
+        if problem:
             raise self._stop(problem)
 
     def discard_replaced(self) -> None:
@@ -421,7 +446,8 @@ class RedisMedium:
 
     def _ask_for_rewrite(self) -> None:
         self._owes_rewrite = False
-        [response] = self._reads.ask_all([("BGREWRITEAOF",)])
+        with self._reads.connection() as link:
+            response = link.ask("BGREWRITEAOF")
         if not isinstance(response, RedisErrorReply):
             return
         if "in progress" in response.text:  # That rewrite may have begun before the erasure.
@@ -513,11 +539,12 @@ class _Reads:
             raise Unavailable(f"{self._address.shown}: {response.text}: try again")
         return response
 
-    def ask_all(self, commands: Sequence[Command]) -> list[Any]:
-        """Pipeline the commands. Raises `Unavailable` (nothing was sent) or `RedisConnectionLost`."""
+    @contextlib.contextmanager
+    def connection(self) -> Iterator[RedisConnection]:
+        """Lend the connection for several commands. Raises `Unavailable` before the block if the server does not respond."""
         self.ask("PING")
         with self._asking:
-            return self.server.link.ask_all(commands)
+            yield self.server.link
 
     def recheck(self) -> None:
         """Check the server again. Raises `ServerUnusable`, `Unavailable` or `RedisConnectionLost`."""
@@ -596,30 +623,34 @@ class UnusableStoreWatcher:
 
 def check_server(address: RedisAddress, credentials: Credentials, cluster: str, name: str) -> None:
     """Raise `ServerUnusable` unless the server for the store `name` is reachable and configured for durability."""
-    CheckedRedisServer.reach(
-        address, credentials, store_key(cluster, name).encode(), DEFAULT_LIMITS.redis_timeout_ms
-    ).link.close()
+    timeout_ms = DEFAULT_LIMITS.redis_timeout_ms
+    server = CheckedRedisServer.reach(address, credentials, store_key(cluster, name).encode(), timeout_ms)
+    with contextlib.closing(server.link):
+        try:
+            check_replicas(server.link, credentials, timeout_ms)
+        except RedisConnectionLost as lost:
+            raise ServerUnusable(str(lost)) from None
 
 
 def remove_store(address: RedisAddress, credentials: Credentials, cluster: str, name: str) -> int:
-    """Permanently remove all keys of the store `name` and return their count. Raises `ServerUnusable`.
+    """Permanently remove the keys of the store `name` and return their count. Raises `ServerUnusable`.
 
-    No process may be using the store.
+    No process may be using the store. Unlike a store, this needs the right to UNLINK.
     """
     key = store_key(cluster, name)
     link = CheckedRedisServer.reach(address, credentials, key.encode(), DEFAULT_LIMITS.redis_timeout_ms).link
-    removed = 0
-    cursor = b"0"
+
+    def ask(*command: Word) -> Any:
+        if isinstance(response := link.ask(*command), RedisErrorReply):
+            raise ServerUnusable(f"{address.shown} keeps the keys {key}*: {response.text}")
+        return response
+
     try:
-        while True:
-            response = link.ask("SCAN", cursor, "MATCH", f"{key}*", "COUNT", KEYS_AT_ONCE)
-            if isinstance(response, RedisErrorReply):
-                raise ServerUnusable(f"{address.shown}: {response.text}")
-            cursor, keys = response
-            link.ask_all([("UNLINK", key) for key in keys])
-            removed += len(keys)
-            if int(cursor) == 0:
-                return removed
+        identity, segments = ask("HMGET", key, "identity", "segments")
+        if segments is None:
+            return 0
+        keys = [*(_key_of_segment(key, _store_in(identity), number) for number in range(1, int(segments) + 1)), key]
+        return sum(ask("UNLINK", *some) for some in batched(keys, KEYS_AT_ONCE, strict=False))
     except RedisConnectionLost as lost:
         raise ServerUnusable(str(lost)) from None
     finally:

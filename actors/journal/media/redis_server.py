@@ -5,9 +5,9 @@
 3. No error message contains a user name or password.
 4. A server is used only if it guarantees durability (`inspect_redis_server`): acknowledged writes are on its disk and stay
    there. The server must write an append-only file, and sync it before it responds. It must not skip syncs, evict keys or be a
-   replica. It must have at least as many replicas as the URL specifies. A setting that the server does not reveal counts as
-   unsafe. `appendfsync always` is required even if the server has the WAITAOF command. With `appendfsync everysec`, Valkey 8.0
-   responds to WAITAOF before it has synced.
+   replica. It must have as many replicas with an append-only file as the URL specifies. A setting that the server does not
+   reveal counts as unsafe. `appendfsync always` is required even if the server has the WAITAOF command. With
+   `appendfsync everysec`, Valkey 8.0 responds to WAITAOF before it has synced.
 5. All keys of a store are in one hash slot. The node with that slot is looked up when the store connects. If the slot moves
    later, commands get the `RedisErrorReply` MOVED. If the node in the URL is gone or has become a replica, the other known
    cluster nodes are tried.
@@ -16,7 +16,9 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Sequence
+import ssl
+import time
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -34,6 +36,7 @@ from trilogue.actors.runtime.forks import keep_from_children
 
 Word = bytes | str | int
 Command = Sequence[Word]
+ASK_AGAIN_S_MIN: Final = 0.001
 
 
 class RedisConnectionLost(Exception):
@@ -81,7 +84,7 @@ class RedisConnection:
             options |= {**_authority(place.ca_file), "ssl_cert_reqs": "required", "ssl_check_hostname": True}
         connection_class = SSLConnection if place.tls else Connection
         self._connection: Any = connection_class(**options)
-        self._open = False
+        self._open = self._has_responded = False
 
     def ask(self, *command: Word) -> Any:
         """Send one command and return its response, which may be a `RedisErrorReply`. Raises `RedisConnectionLost`."""
@@ -89,22 +92,55 @@ class RedisConnection:
 
     def ask_all(self, commands: Sequence[Command]) -> list[Any]:
         """Pipeline the commands and return their responses. After `RedisConnectionLost`, any of them may have been executed."""
-        if self.lost:
-            raise RedisConnectionLost(f"the connection to {self.place.shown} was lost")
-        connection = self._connection
-        try:
-            if not self._open:
-                connection.connect()
-                keep_from_children(connection._sock)
-                self._open = True
+        with self._connected() as connection:
             packed: list[bytes] = []
             for command in commands:
                 packed += connection.pack_command(*command)
             connection.send_packed_command(packed, check_health=False)
             return [self._read_response() for _ in commands]
+
+    def wait_for_disks(self, replicas: int, timeout_s: float) -> Any:
+        """Wait until the server and `replicas` replicas have synced this connection's writes. Return WAITAOF's last response.
+
+        One WAITAOF is not enough. A replica answers it before it has synced, and next reports by itself a second later. A short
+        timeout is not enough either, because an idle server notices it only after 100 ms. So the command is sent again without
+        waiting for its response, which wakes the server and makes it ask the replicas again.
+        """
+        began_s = time.monotonic()
+        response: Any = [0, 0]
+        unanswered = 0
+
+        def is_final() -> bool:
+            return isinstance(response, RedisErrorReply) or is_synced(response, replicas)
+
+        with self._connected() as connection:
+            while not is_final() and (waited_s := time.monotonic() - began_s) < timeout_s:
+                connection.send_command("WAITAOF", 1, replicas, 1, check_health=False)
+                unanswered += 1
+                while unanswered and not is_final() and connection.can_read(max(ASK_AGAIN_S_MIN, waited_s / 4)):
+                    response = self._read_response()
+                    unanswered -= 1
+            for _ in range(unanswered):
+                later = self._read_response()
+                response = response if is_final() else later
+        return response
+
+    @contextlib.contextmanager
+    def _connected(self) -> Iterator[Any]:
+        """Yield redis-py's connection. A failure in the block closes it, and raises `RedisConnectionLost`."""
+        if self.lost:
+            raise RedisConnectionLost(f"the connection to {self.place.shown} was lost")
+        try:
+            if not self._open:
+                self._connection.connect()
+                keep_from_children(self._connection._sock)
+                self._open = True
+            yield self._connection
         except (exceptions.RedisError, OSError) as error:
             self.close()
-            raise RedisConnectionLost(f"{self.place.shown} {self._without_secrets(_describe_redis_error(error))}") from None
+            problem = _describe_redis_error(error, is_new_tls=self.place.tls and not self._has_responded)
+            raise RedisConnectionLost(f"{self.place.shown} {self._without_secrets(problem)}") from None
+        self._has_responded = True
 
     def _read_response(self) -> Any:
         try:
@@ -130,6 +166,12 @@ class RedisConnection:
             self._connection.disconnect()
 
 
+def is_synced(response: Sequence[int], replicas: int) -> bool:
+    """Return whether a response of WAITAOF confirms the disks of the server and of `replicas` replicas."""
+    own_disks, replica_disks = response
+    return own_disks >= 1 and replica_disks >= replicas
+
+
 _CODES = (
     (exceptions.OutOfMemoryError, "OOM"),
     (exceptions.ReadOnlyError, "READONLY"),
@@ -150,7 +192,7 @@ def _code(error: exceptions.ResponseError) -> str:
     return first if first.isupper() else "ERR"
 
 
-def _describe_redis_error(error: Exception) -> str:
+def _describe_redis_error(error: Exception, *, is_new_tls: bool) -> str:
     if isinstance(error, exceptions.AuthenticationError | exceptions.NoPermissionError):
         return (
             "denied access: set TRILOGUE_REDIS_PASSWORD (or TRILOGUE_REDIS_PASSWORD_FILE) and, if it has users, "
@@ -160,7 +202,13 @@ def _describe_redis_error(error: Exception) -> str:
         return "is still loading its data: wait until it has"
     if isinstance(error, exceptions.TimeoutError | TimeoutError):
         return "does not respond in time: check what keeps it busy, or give the store another server"
-    return f"cannot be reached ({_line(error).rstrip('.')}): start it, or give the store another server"
+    cause, line = error.__context__ or error, _line(error).rstrip(".")
+    if isinstance(cause, ssl.SSLCertVerificationError):
+        return f"has a certificate that is not trusted ({line}): name its authority with `?ca_file=FILE`, and use its host name"
+    # With TLS 1.3, a refusal of the client comes after the handshake: as an alert, or only as a closed connection.
+    if is_new_tls and isinstance(cause, ssl.SSLError | ConnectionResetError | BrokenPipeError | exceptions.ConnectionError):
+        return f"has ended the TLS connection ({line}): name its `tls-port`, and set `tls-auth-clients no`"
+    return f"cannot be reached ({line}): start it, or give the store another server"
 
 
 def _line(error: Exception) -> str:
@@ -206,9 +254,9 @@ class CheckedRedisServer:
                 if (host, port) != (link.place.host, link.place.port):
                     link.close()
                     link = RedisConnection(place._replace(host=host, port=port), credentials, timeout_ms)
-                promise = inspect_redis_server(link, opening=opening)
-                if opening and place.replicas:
-                    _check_replicas(link, credentials, timeout_ms)
+                promise = inspect_redis_server(link, _can_wait(link), opening=opening)
+                if opening:
+                    check_replicas(link, credentials, timeout_ms)
                 return cls(link, promise, nodes)
             except (RedisConnectionLost, ServerUnusable) as error:
                 link.close()
@@ -218,7 +266,7 @@ class CheckedRedisServer:
 
     def recheck(self) -> None:
         """Check the server again and refresh the node list. Raises `ServerUnusable` or `RedisConnectionLost`."""
-        self.promise = inspect_redis_server(self.link)
+        self.promise = inspect_redis_server(self.link, self.promise.waits)
         if self.nodes:
             self.nodes = tuple(dict.fromkeys(node for _, _, nodes in _slots(self.link) for node in nodes))
 
@@ -272,7 +320,7 @@ ROOM_SHARE: Final = 20
 
 
 class RedisServerInfo(NamedTuple):
-    """The properties that a server reports. `waits` is True if it supports WAITAOF. `memory_max` is 0 if unlimited."""
+    """The properties that a server reports. `waits` is True if WAITAOF can be used. `memory_max` is 0 if unlimited."""
 
     version: str
     waits: bool
@@ -292,7 +340,12 @@ class RedisServerInfo(NamedTuple):
         return free is None or free >= min(ROOM_BYTES, self.memory_max // ROOM_SHARE)
 
 
-def inspect_redis_server(link: RedisConnection, *, opening: bool = False) -> RedisServerInfo:
+def _can_wait(link: RedisConnection) -> bool:
+    """Return whether the server has WAITAOF, and this user may run it. Only a URL with replicas requires that."""
+    return isinstance(link.ask("WAITAOF", 0, 0, 1), list)
+
+
+def inspect_redis_server(link: RedisConnection, waits: bool, *, opening: bool = False) -> RedisServerInfo:
     """Check the server's settings and return its properties. Raises `ServerUnusable` with the problem found.
 
     `opening` means that a store is being opened. A server without WAITAOF is then refused while it rewrites its append-only
@@ -300,11 +353,10 @@ def inspect_redis_server(link: RedisConnection, *, opening: bool = False) -> Red
     """
     place = link.place
     try:
-        report, known, settings = link.ask_all([("INFO",), ("COMMAND", "INFO", "WAITAOF"), GET_SYNC_SETTINGS])
+        report, settings = link.ask_all([("INFO",), GET_SYNC_SETTINGS])
     except RedisConnectionLost as lost:
         raise ServerUnusable(str(lost)) from None
     info = _info(place, report)
-    waits = isinstance(known, list) and any(isinstance(one, list) and one for one in known)
     for problem in _problems(info, place.replicas, waits, settings):
         raise ServerUnusable(not_durable_message(place, problem))
     rewriting = any(info.get(name) == "1" for name in ("aof_rewrite_in_progress", "aof_rewrite_scheduled"))
@@ -355,12 +407,16 @@ def sync_problem(response: object) -> str:
     return ""
 
 
-def _check_replicas(link: RedisConnection, credentials: Credentials, timeout_ms: int) -> None:
-    """Raise `ServerUnusable` if a Redis replica's settings let it confirm a write to WAITAOF before syncing it.
+def check_replicas(link: RedisConnection, credentials: Credentials, timeout_ms: int) -> None:
+    """Raise `ServerUnusable` if a Redis replica could confirm a write before syncing it, or too few can confirm any.
 
     A replica that is unreachable from here is skipped: the store's durability rests on the primary's disk.
     """
-    for name, value in _info(link.place, link.ask("INFO")).items():
+    if not link.place.replicas:
+        return
+    primary = _info(link.place, link.ask("INFO"))
+    surplus = int(primary.get("connected_slaves", 0)) - link.place.replicas
+    for name, value in primary.items():
         if not name.removeprefix("slave").isdecimal():
             continue
         fields = dict(field.split("=", 1) for field in value.split(","))
@@ -370,7 +426,11 @@ def _check_replicas(link: RedisConnection, credentials: Credentials, timeout_ms:
             contextlib.suppress(RedisConnectionLost),
         ):
             info, settings = replica.ask_all([("INFO",), GET_SYNC_SETTINGS])
-            if _fields(info).get("aof_enabled") == "1" and (problem := sync_problem(settings)):
+            has_file = _fields(info).get("aof_enabled")
+            problem = sync_problem(settings) if has_file == "1" else ""
+            if has_file == "0" and (surplus := surplus - 1) < 0:
+                problem = "it has `appendonly no`, and confirms no write: set `appendonly yes`"
+            if problem:
                 raise ServerUnusable(not_durable_message(link.place, f"on its replica {place.host}:{place.port}, {problem}"))
 
 
@@ -389,7 +449,7 @@ def _problems(info: dict[str, str], replicas: int, waits: bool, settings: object
     if problem := sync_problem(settings):
         problems.append(problem)
     if replicas and not waits:
-        problems.append("it cannot wait for replicas' disks: use a server with WAITAOF (Redis 7.2, Valkey)")
+        problems.append("it cannot wait for replicas' disks: use Redis 7.2 or Valkey, and allow this user WAITAOF")
     there = int(info.get("connected_slaves", 0))
     if there < replicas:
         problems.append(f"it has {there} replicas, but the URL requires {replicas}: connect more, or require fewer")

@@ -12,7 +12,7 @@ import redis
 from history_checker import StoreContents
 from history_checker.redis_logs import read_redis_store
 from local_system.system import LocalSystem
-from trilogue.bench.harness.redis_process import RedisServer
+from redis_server import RestartableServer
 
 DURABLE = {"appendonly": "yes", "appendfsync": "always", "maxmemory-policy": "noeviction"}
 PASSWORD = "correct-horse-battery-staple"
@@ -31,11 +31,13 @@ class RedisSystem(LocalSystem):
     ) -> None:
         super().__init__(partitions, up_options)
         self.environment["TRILOGUE_REDIS_PASSWORD"] = PASSWORD
-        self.servers: dict[str, RedisServer] = {}
+        self.servers: dict[str, RestartableServer] = {}
         for number, kind in enumerate(kinds, 1):
             name = f"store-{number}"
             if kind == "redis":
-                self.servers[name] = RedisServer(binary, self.root / f"redis-{number}", {**settings, "requirepass": PASSWORD})
+                self.servers[name] = RestartableServer(
+                    binary, self.root / f"redis-{number}", {**settings, "requirepass": PASSWORD}
+                )
                 url = f"redis://{self.servers[name].address}/0"
             else:
                 url = f"file://{self.data / name}"
@@ -56,7 +58,7 @@ class RedisSystem(LocalSystem):
 
     def client_of(self, store: str) -> redis.Redis:
         """Return a client of the store's Redis server."""
-        return redis.Redis.from_url(self.servers[store].url)
+        return self.servers[store].admin()
 
     def contents_of(self, store: Path) -> StoreContents:
         """Read the store's contents with the checker's parser."""

@@ -11,7 +11,7 @@ import pytest
 
 from journal_backends import KINDS, FilesPlace, MemoryPlace, Place, RedisPlace
 from journal_harness import Store
-from redis_server import missing
+from redis_server import RestartableServer, missing
 from trilogue.bench.harness.redis_process import RedisServer, find_server
 
 DURABLE = {"appendonly": "yes", "appendfsync": "always", "maxmemory-policy": "noeviction"}
@@ -39,7 +39,7 @@ def fast_redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[]
             if binary is None:
                 missing("redis-server")
             assert binary is not None
-            servers.append(RedisServer(binary, directory, DURABLE))
+            servers.append(RestartableServer(binary, directory, DURABLE))
             servers[0].start()
         return servers[0]
 

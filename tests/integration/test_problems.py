@@ -225,8 +225,8 @@ def test_a_healthy_system_hides_no_alert_of_another_with_its_name(operator):
         return {name: values.replace(f"x{STEPS}", "x10") for name, values in series.items()}
 
     def backed_up(series, age_s):
-        [name] = [name for name in series if "register_spare_votes" in name]
-        return series | {name.replace("register_spare_votes", "backup_age_seconds"): f"{age_s}x{STEPS}"}
+        [name] = [name for name in series if "_connections{" in name and "supervisor" in name]
+        return series | {name.replace("connections", "backup_age_seconds"): f"{age_s}x{STEPS}"}
 
     well = scrape("well")
     for ill in (scrape("other"), {name.replace('job="a"', 'job="copy"'): values for name, values in well.items()}):

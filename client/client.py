@@ -19,7 +19,7 @@ from functools import partial
 from threading import get_ident
 from time import time_ns
 from types import TracebackType
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import (
@@ -34,7 +34,7 @@ from trilogue.actors.protocol.errors import (
     UsageError,
 )
 from trilogue.actors.protocol.format.body_forms import BodyForm
-from trilogue.actors.protocol.format.grants import check_grantable, level_of
+from trilogue.actors.protocol.format.grants import check_grantable, grant_of
 from trilogue.actors.protocol.format.headers import BatchHeaders, Headers
 from trilogue.actors.protocol.format.records import EDIT
 from trilogue.actors.protocol.ids import check_key, check_sender, check_session, check_writable
@@ -473,7 +473,14 @@ class Client:
         return await list_sessions(parts_of(self).links, NameFilter(pattern, prefix), after, limit)
 
     async def history(
-        self, session: str, after: int = START, limit: int | None = None, last: int | None = None, *, since: Since | None = None
+        self,
+        session: str,
+        after: int = START,
+        limit: int | None = None,
+        last: int | None = None,
+        *,
+        since: Since | None = None,
+        before: int | None = None,
     ) -> list[Message]:
         """Return the messages after seq `after`, in order and without gaps. `last=50` returns the newest 50 instead.
 
@@ -489,8 +496,10 @@ class Client:
         `since` leaves out the messages that were stored before a given time. Pass a `datetime` with a time zone, or a
         `timedelta` to mean that long ago. `since` applies in addition to `after` or `last`. With `since` but no `after`,
         trimmed messages are omitted.
+
+        `before` leaves out the messages from that seq on. To page backwards, pass `last=50, before=page[0].seq`.
         """
-        return await parts_of(self).history.history(session, after, limit, last, since)
+        return await parts_of(self).history.history(session, after, limit, last, since, before)
 
     async def table(self, session: str, after: int = START, limit: int | None = None) -> pyarrow.Table:
         """Return up to `limit` messages after seq `after` as a `pyarrow.Table`, in order and without gaps.
@@ -767,8 +776,10 @@ class Client:
 
     # ------------------------------------------------------------------ grants
 
-    async def grant(self, member: str, session: str, *, write: bool = True) -> None:
+    async def grant(self, member: str, session: str, *, write: bool = True, after: int = 0) -> None:
         """Let a gateway's user read the session, and with `write` also write to it. This replaces the user's earlier grant.
+
+        With `after`, the messages up to that seq are hidden from the user, as if they were trimmed.
 
         Once this returns, every gateway honours the grant for tokens of `member` that have `"grants": true`. `session` is a
         literal name, never a pattern, and need not exist. The grant ends when the session is deleted. The call needs the
@@ -776,7 +787,7 @@ class Client:
         is safe to repeat the call.
         """
         check_write("grant")
-        await parts_of(self).grants.change(member, {check_grantable(session): level_of(write)})
+        await parts_of(self).grants.change(member, {check_grantable(session): grant_of(write, after)})
 
     async def revoke(self, member: str, session: str) -> None:
         """Remove the member's grant of the session, if there is one. The patterns in the member's token still apply.
@@ -787,12 +798,14 @@ class Client:
         check_write("revoke")
         await parts_of(self).grants.change(member, {check_grantable(session): None})
 
-    async def grants(self, member: str) -> dict[str, str]:
+    async def grants(self, member: str) -> dict[str, Any]:
         """Return the member's granted sessions in code point order, each with "read" or "write".
+
+        A grant with `after` is a dict instead, such as `{"level": "write", "after": 17}`.
 
         The result reflects every change that returned before the call, in any client. Rights and errors are as for `grant`.
         """
-        return {**await parts_of(self).grants.of(member)}
+        return await parts_of(self).grants.of(member)
 
     # ------------------------------------------------------------------ opening and closing
 

@@ -295,10 +295,17 @@ class SyncClient:
         return self._call(lambda: self._client.sessions(pattern, prefix=prefix, after=after, limit=limit))
 
     def history(
-        self, session: str, after: int = START, limit: int | None = None, last: int | None = None, *, since: Since | None = None
+        self,
+        session: str,
+        after: int = START,
+        limit: int | None = None,
+        last: int | None = None,
+        *,
+        since: Since | None = None,
+        before: int | None = None,
     ) -> list[Message]:
         """Return the session's messages after a seq, from a time on, or its `last` messages. See `Client.history`."""
-        return self._call(lambda: self._client.history(session, after, limit, last, since=since))
+        return self._call(lambda: self._client.history(session, after, limit, last, since=since, before=before))
 
     def table(self, session: str, after: int = START, limit: int | None = None) -> pyarrow.Table:
         """Return the session's messages as a `pyarrow.Table`. See `Client.table`."""
@@ -351,15 +358,15 @@ class SyncClient:
         """Return the unread count of each of the member's rooms. See `Client.unread_counts`."""
         return self._call(lambda: self._client.unread_counts(member, read=read, session=session))
 
-    def grant(self, member: str, session: str, *, write: bool = True) -> None:
+    def grant(self, member: str, session: str, *, write: bool = True, after: int = 0) -> None:
         """Let a gateway's user read the session, and with `write` also write to it. See `Client.grant`."""
-        self._call(lambda: self._client.grant(member, session, write=write))
+        self._call(lambda: self._client.grant(member, session, write=write, after=after))
 
     def revoke(self, member: str, session: str) -> None:
         """Remove the member's grant of the session. See `Client.revoke`."""
         self._call(lambda: self._client.revoke(member, session))
 
-    def grants(self, member: str) -> dict[str, str]:
+    def grants(self, member: str) -> dict[str, Any]:
         """Return the member's granted sessions, each with "read" or "write". See `Client.grants`."""
         return self._call(lambda: self._client.grants(member))
 

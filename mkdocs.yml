@@ -70,6 +70,7 @@ nav:
           - Sending and reading: guides/messages/client.md
           - Starting a system: guides/messages/launching.md
           - Following a pattern: guides/messages/following.md
+          - Keep a read model: guides/messages/read-models.md
           - Batches and conditional writes: guides/messages/batches.md
           - Editing and deleting: guides/messages/deleting.md
           - Retention: guides/messages/retention.md

@@ -1,6 +1,7 @@
 """Copies the rows of an export into the target of a move, with their stored times and keys (``sequencing.copies``). Rules:
 
-1. The target's last seqs say what it lacks. A data file is read only if it has such rows, or the body of a missing edit.
+1. The target's last seqs say what it lacks. A data file is read only if it has such rows, or the body of a missing edit. Those
+   seqs are not even looked up for a file that an earlier round has copied whole.
 2. Stored times never decrease within a log, so each partition gets its rows in the order of those times. A round before the
    last leaves out the rows that were stored while it was exported, because other partitions may have older ones to come.
 3. The rows wait in a temporary SQLite file, so that memory stays bounded.
@@ -49,10 +50,11 @@ from trilogue.client.reading.tables import with_headers_column
 from trilogue.data_tools.export.formats import DAMAGED, read_ranges
 from trilogue.data_tools.export.keys import read_keys
 from trilogue.data_tools.export.large_calls import EXPORTED, split_exported
-from trilogue.data_tools.export.manifest import DataFile, ExportManifest, per_row, rows_of
+from trilogue.data_tools.export.manifest import DataFile, ExportManifest, messages_in, per_row, rows_of
 from trilogue.data_tools.export.sessions import ExportedSession
 from trilogue.data_tools.export.target import ExportTarget
 from trilogue.data_tools.importing import old_exports
+from trilogue.data_tools.importing.copied_files import CopiedFiles, Present
 from trilogue.data_tools.importing.descriptions import Descriptions
 from trilogue.data_tools.importing.requests import Requests, patiently
 
@@ -99,6 +101,13 @@ class Copier:
         self._database = sqlite3.connect("", check_same_thread=False)
         self._database.executescript(_TABLES)
         self.files_read = self.sessions = self.present = self.missing = self.stored = 0
+        self._whole_files = len(manifest.files)  # The first files, of which no row is left for a later round.
+        self._has_all_keys = True
+
+    @property
+    def copied(self) -> CopiedFiles:
+        """What the target has whole once `store` has returned, unless sessions are excluded."""
+        return CopiedFiles.of(self._manifest, self._whole_files, has_keys=self._has_all_keys)
 
     def close(self) -> None:
         """Remove the temporary file."""
@@ -114,6 +123,10 @@ class Copier:
         found = self._database.execute("SELECT body FROM rows WHERE session = ? AND seq = ?", (session, seq)).fetchone()
         return bytes(found[0]) if found and found[0] is not None else None
 
+    def gets_rows(self, session: str) -> bool:
+        """Return whether this round copies anything into the session."""
+        return self._database.execute("SELECT 1 FROM rows WHERE session = ?", (session,)).fetchone() is not None
+
     def has_deleted_calls(self, described: ExportedSession) -> bool:
         """Return whether the session gets the keys of deleted calls in this round."""
         query = "SELECT 1 FROM keys WHERE session = ? AND seq <= ?"
@@ -123,29 +136,38 @@ class Copier:
         """Yield the sessions that get calls in this round which count as imported."""
         return (name for (name,) in self._database.execute("SELECT name FROM sessions WHERE has_calls"))
 
-    async def read(self, before_us: int | None, on_step: Callable[[], object]) -> None:
+    async def read(self, before_us: int | None, present: Present, on_step: Callable[[], object]) -> None:
         """Find the missing rows that were stored before this time. Raises `InvalidImport` or `ImportConflict`."""
         before_us = before_us or TIME_END_US
+        edited = pa.array(self._descriptions.edited() if present.files else [], pa.string())
+        names: list[pa.Array] = []
         for file in self._manifest.files:
             try:
-                await self._read_file(file, before_us, on_step)
+                ranges = await asyncio.to_thread(read_ranges, self._target, file)
+                if present.files:
+                    names += ranges["session"].chunks
+                if self.files_read < present.files:
+                    ranges = ranges.filter(pc.is_in(ranges["session"], edited))
+                    self.present += file.rows - messages_in(ranges)
+                await self._read_file(file, ranges, before_us, on_step)
             except (*DAMAGED, KeyError, UsageError) as error:
                 text = f"{self._target.name}: {file.path} is missing or unreadable ({error})"
                 raise InvalidImport(f"{text}: {BEGIN_AGAIN}") from None
             self.files_read += 1
         self._database.execute("CREATE INDEX by_seq ON rows (session, seq)")
         self._check_gaps()
-        for path in self._manifest.key_files:
+        for path in () if present.has_keys and not self.missing else self._manifest.key_files:
             await self._read_keys(path, before_us)
         self._database.execute("CREATE INDEX by_time ON rows (partition, stored_at_us, session, seq) WHERE is_new")
         await self._check_times()
-        [(self.sessions,)] = self._database.execute("SELECT count(*) FROM sessions")
+        [(looked_up,)] = self._database.execute("SELECT count(*) FROM sessions")
+        self.sessions = pc.count_distinct(pa.chunked_array(names, pa.string())).as_py() if present.files else looked_up
 
     async def _heads(self, sessions: list[str]) -> dict[str, int]:
         return await patiently(partial(self._client.heads, sessions)) if sessions else {}
 
-    async def _read_file(self, file: DataFile, before_us: int, on_step: Callable[[], object]) -> None:
-        ranges = [one for one in rows_of(await asyncio.to_thread(read_ranges, self._target, file)) if self._is_wanted(one[0])]
+    async def _read_file(self, file: DataFile, listed: pa.Table, before_us: int, on_step: Callable[[], object]) -> None:
+        ranges = [one for one in rows_of(listed) if self._is_wanted(one[0])]
         done = await self._heads([*{check_writable(session) for session, _, _ in ranges}])
         for session in done:
             if (described := self._descriptions.of(session)) is not None:
@@ -168,10 +190,12 @@ class Copier:
                 rows = with_headers_column(await asyncio.to_thread(parquet.read_row_group, number)).select(_COLUMNS)
                 is_named = pc.is_in(rows["session"].cast(pa.string()), pa.array([*after], pa.string()))
                 rows = rows.filter(pc.and_(is_named, pc.greater(rows["seq"], per_row(rows, after))))
-                await asyncio.to_thread(self._add, rows, done, edited, before_us)
+                if not await asyncio.to_thread(self._add, rows, done, edited, before_us):
+                    self._whole_files = min(self._whole_files, self.files_read)
                 on_step()
 
-    def _add(self, rows: pa.Table, done: dict[str, int], edited: set[tuple[str, int]], before_us: int) -> None:
+    def _add(self, rows: pa.Table, done: dict[str, int], edited: set[tuple[str, int]], before_us: int) -> bool:
+        """Keep the missing rows and the edited ones. Return False if any row is too recent for this round."""
         for name in ("sent_at", "stored_at"):
             times = rows[name].cast(pa.timestamp("us", "UTC")).cast(pa.int64())
             rows = rows.set_column(_COLUMNS.index(name), name, times)
@@ -195,6 +219,7 @@ class Copier:
 
         self._database.executemany("INSERT INTO rows VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, NULL, ?)", wanted())
         self._database.executemany("UPDATE sessions SET has_calls = 1 WHERE name = ?", actors)
+        return (pc.max(rows["stored_at"]).as_py() or 0) < before_us
 
     def _check_gaps(self) -> None:
         query = """
@@ -212,6 +237,7 @@ class Copier:
             keys = await asyncio.to_thread(read_keys, self._target, path)
         except DAMAGED as error:
             raise InvalidImport(f"{self._target.name}: {path} has the idempotency keys, but {error}: export again") from None
+        self._has_all_keys &= all(one.stored_at_us < before_us for one in keys)
         keys = [one for one in keys if one.stored_at_us < before_us and self._is_wanted(one.session)]
         heads = await self._heads([*{one.session for one in keys}])
         for session, key, seq, stored_at_us, digest in keys:

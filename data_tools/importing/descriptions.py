@@ -71,6 +71,10 @@ class Descriptions:
     def has_edits(self) -> bool:
         return self._database.execute("SELECT 1 FROM edits").fetchone() is not None
 
+    def edited(self) -> list[str]:
+        """Return the sessions that have edits."""
+        return [name for (name,) in self._database.execute("SELECT DISTINCT session FROM edits")]
+
     def replaced(self, session: str, first_seq: int, last_seq: int) -> list[int]:
         """Return the seqs in this inclusive range whose edits have a body."""
         query = "SELECT seq FROM edits WHERE session = ? AND seq BETWEEN ? AND ? AND body_crc != ?"

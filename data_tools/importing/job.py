@@ -218,7 +218,10 @@ class ImportJob:
             self._findings.check()
 
         is_wanted, findings = self._parser.is_wanted, self._findings
-        move = MoveRound(client, target, manifest, is_wanted, findings, self._meter, is_source_stopped=options.source_stopped)
+        move = MoveRound(
+            client, target, manifest, is_wanted, findings, self._meter,
+            is_source_stopped=options.source_stopped, has_exclusions=bool(self._parser.unmatched),
+        )  # fmt: skip
         try:
             return run(move.run(check_options, dry_run=options.dry_run))
         except Unavailable as error:

@@ -6,6 +6,7 @@
    and then opens the system. It can be repeated until that is done, and changes nothing afterwards.
 3. A round is the last one if its run has closed the source, or if the user says that the source is stopped. See also
    ``old_exports``.
+4. A round passes over the files that an earlier one has copied whole (``copied_files``), unless it excludes sessions.
 """
 
 from __future__ import annotations
@@ -30,8 +31,9 @@ from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.running.setbacks import note_setback
 from trilogue.data_tools.export.closing import check_upgraded, move_states, set_move
 from trilogue.data_tools.export.manifest import ExportManifest, Round
-from trilogue.data_tools.export.sessions import ExportedEdit, crc_of_body
+from trilogue.data_tools.export.sessions import ExportedEdit, ExportedSession, crc_of_body
 from trilogue.data_tools.export.target import ExportTarget
+from trilogue.data_tools.importing.copied_files import Present, copied_in, present_of
 from trilogue.data_tools.importing.copying import BEGIN_AGAIN, Copier
 from trilogue.data_tools.importing.descriptions import Descriptions
 from trilogue.data_tools.importing.findings import InputFindings
@@ -75,6 +77,7 @@ class MoveRound:
         meter: Meter,
         *,
         is_source_stopped: bool,
+        has_exclusions: bool,
     ) -> None:
         survey = manifest.survey
         if survey is None or survey.run != manifest.run or manifest.is_unfinished or (is_whole(manifest) and not survey.round):
@@ -86,6 +89,7 @@ class MoveRound:
         self._target = target
         self._manifest = manifest
         self._is_wanted = is_wanted
+        self._is_complete = is_whole(manifest) and not has_exclusions
         self._findings = findings
         self._meter = meter
         self._round = survey.round or Round(0)
@@ -123,7 +127,8 @@ class MoveRound:
         meter.begin("reading", *share(lambda: copier.files_read, len(manifest.files), "file"))
         descriptions.read(self._target, manifest, self._is_wanted)
         await self._drop_present_edits(descriptions)
-        await copier.read(None if self.is_last else self._round.began_us, meter.tick)
+        present = present_of(manifest, found) if self._is_complete else Present()
+        await copier.read(None if self.is_last else self._round.began_us, present, meter.tick)
         await grants.check()
         await states.read()
         for warning in warnings_about(manifest, is_finishing=self.is_last and not has_arrived):
@@ -142,10 +147,17 @@ class MoveRound:
         if not dry_run and not has_messages:
             await self._close(found)
             meter.begin("storing", *share(lambda: copier.stored, copier.missing, "message"))
-            await for_each(descriptions.sessions(), reviser.delete, SESSIONS_AT_ONCE)
+
+            def is_due(one: ExportedSession) -> bool:
+                ends_now = self.is_last and (one.properties.closed or one.first_seq > 1)
+                return ends_now or not present.has_sessions or copier.gets_rows(one.name) or any(descriptions.edits(one.name))
+
+            await for_each(filter(is_due, descriptions.sessions()), reviser.delete, SESSIONS_AT_ONCE)
             await copier.store(meter.tick)
             await self._drop_present_edits(descriptions)
-            await for_each(descriptions.sessions(), reviser.revise, SESSIONS_AT_ONCE)
+            await for_each(filter(is_due, descriptions.sessions()), reviser.revise, SESSIONS_AT_ONCE)
+            if self._is_complete:
+                await self._set(self._receiving._replace(copied=copier.copied))
         if not dry_run and is_finishing:
             await self._set(self._finishing)
             await self._finish(grants, states, retention)
@@ -234,7 +246,7 @@ class MoveRound:
         if problem := next(filter(None, map(self._mismatch, set(found) - {NO_MOVE})), ""):
             raise ImportConflict(f"another import has run meanwhile: {problem}")
         if wanted.stage >= max(one.stage for one in found):  # A concurrent import of this round may be ahead.
-            await set_move(links, found, wanted)
+            await set_move(links, found, wanted._replace(copied=wanted.copied or copied_in(found)))
 
     async def _close(self, found: list[MoveState]) -> None:
         """Close the system for this round. A state without a run shows that it may have been used before it was closed."""

@@ -18,6 +18,7 @@ from trilogue.actors.protocol.errors import ProtocolError
 CLOSING_SINCE: Final = 16
 """The first wire version with MOVE_STATE, MOVER, COPY and KEYS."""
 _TEXT_CHARACTERS_MAX: Final = 64
+_NUMBERS_MAX: Final = 16
 
 
 class MoveStage(IntEnum):
@@ -39,15 +40,18 @@ class MoveState(NamedTuple):
     restore: str = ""  # The id of that system's last restore.
     export: str = ""  # The id of the export that has all rounds.
     run: int = 0  # The export's run that the target has taken last.
+    copied: tuple[int, ...] = ()  # Which files of the export a target has whole. Only the import interprets it.
 
     @classmethod
     def of(cls, item: Any) -> MoveState:
         """Parse an array, which a later version may extend. Raises `ProtocolError`."""
         match item:
-            case [int(stage), str(closing), str(source), str(restore), str(export), int(run), *_] if (
+            case [int(stage), str(closing), str(source), str(restore), str(export), int(run), *more] if (
                 0 <= stage < len(MoveStage) and max(map(len, (closing, source, restore, export))) <= _TEXT_CHARACTERS_MAX
             ):
-                return cls(stage, closing, source, restore, export, run)
+                copied = more[0] if more else ()
+                if isinstance(copied, list | tuple) and len(copied) <= _NUMBERS_MAX and {*map(type, copied)} <= {int}:
+                    return cls(stage, closing, source, restore, export, run, (*copied,))
         raise ProtocolError("the state of a move has an unknown shape")
 
     @property

@@ -64,6 +64,7 @@ from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQue
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.process import aligned_delay_s
 from trilogue.actors.store.backlog import StoreBacklog
+from trilogue.actors.store.changed_sessions import changed_sessions
 from trilogue.actors.store.compactor import Compactor
 from trilogue.actors.store.contents import StoreContents
 from trilogue.actors.store.frame_positions import FramePositions
@@ -83,6 +84,8 @@ READS = (
     MessageType.PAGES,
     MessageType.RECORDS,
     MessageType.SESSIONS,
+    MessageType.CHANGED_SESSIONS,
+    MessageType.BOUNDS,
     MessageType.RECALL,
     MessageType.RECALLS,
     MessageType.OLD,
@@ -264,6 +267,16 @@ class StoreReader:
             case MessageType.DELETED, [int(partition), int(upto), sessions] if _are_strings(sessions):
                 return lambda: self._ask(
                     partition, upto, lambda index, _: [*map(index.deleted_upto, _within_time_slice(sessions))]
+                )
+            case MessageType.CHANGED_SESSIONS, [int(partition), int(upto), int(above)] if above >= 0:
+                return lambda: self._changed_sessions(partition, upto, above)
+            case MessageType.BOUNDS, [int(partition), int(upto), sessions] if _are_strings(sessions):
+                return lambda: self._ask(
+                    partition,
+                    upto,
+                    lambda index, _: [
+                        [index.first_available(one), index.last_seq(one)] for one in _within_time_slice(sessions)
+                    ],
                 )
             case MessageType.SENT_BY, [int(partition), int(upto), str(session), str(sender), int(after)]:
                 whose = session, sender, min(after, SEQ_END)
@@ -521,9 +534,20 @@ class StoreReader:
         deadline = monotonic() + STATES_SLICE_S
         if partition not in self._places:
             return PageBuilder(query, lambda: True).page
-        ahead = ReadAhead(self._journal, self._places[partition], last)
         scan = PatternScan(index, read, query, baseline, lambda: monotonic() < deadline)
-        return scan.page(last, lambda number: ahead.take(number) or self._frame(partition, number))
+        return scan.page(last, self._frames_in_order(partition, last))
+
+    def _changed_sessions(self, partition: int, upto: int, above: int) -> Any:
+        """Build the CHANGED_SESSIONS response."""
+        self._check_held(partition, upto)
+        if above >= upto:
+            return [[], above]
+        may_continue = _size_and_time_limit(self._limits.records_sessions_max)
+        return changed_sessions(above, upto, self._frames_in_order(partition, upto), may_continue)
+
+    def _frames_in_order(self, partition: int, last: int) -> Callable[[int], bytes]:
+        ahead = ReadAhead(self._journal, self._places[partition], last)
+        return lambda number: ahead.take(number) or self._frame(partition, number)
 
     def _recall_many(self, wanted: list[Any], index: PartitionIndex, read: ReadRecord) -> list[list[Numbered]]:
         """Build the RECALLS response."""

@@ -22,6 +22,7 @@
     restricted token sees none of these.
 12. Each run replaces the states of actors and handlers (``states``). A run with a restricted token leaves none.
 13. The last round of a move first closes the system (``closing``). Only the survey of that run lets an import open its target.
+14. After a whole run, the next one looks only at the sessions that have changed (``changes``).
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.fan_out import MESSAGE_COST_BYTES
@@ -60,11 +62,12 @@ from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.client.client import parts_of
 from trilogue.client.parts import ClientParts
-from trilogue.client.reading.bulk import SeqRange, each
+from trilogue.client.reading.bulk import SeqRange, SessionBounds, each
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import read_record
 from trilogue.cluster.running.locate import LocatedSystem, client_of
 from trilogue.cluster.terminal import Progress
+from trilogue.data_tools.export.changes import changed_in
 from trilogue.data_tools.export.closing import check_is_no_target, close_source, move_states, reopen_source
 from trilogue.data_tools.export.editing import Bodies, delete_rows, edit_file
 from trilogue.data_tools.export.file_writer import FileWriter
@@ -85,6 +88,7 @@ from trilogue.data_tools.export.manifest import (
     deletions_in,
     is_ours,
     messages_in,
+    ranges_table,
     read_positions_among,
     rows_of,
     without_deleted,
@@ -153,6 +157,7 @@ async def export(
             if system.trust.rights is None:
                 begun = await retry_until(_outage_deadline(), partial(begin_round, parts, layout, closing))
             marks = await checked_marks()
+            begun = begun and replace(begun, marks=(*((one.frame, one.crc) for one in marks.values()),))
             await asyncio.to_thread(migrate, target, progress)
             restores = parts.links.routes.restores  # The writers have reported these with their marks.
             setbacks = (*restores.setbacks, restores.salt) if restores.salt else restores.setbacks
@@ -391,6 +396,7 @@ class _PartitionExport:
         self._target = work.target
         self._tables = parts.tables
         self._values = parts.values
+        self._is_unrestricted = parts.links.routes.trust.rights is None
         self._checks = checks
         self._partition = partition
         self._mark = mark
@@ -416,11 +422,18 @@ class _PartitionExport:
 
     async def _attempt(self, selector: Selector, on_share: Callable[[float], None]) -> None:
         upto = self._mark.frame or await self._stores.committed()
+        layout, changed = self._checks.layout, None
+        if selector.scope.is_everything and self._is_unrestricted:
+            changed = await changed_in(self._tables, layout, self._work.manifest, self._partition)
         if self._files:
             self._forget_unmarked_frames()
-            await self._delete()
+            await self._delete(changed)
             await self._edit(upto)
-        new = await selector.new_ranges(self._checks.layout, self._log, Exported([await asyncio.to_thread(self._all_ranges)]))
+        exported = Exported([await asyncio.to_thread(self._all_ranges, changed)])
+        if changed is None:
+            new = await selector.new_ranges(layout, self._log, exported)
+        else:
+            new = ranges_table([(one.session, *seqs) for one in changed for seqs in exported.missing(*one)])
         spans = each(SeqRange(session, first_seq - 1, last_seq) for session, first_seq, last_seq in rows_of(new))
         total = messages_in(new)
         written = 0
@@ -458,8 +471,11 @@ class _PartitionExport:
             text = f"{self._target.name} has lost its metadata for partition {self._partition}"
             raise TrilogueError(f"{text}: {error}; export into another directory") from None
 
-    def _all_ranges(self) -> pa.Table:
-        return pa.concat_tables([RANGES.empty_table(), *map(self._ranges, self._files)])
+    def _all_ranges(self, only: list[SessionBounds] | None = None) -> pa.Table:
+        ranges = pa.concat_tables([RANGES.empty_table(), *map(self._ranges, self._files)])
+        if only is None:
+            return ranges
+        return ranges.filter(pc.is_in(ranges["session"], pa.array([one.session for one in only], pa.string())))
 
     async def _next_mark(self) -> Mark:
         """Return a mark that vouches for everything that was read so far (rule 8)."""
@@ -489,8 +505,8 @@ class _PartitionExport:
         if manifest.mark_of(self._partition) == NO_MARK != self._mark:
             self._work.manifest = manifest.edited(self._partition, 0)
 
-    async def _delete(self) -> None:
-        exported = await asyncio.to_thread(self._all_ranges)
+    async def _delete(self, changed: list[SessionBounds] | None) -> None:
+        exported = await asyncio.to_thread(self._all_ranges, changed)
         if deleted := deleted_among(exported, await self._checks.deleted(self._partition, exported)):
             await self._save_mark()
             for file in self._files:

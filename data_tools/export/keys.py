@@ -1,4 +1,5 @@
-"""The idempotency keys of an export. Only valid ones are kept, so each run replaces them.
+"""The idempotency keys of an export. Only valid ones are kept, so a run replaces them, unless they are recent and
+no session has changed.
 
 The files are notes (``manifest``, rule 4) with a compressed array of `ExportedKey`.
 """
@@ -8,6 +9,8 @@ from __future__ import annotations
 import asyncio
 import zlib
 from collections.abc import Callable
+from dataclasses import replace
+from itertools import count
 from typing import Any, Final, NamedTuple
 
 import msgpack
@@ -20,10 +23,14 @@ from trilogue.actors.protocol.ids import RESERVED, check_key
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.conditional_writes import WRITE_ID_PREFIX
 from trilogue.client.parts import ClientParts
+from trilogue.data_tools.export.manifest import ExportManifest, Round
+from trilogue.data_tools.export.sessions import WrittenSessions, are_intact
 from trilogue.data_tools.export.target import ExportTarget
 
 FILE_KEYS: Final = 50_000
 """A file ends with the page that reaches this number."""
+KEYS_REUSED_US_MAX: Final = 3_600_000_000
+"""An expired key may stay this much longer. It keeps its time, so it has expired in the target of a move too."""
 
 
 class ExportedKey(NamedTuple):
@@ -37,6 +44,27 @@ class ExportedKey(NamedTuple):
 
 
 _SHAPE: Final = TypeAdapter(list[ExportedKey])
+
+
+async def with_keys(
+    parts: ClientParts,
+    layout: Layout,
+    covers: Callable[[str], bool],
+    target: ExportTarget,
+    manifest: ExportManifest,
+    begun: Round,
+    described: WrittenSessions,
+) -> Round:
+    """Return the round with its files of keys, which are written unless the earlier ones will do."""
+    earlier = manifest.survey.round if manifest.survey and described.is_unchanged else None
+    is_recent = earlier is not None and 0 <= begun.began_us - earlier.keys_listed_us < KEYS_REUSED_US_MAX
+    if earlier and is_recent and await asyncio.to_thread(are_intact, target, earlier.key_files):
+        return replace(begun, key_files=earlier.key_files, keys_listed_us=earlier.keys_listed_us)
+    numbers = count(len(described.paths))  # These files continue the numbers of the other notes of their kind.
+    paths = await write_keys_of(
+        parts, layout, covers, begun.began_us, target, lambda: manifest.new_note("sessions", next(numbers))
+    )
+    return replace(begun, key_files=paths, keys_listed_us=begun.began_us)
 
 
 async def write_keys_of(

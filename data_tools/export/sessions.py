@@ -1,18 +1,20 @@
-"""What an export records about its sessions besides their rows. It is a state, so each run replaces it. Rules:
+"""What an export records about its sessions besides their rows. It is a state, so a run replaces it. Rules:
 
 1. A session in the export's scope is *described* if it has lost messages or has properties, even if it has no rows. Any other
    session is exactly its rows.
 2. The description is read after the rows, so a row may be older. An edit therefore has a checksum of its body. It has no body,
    so that an erasure leaves none behind in a file that a run with a restricted token cannot replace.
 3. The files are notes (``manifest``, rule 4) with a compressed `SessionPage`. A session's edits may continue in later files.
+4. If the changed sessions are known (``changes``), only they are read again. The files stay if their content would.
 """
 
 from __future__ import annotations
 
 import asyncio
 import zlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import aclosing
+from itertools import batched
 from typing import Any, Final, NamedTuple
 
 import msgpack
@@ -28,7 +30,9 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.provenance import form_of
 from trilogue.client.direct.mutation_requests import creator_id
 from trilogue.client.parts import ClientParts
-from trilogue.client.reading.bulk import PartitionStores
+from trilogue.client.reading.bulk import PartitionStores, SessionBounds
+from trilogue.data_tools.export.changes import changed_in
+from trilogue.data_tools.export.formats import DAMAGED
 from trilogue.data_tools.export.manifest import ExportManifest
 from trilogue.data_tools.export.target import ExportTarget
 
@@ -69,7 +73,10 @@ class WrittenSessions(NamedTuple):
 
     paths: tuple[str, ...]
     unknown_creators: int
+    is_unchanged: bool = False  # No session has changed since the earlier survey.
 
+
+Described = ExportedSession | ExportedEdit
 
 _SHAPE: Final = TypeAdapter(SessionPage)
 
@@ -83,6 +90,20 @@ async def write_sessions_of(
     parts: ClientParts, layout: Layout, covers: Callable[[str], bool], target: ExportTarget, manifest: ExportManifest
 ) -> WrittenSessions:
     """Write the files that describe the sessions that `covers` accepts. The caller lists them in the manifest."""
+    changes = [await changed_in(parts.tables, layout, manifest, one) for one in range(layout.partitions)]
+    if manifest.survey and None not in changes and await asyncio.to_thread(are_intact, target, manifest.session_files):
+        now: list[Described] = []
+        for log, changed in zip(layout.logs, changes, strict=True):
+            now += await _changed_ones(parts, parts.tables.stores_of(log), changed or [])
+        names = {one.session for changed in changes for one in changed or ()}
+        before = [one async for one in _earlier(target, manifest, names.__contains__)] if names else []
+        if {*before} == {*now}:
+            return WrittenSessions(manifest.session_files, manifest.survey.left_behind.get("content_types", 0), not names)
+        return await _write(target, manifest, _earlier(target, manifest, lambda name: name not in names), _each(now))
+    return await _write(target, manifest, *(_described(parts, parts.tables.stores_of(log), covers) for log in layout.logs))
+
+
+async def _write(target: ExportTarget, manifest: ExportManifest, *sources: AsyncIterator[Described]) -> WrittenSessions:
     paths: list[str] = []
     page = SessionPage([], [])
     unknown_creators = 0
@@ -93,8 +114,8 @@ async def write_sessions_of(
         page.sessions.clear()
         page.edits.clear()
 
-    for log in layout.logs:
-        async for item in _described(parts, parts.tables.stores_of(log), covers):
+    for source in sources:
+        async for item in source:
             if isinstance(item, ExportedSession):
                 page.sessions.append(item)
                 unknown_creators += item.creator is None
@@ -105,6 +126,14 @@ async def write_sessions_of(
     if page.sessions or page.edits:
         await write()
     return WrittenSessions((*paths,), unknown_creators)
+
+
+def are_intact(target: ExportTarget, paths: Iterable[str]) -> bool:
+    """Return whether these compressed notes exist, and match their checksums."""
+    try:
+        return all((data := target.read(path)) is not None and zlib.decompress(data) for path in paths)
+    except (*DAMAGED, zlib.error):
+        return False
 
 
 def read_session_page(target: ExportTarget, path: str) -> SessionPage:
@@ -122,26 +151,56 @@ def read_session_page(target: ExportTarget, path: str) -> SessionPage:
     return page
 
 
-async def _described(
-    parts: ClientParts, stores: PartitionStores, covers: Callable[[str], bool]
-) -> AsyncIterator[ExportedSession | ExportedEdit]:
+async def _each(items: list[Described]) -> AsyncIterator[Described]:
+    for item in items:
+        yield item
+
+
+async def _earlier(
+    target: ExportTarget, manifest: ExportManifest, is_wanted: Callable[[str], bool]
+) -> AsyncIterator[Described]:
+    """Yield what the earlier survey says about the wanted sessions."""
+    for path in manifest.session_files:
+        page = await asyncio.to_thread(read_session_page, target, path)
+        for item in (*page.sessions, *page.edits):
+            if is_wanted(item[0]):
+                yield item
+
+
+async def _changed_ones(parts: ClientParts, stores: PartitionStores, changed: list[SessionBounds]) -> list[Described]:
+    """Return the descriptions and edits of these sessions."""
+    found: list[Described] = []
+    for some in batched(changed, parts.links.limits.records_sessions_max, strict=False):
+        found += await _describe(stores, {one.session: one.first_seq for one in some})
+    if names := {one.session for one in changed}:
+        found += [edit async for edit in _edits(parts, stores, names.__contains__)]
+    return found
+
+
+async def _describe(stores: PartitionStores, first_seqs: dict[str, int]) -> list[ExportedSession]:
+    """Return those of the sessions that need a description, given their first readable seqs."""
+    states = await _states(stores, [*first_seqs])
+    states = [one._replace(first_seq=min(max(one.first_seq, first_seqs[one.name]), one.last_seq + 1)) for one in states]
+    return [one for one in states if one.first_seq > 1 or one.properties != NO_PROPERTIES]
+
+
+async def _described(parts: ClientParts, stores: PartitionStores, covers: Callable[[str], bool]) -> AsyncIterator[Described]:
     """Yield the described sessions of one log, and then their edits."""
     first_seqs: dict[str, int] = {}
-
-    async def described() -> list[ExportedSession]:
-        states = await _states(stores, [*first_seqs])
-        states = [one._replace(first_seq=min(max(one.first_seq, first_seqs[one.name]), one.last_seq + 1)) for one in states]
-        first_seqs.clear()
-        return [one for one in states if one.first_seq > 1 or one.properties != NO_PROPERTIES]
-
     async for name, first_seq in _candidates(parts, stores):
         if covers(name):
             first_seqs[name] = first_seq
         if len(first_seqs) >= parts.links.limits.records_sessions_max:
-            for one in await described():
+            for one in await _describe(stores, first_seqs):
                 yield one
-    for one in await described():
+            first_seqs.clear()
+    for one in await _describe(stores, first_seqs):
         yield one
+    async for edit in _edits(parts, stores, covers):
+        yield edit
+
+
+async def _edits(parts: ClientParts, stores: PartitionStores, covers: Callable[[str], bool]) -> AsyncIterator[ExportedEdit]:
     async for edit in parts.tables.all_edits(stores, ("", 0), 0):
         if not edit.session.startswith(RESERVED) and covers(edit.session):
             yield ExportedEdit(edit.session, edit.seq, edit.revision, crc_of_body(edit.body), form_of(edit.kind))

@@ -1,0 +1,74 @@
+"""Finds the sessions that have changed since an export's last whole run, so that the next run costs nothing for the others.
+
+That run has saved a mark for each partition before it read anything. The stores name the sessions in the later frames.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from trilogue.actors.protocol.errors import InvalidRange, ProtocolError, VersionMismatch
+from trilogue.actors.protocol.format.marks import Mark
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.layout import Layout
+from trilogue.client.reading.bulk import BulkReader, PartitionStores, SessionBounds
+from trilogue.data_tools.export.manifest import ExportManifest
+
+CHANGED_SESSIONS_MAX: Final = 20_000
+CHANGED_PAGES_MAX: Final = 40
+"""Beyond these limits for a partition, listing all its sessions adds little to the time for its changes."""
+
+
+async def changed_in(
+    tables: BulkReader, layout: Layout, manifest: ExportManifest, partition: int
+) -> list[SessionBounds] | None:
+    """Return the partition's changed sessions, in name order, or None if any session may have changed.
+
+    It needs an unrestricted token. A session without messages has the `last_seq` 0.
+    """
+    survey = manifest.survey
+    if survey is None or survey.round is None or not survey.scope.is_everything or len(survey.round.marks) != layout.partitions:
+        return None
+    mark, log = Mark(*survey.round.marks[partition]), layout.logs[partition]
+    stores = tables.stores_of(log)
+    try:
+        await tables.marks_of(log).find(None, mark)
+        names = await _names_after(stores, mark.frame)
+    except InvalidRange, VersionMismatch:
+        return None
+    if names is None:
+        return None
+    found: list[SessionBounds] = []
+    while rest := names[len(found) :]:
+        bounds = await stores.ask(_bounds_of, MessageType.BOUNDS, rest)
+        found += (SessionBounds(name, *seqs) for name, seqs in zip(rest, bounds, strict=False))
+    return found
+
+
+async def _names_after(stores: PartitionStores, frame: int) -> list[str] | None:
+    names: set[str] = set()
+    for _ in range(CHANGED_PAGES_MAX):
+        if (page := await stores.ask(_page_of, MessageType.CHANGED_SESSIONS, frame)) is None:
+            break
+        some, frame = page
+        names.update(some)
+        if len(names) > CHANGED_SESSIONS_MAX:
+            break
+        if frame >= await stores.committed():
+            return sorted(names)
+    return None
+
+
+def _page_of(response: Any) -> tuple[list[str], int] | None:
+    match response:
+        case None:
+            return None
+        case [list(names), int(frame)]:
+            return names, frame
+    raise ProtocolError("the response to CHANGED_SESSIONS is malformed")
+
+
+def _bounds_of(response: Any) -> list[list[int]]:
+    if type(response) is not list or not response:
+        raise ProtocolError("the response to BOUNDS is malformed")
+    return response

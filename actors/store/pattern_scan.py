@@ -30,8 +30,10 @@ from trilogue.actors.protocol.delivery.pattern_pages import (
     RemovedMessages,
     Runs,
     gap_of,
+    outline_of,
     unpack_arrays,
 )
+from trilogue.actors.protocol.delivery.slotted_runs import SlottedCache
 from trilogue.actors.protocol.format.compacted_frame import payload_of_records
 from trilogue.actors.protocol.format.frames import SPAN_VERSION, version_in
 from trilogue.actors.protocol.format.inherited_frames import counted_runs
@@ -73,6 +75,21 @@ def _sessions_of_runs(payload: memoryview) -> list[str] | None:
         return [head.session for head in _decode_heads(payload)]
     except msgspec.ValidationError:
         return None
+
+
+def _runs_in(payload: bytes | memoryview) -> tuple[Runs, frozenset[int]]:
+    """Return a frame's runs in the form that readers receive, and the kinds of its records."""
+    runs: Runs = unpack_arrays(payload)
+    kinds = frozenset(map(itemgetter(KIND), runs))
+    if kinds & {INHERITED, OMITTED}:
+        runs = [*counted_runs(unpack_records(payload))]
+    elif kinds != {RUN}:
+        runs = [
+            (RUN, *one[SESSION:KEYS], *one[KEYS + 1 :]) if one[KIND] == KEYED else one
+            for one in runs
+            if one[KIND] in (RUN, KEYED, GONE)
+        ]
+    return runs, kinds
 
 
 def origin_of(index: PartitionIndex) -> list[Any]:
@@ -119,11 +136,17 @@ class PatternScan:
     """Serves one SCAN request. `baseline` is empty unless the reader started at the beginning."""
 
     def __init__(
-        self, index: PartitionIndex, read: ReadRecord, query: PageQuery, baseline: Sequence[int], has_time: Callable[[], bool]
+        self,
+        index: PartitionIndex,
+        read: ReadRecord,
+        query: PageQuery,
+        baseline: Sequence[int],
+        has_time: Callable[[], bool],
+        slotted: SlottedCache | None = None,
     ) -> None:
         self._index = index
         self._read = read
-        self._builder = PageBuilder(query, has_time)
+        self._builder = PageBuilder(query, has_time, slotted)
         self._baseline_frame = baseline[0] if baseline else 0
         self._expects_whole = True  # Once the page has taken a part of a frame, the next ones are probably mixed too.
         self._removed = cache(index.removed)
@@ -151,20 +174,12 @@ class PatternScan:
 
     def _add(self, number: int, payload: memoryview, last: int) -> bool:
         """Add a frame's records, which the index has validated. Return False if the page has ended."""
-        if self._expects_whole and (sessions := _sessions_of_runs(payload)) is not None:
+        slotted = self._builder.slotted(payload, lambda packed: outline_of(*_runs_in(packed)))
+        if slotted is None and self._expects_whole and (sessions := _sessions_of_runs(payload)) is not None:
             if self._builder.add_whole(number, payload, sessions, partial(self._revised_among, number)):
                 return True
             self._expects_whole = self._builder.position.passed > 0
-        runs: Runs = unpack_arrays(payload)
-        kinds = {*map(itemgetter(KIND), runs)}
-        if kinds & {INHERITED, OMITTED}:
-            runs = [*counted_runs(unpack_records(payload))]
-        elif kinds != {RUN}:
-            runs = [
-                (RUN, *one[SESSION:KEYS], *one[KEYS + 1 :]) if one[KIND] == KEYED else one
-                for one in runs
-                if one[KIND] in (RUN, KEYED, GONE)
-            ]
+        runs, kinds = _runs_in(payload) if slotted is None else (slotted, slotted.kinds)
         has_changes = self._builder.changes is not None and number > self._baseline_frame and kinds & {EDIT, TRIM}
         return self._builder.add(
             number,

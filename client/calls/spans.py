@@ -9,9 +9,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Iterator, Mapping
+import time
+from collections.abc import Awaitable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
-from contextvars import ContextVar
+from contextvars import ContextVar, Token
 from functools import cache, partial
 from typing import Any, Final, Protocol
 
@@ -34,6 +35,7 @@ _OPERATIONS: Final = {CALL: "call", SEND: "send", SCHEDULE: "schedule", UNSCHEDU
 _MESSAGE_ID: Final = "messaging.message.id"
 _DESTINATION: Final = "messaging.destination.name"
 _is_muted = ContextVar("is_muted", default=False)
+_unsent: ContextVar[dict[bytes, tuple[Span, int]] | None] = ContextVar("unsent", default=None)  # By the headers of the sends.
 
 
 class _Event(Protocol):
@@ -82,6 +84,22 @@ class Spans:
         operation, method = ("send", "") if call is None else (_OPERATIONS[call.kind], call.method)
         span = self._start(operation, "send", session, method, _parent_of(content))
         return span, self.with_trace(span, content, bytes_max)
+
+    def end_when_sent(self, span: Span, content: Content) -> None:
+        """Keep the span of a handler's send until `sent` gets it. A replay or a failure drops the send, and so its span."""
+        unsent = _unsent.get()
+        if unsent is None or not isinstance(content, HeadedBody) or content.headers in unsent or not span.is_recording():
+            span.end()
+        else:
+            unsent[content.headers] = span, time.time_ns()
+
+    def sent(self, sends: Iterable[tuple[str, Content]]) -> None:
+        """End the spans of those sends of the running handler that leave with its next commit."""
+        unsent = _unsent.get() or {}
+        for _, content in sends:
+            if isinstance(content, HeadedBody) and content.headers in unsent:
+                span, end_ns = unsent.pop(content.headers)
+                span.end(end_ns)
 
     def begin_query(self, session: str, body: bytes, bytes_max: int) -> tuple[Span, bytes]:
         """Like `begin_send`, for a read-only call. Such a call has no headers, so its `detail` carries the trace."""
@@ -146,6 +164,7 @@ class Spans:
         span.set_attributes({"trilogue.timer": event.timer} if event.timer else {_MESSAGE_ID: str(event.seq)})
         stack = ExitStack()
         stack.enter_context(_current(span))
+        stack.callback(_reset_unsent, _unsent.set({}))
         return stack
 
     def begin_answer(self, handler: _Handler, group: str, session: str, body: bytes) -> Span:
@@ -292,3 +311,8 @@ def _end_send(span: Span, future: Any) -> None:
         elif isinstance(ack := future.result(), Ack):
             span.set_attribute(_MESSAGE_ID, str(ack.seq))
     span.end()
+
+
+def _reset_unsent(token: Token[dict[bytes, tuple[Span, int]] | None]) -> None:
+    with suppress(ValueError):  # The garbage collector closes an abandoned handler in another context.
+        _unsent.reset(token)

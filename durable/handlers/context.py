@@ -172,7 +172,7 @@ class Context:
         if (spans := tracer.spans) is not None:
             begin = spans.begin_call if is_call else partial(spans.begin_send, "send")
             span, content = begin(session, content, self._call.limits.commit_bytes_max // 2)
-            span.end()
+            spans.end_when_sent(span, content)
         return self._add_send(session, content)
 
     def _add_send(self, session: str, content: Content) -> object:

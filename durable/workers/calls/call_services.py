@@ -274,7 +274,7 @@ class CallServices(EventKeys):
     def send_early(self, sends: Sequence[tuple[str, Content]], awaited_positions: Sequence[int]) -> None:
         """See `AwaitingHost`."""
         self.own_requests().awaited_positions += [len(self._done_sends) + position for position in awaited_positions]
-        self._done_sends += sends
+        self._leave(sends)
 
     def outcome_of(self, call: OutgoingCall, seq: int, listening: Listening | None) -> Awaitable[bytes]:
         """See `AwaitingHost`."""

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.ids import is_imported_id
+from trilogue.client.calls import tracer
 from trilogue.client.commits.state_log import INLINE_BYTES_MAX, commit_bytes_of
 from trilogue.durable.handlers.context import SEND_OVERHEAD_BYTES
 from trilogue.durable.handlers.event import Event
@@ -94,11 +97,16 @@ class CommitDraft:
         self._done_forgets = self.forgets
         if self.sends:
             if self.runner is None or not is_imported_id(self.sender_id):  # ``imports``, rule 2
-                self._done_sends += self.sends
+                self._leave(self.sends)
             self.sends = []
         if timers.is_used:
             timers.finish_event()
         return (is_full and self.sends_bytes > 0) or self.forgets or self._values is not None
+
+    def _leave(self, sends: Sequence[tuple[str, Content]]) -> None:
+        self._done_sends += sends
+        if tracer.spans is not None:
+            tracer.spans.sent(sends)
 
     def check_size(self, state: State, other_bytes: int) -> bool:
         """Return whether a commit with this state would be half full. Raises `MessageTooLarge`."""

@@ -222,3 +222,25 @@ def test_every_kind_of_send_has_the_attributes_of_the_messaging_conventions(syst
     assert [spans[name]["messaging.message.id"] for name in ("send", "write", *calls[:4])] == [*"121234"]
     assert spans["send_batch"]["messaging.batch.message_count"] == 2
     assert spans["process Counter.add"]["messaging.consumer.group.name"] == "traced"
+
+
+def test_a_send_has_one_span_however_often_its_handler_runs(system, traced):
+    _, exporter = traced
+    replayed, attempts = App("replayed"), []
+
+    @replayed.on("retried-*")
+    async def handle(event, ctx):
+        await ctx.actor(Counter, "awaited").add()
+        ctx.actor(Counter, "told").add.send()
+        attempts.append(event)
+        if len(attempts) < 3:
+            raise ConnectionError
+
+    system.allow_failures()
+    system.start(replayed)
+    system.client.send("retried-1", b"")
+    system.settle()
+    system.advance(seconds=60)
+    names = [span.name for span in exporter.get_finished_spans()]
+    assert (len(attempts), sum(name.endswith("Counter.add") and name.startswith(("send", "call")) for name in names)) == (3, 2)
+    assert paths(exporter)  # Each span's parent is exported too.

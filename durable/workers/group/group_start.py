@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import aclosing
+from collections.abc import Callable, Mapping
 from datetime import datetime
+from itertools import starmap
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.delivery.pattern_pages import LogPosition, RemovedMessages
@@ -15,10 +15,10 @@ from trilogue.actors.protocol.retention_policy import policy_in
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commits import REMOVED, SPAN_US, GroupSessionNames, pack
-from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions
+from trilogue.client.commits.partition_io import PartitionAccess, with_all_partitions
 from trilogue.client.connection.queries import check_since
-from trilogue.client.reading.cursors import parse_cursor
-from trilogue.client.reading.pattern_search import cursor_before
+from trilogue.client.reading.cursors import START
+from trilogue.client.reading.pattern_search import first_match, from_time
 from trilogue.client.reading.pattern_source import LogSpan, PatternSource
 from trilogue.durable.bookkeeping.checkpoints import ALWAYS_LISTED, CHECKPOINT_BYTES_MAX, Checkpoint, checkpoint_of
 from trilogue.durable.bookkeeping.trimming import trim_all
@@ -36,62 +36,52 @@ class _Beginning(NamedTuple):
 
 async def begin_group(client: Client, group: Group, warn: Callable[[str, str], None]) -> bool:
     """Write the group's first checkpoint in each partition that has none. Return whether any had none. Raises `UsageError`."""
+    time_us = check_since(group.begin)[0] if isinstance(group.begin, datetime) else None
+    if time_us is not None and time_us > wall_us() + CLOCKS_APART_US_MAX:
+        raise UsageError(f'{group.name} cannot start, because begin={group.begin} is in the future: give a past time, or "now"')
 
-    async def begin(at_time: _Beginning | None, access: PartitionAccess, names: GroupSessionNames) -> bool:
+    async def begin(access: PartitionAccess, names: GroupSessionNames) -> bool:
         [(number, body)] = await access.newest([names.checkpoints])
         if body == REMOVED:
             await _trim_removed_results(access, names, number)
         if is_new := not number or body == REMOVED:
-            frame, busy = at_time or _Beginning(await access.committed() if group.begin == "now" else 0)
+            if time_us is None:
+                frame, busy = _Beginning(await access.committed() if group.begin == "now" else 0)
+            else:
+                frame, busy = await _beginning(group, access, time_us)
             first = Checkpoint(frame, wall_us() // SPAN_US, busy, group.patterns, frame, listed_since=ALWAYS_LISTED)
             await access.write_next(names.checkpoints, number + 1, pack(first))
-        elif at_time is not None and body:
-            frames = at_time.frame, checkpoint_of(body, 0).begin
-            if frames[0] != frames[1] and max(frames) > (await _source_of(access).origin()).expired:
-                text = f"begin={group.begin} applies only to an app's first start, so {group.name} continues where it stopped"
-                warn("begin", f"{text}: to begin at that time, stop it and run `trilogue handlers remove {group.name}`")
+        elif time_us is not None and body and await _has_begun_elsewhere(group, access, checkpoint_of(body, 0), time_us):
+            text = f"begin={group.begin} applies only to an app's first start, so {group.name} continues where it stopped"
+            warn("begin", f"{text}: to begin at that time, stop it and run `trilogue handlers remove {group.name}`")
         return is_new
 
-    async def begin_all(partitions: list[Partition]) -> list[bool]:
-        beginnings = await _beginnings(group, [access for access, _ in partitions])
-        return await asyncio.gather(*(begin(at, *one) for at, one in zip(beginnings, partitions, strict=True)))
-
-    return any(await with_all_partitions(parts_of(client), group.name, begin_all))
+    return any(await with_all_partitions(parts_of(client), group.name, lambda each: asyncio.gather(*starmap(begin, each))))
 
 
-async def _beginnings(group: Group, partitions: Sequence[PartitionAccess]) -> Sequence[_Beginning | None]:
-    """Find the group's time in each partition, if it begins at a time."""
-    if not isinstance(group.begin, datetime):
-        return [None] * len(partitions)
-    time_us, _ = check_since(group.begin)
-    if time_us > wall_us() + CLOCKS_APART_US_MAX:
-        raise UsageError(f'{group.name} cannot start, because begin={group.begin} is in the future: give a past time, or "now"')
-    parts, layout = partitions[0].parts, partitions[0].layout
-    before = parse_cursor(await cursor_before(parts.links, parts.bulk, ["*"], time_us)).positions_in(parts.bulk.cluster, layout)
-    return await asyncio.gather(
-        *(_beginning(group, access, one.position, time_us) for access, one in zip(partitions, before, strict=True))
-    )
-
-
-async def _beginning(group: Group, access: PartitionAccess, start: LogPosition, time_us: int) -> _Beginning:
-    """Read from `start` to the end of the last frame that has an older message. That frame may have newer ones too."""
+async def _beginning(group: Group, access: PartitionAccess, time_us: int) -> _Beginning:
+    """Find the time in a partition. It may fall within a frame, whose later messages the group must handle."""
+    source = _source_of(access)
+    start = (await from_time(access.links, access.parts.bulk, access.log, await source.marked_span(START), time_us)).span.start
     last, busy = start.last_frame_read, dict[str, int]()
-    async with aclosing(_source_of(access).stored(LogSpan(start, await access.committed()))) as pages:
-        async for before, _, run in (entry async for page in pages for entry in page.entries):
-            if isinstance(run, RemovedMessages):
-                continue
-            if run.stored_at_us < time_us:
-                last = before + 1
-            elif before >= last:
-                break
-            elif group.handler_of(run.session) is not None:
+    async for page in source.stored(LogSpan(start, last)):
+        for *_, run in page.entries:
+            if not isinstance(run, RemovedMessages) and group.handler_of(run.session) is not None:
                 busy.setdefault(run.session, run.first_seq - 1)
     # If no checkpoint can list those sessions, handling the frame's few older messages is better than losing newer ones.
     return _Beginning(last, busy) if 2 * len(pack(busy)) <= CHECKPOINT_BYTES_MAX else _Beginning(last - 1)
 
 
+async def _has_begun_elsewhere(group: Group, access: PartitionAccess, checkpoint: Checkpoint, time_us: int) -> bool:
+    """Return whether the group has taken a message from before the time, or has skipped a later one."""
+    frame, _ = await _beginning(group, access, time_us)
+    first, last = sorted((frame, checkpoint.begin))
+    between = await first_match(_source_of(access), LogSpan(LogPosition(first), last))
+    return between is not None and (between.stored_at_us < time_us) == (checkpoint.begin < frame)
+
+
 def _source_of(access: PartitionAccess) -> PatternSource:
-    return PatternSource(access.links, access.parts.bulk, access.log, [["*"]], access.limits.history_bytes_max)
+    return PatternSource(access.links, access.parts.bulk, access.log, [["*"]], access.limits.page_bytes_max)
 
 
 async def _trim_removed_results(access: PartitionAccess, names: GroupSessionNames, removal: int) -> None:

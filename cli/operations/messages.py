@@ -17,16 +17,14 @@ from pathlib import Path
 from typing import Final
 
 from trilogue.actors.protocol.errors import (
-    Forbidden,
     HistoryTrimmed,
-    InvalidSession,
     TrilogueError,
     Unavailable,
     Unsent,
     UsageError,
 )
 from trilogue.actors.protocol.format.headers import Headers
-from trilogue.actors.protocol.ids import HIDDEN, check_session, partition_of
+from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Ack, Message, SessionInfo
 from trilogue.actors.protocol.name_filter import check_listing
@@ -36,9 +34,10 @@ from trilogue.client.connection.queries import LIMIT_MAX, SEQ_MAX, START, Since,
 from trilogue.client.paths import absolute_data_path
 from trilogue.client.reading.pattern_search import cursor_before, newest_matches
 from trilogue.client.reading.pattern_source import check_patterns
+from trilogue.client.reading.selection import has_wildcards, is_name
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.running.locate import LocatedSystem, check_system_responds, client_of
-from trilogue.cluster.running.status import gather
+from trilogue.cluster.running.status import gather, session_actors_in
 from trilogue.cluster.terminal import shell_command_line
 
 LAST_DEFAULT: Final = 10
@@ -129,6 +128,9 @@ async def _explain_timeout(system: LocatedSystem, session: str) -> str:
     about = status["partitions"][partition]
     missing = [store for store in about["stores"] if store in status["missing"]]
     why = f"{', '.join(missing)} does not respond" if missing else about["state"]
+    for one in session_actors_in(status["actors"]).values():
+        if not missing and (one["partition"] or 0) == partition and one["refuses_messages"]:
+            return f"partition {partition} takes no new messages, because {one['refuses_messages']}"
     return f"partition {partition}: {why}"
 
 
@@ -210,13 +212,10 @@ async def tail(
 
 async def is_pattern(system: LocatedSystem, text: str) -> bool:
     """Return whether `text` is a pattern: it has wildcards, and no session with that exact name has ever had a message."""
-    if glob.escape(text) == text or text.startswith(HIDDEN):
+    if not has_wildcards(text):
         return False
     async with client_of(system) as client:
-        try:
-            return not (await client.heads([text]))[text]
-        except Forbidden, InvalidSession:
-            return True
+        return not await is_name(parts_of(client).history, text)
 
 
 class PatternTail:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -63,7 +63,7 @@ async def _listed(
     return found
 
 
-async def sessions_in(links: Links, log: int, wanted: NameFilter) -> AsyncIterator[list[SessionInfo]]:
+async def sessions_in(links: Links, log: int, wanted: NameFilter) -> AsyncGenerator[list[SessionInfo]]:
     """Yield the selected sessions of one log in pages, sorted by name."""
     scan = _PartitionScan(log, "")
     while scan.ticket is not None:

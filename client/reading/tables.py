@@ -6,8 +6,9 @@ passed to Arrow as whole lists. So no Python code loops over messages, except ov
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from functools import partial
+import asyncio
+from collections.abc import AsyncGenerator, Mapping
+from contextlib import aclosing
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -17,15 +18,17 @@ from numpy.typing import NDArray
 from trilogue.actors.protocol.format.headers import unpack_headers
 from trilogue.actors.protocol.format.records import ERASED, HeadedRun, Run, size_of
 from trilogue.actors.protocol.ids import check_session, sender_of
+from trilogue.actors.protocol.layout import Layout
 from trilogue.client.connection.queries import SEQ_MAX, Start, check_after, check_count
-from trilogue.client.reading.bulk import BulkReader, PartitionStores, SeqRange, each
+from trilogue.client.reading.bulk import BulkReader, SeqRange, each
+from trilogue.client.reading.selection import Selection, matches_in
 
 
 class Tables(BulkReader):
     """Reads tables for one client."""
 
     async def table(self, session: str, after: int, limit: int | None) -> pa.Table:
-        """Implement `Client.table`."""
+        """Return up to `limit` messages of one session."""
         check_session(session)
         after = check_after(after)
         if limit is not None:
@@ -34,16 +37,40 @@ class Tables(BulkReader):
         if isinstance(after, Start):
             after = deleted_upto
         upto = head if limit is None else min(head, after + limit)
-        return await self.with_stores_of(session, partial(self._table, SeqRange(session, after, upto)))
+        spans = [SeqRange(session, after, upto)]
+        return await self.with_stores_of(session, lambda stores: _collected(self.runs(stores, each(spans)), None))
 
-    async def _table(self, span: SeqRange, stores: PartitionStores) -> pa.Table:
-        columns = RowCollector()
-        parts = []
-        async for runs in self.runs(stores, each([span])):
+    async def of_selection(self, selection: Selection, limit: int | None) -> pa.Table:
+        """Return up to `limit` untrimmed messages. Those of each session are together, and in order."""
+
+        async def spans_in(layout: Layout, log: int) -> list[SeqRange]:
+            heads = await self.heads([name for name in selection.names if layout.log_of(name) == log])
+            spans = {name: SeqRange(name, 0, head) for name, head in heads.items()}
+            for name, first_seq, last_seq in (await matches_in(self._links, log, selection.patterns)).values():
+                spans[name] = SeqRange(name, first_seq - 1, last_seq)
+            return sorted(spans.values())
+
+        async def pages(layout: Layout) -> AsyncGenerator[list[Run]]:
+            listed = await asyncio.gather(*(spans_in(layout, log) for log in layout.logs))
+            for log, spans in zip(layout.logs, listed, strict=True):
+                async with aclosing(self.runs(self.stores_of(log), each(spans), passes_over_gone=True)) as found:
+                    async for runs in found:
+                        yield runs
+
+        return await self._links.across(lambda layout: _collected(pages(layout), limit))
+
+
+async def _collected(pages: AsyncGenerator[list[Run]], limit: int | None) -> pa.Table:
+    columns, parts, count = RowCollector(), [], 0
+    async with aclosing(pages):
+        async for runs in pages:
             for run in runs:
                 columns.take(run)
+            count += columns.count
             parts.append(columns.cut())
-        return pa.Table.from_batches([columns.batch(part) for part in parts], SCHEMA)
+            if limit is not None and count >= limit:
+                break
+    return pa.Table.from_batches([columns.batch(part) for part in parts], SCHEMA).slice(0, limit)
 
 
 _NAME: Final = pa.dictionary(pa.int32(), pa.string())

@@ -1,7 +1,7 @@
 """The columns of an export's files, and how they are written.
 
-An export has the columns of `Client.table`, and then `text`: the body as a string, or null if it is erased or is not UTF-8.
-All files of an export have the same columns, because readers take the schema from any one of them.
+An export has the columns of `Client.table`, and then `text`: the body as a string, or a call as JSON. It is null for any other
+body. All files of an export have the same columns, because readers take the schema from any one of them.
 """
 
 from __future__ import annotations
@@ -9,8 +9,10 @@ from __future__ import annotations
 from typing import Any, Final
 
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
+from trilogue.client.calls.call_column import calls_of
 from trilogue.client.reading.tables import SCHEMA, with_headers_column
 
 FILE_SCHEMA: Final = SCHEMA.append(pa.field("text", pa.string()))
@@ -21,11 +23,14 @@ _NUMBERS: Final = ["seq", "n", "sent_at", "stored_at"]
 def file_rows(messages: pa.Table) -> pa.Table:
     """Convert a table of messages, or the rows of a file of any release, to `FILE_SCHEMA`."""
     messages = with_headers_column(messages)
-    return pa.table([*(messages[name] for name in SCHEMA.names), text_of(messages["body"])], schema=FILE_SCHEMA)
+    texts = text_of(messages["body"])
+    if texts.null_count:
+        texts = pc.coalesce(texts, calls_of(messages))
+    return pa.table([*(messages[name] for name in SCHEMA.names), texts], schema=FILE_SCHEMA)
 
 
 def text_of(bodies: pa.ChunkedArray) -> pa.ChunkedArray:
-    """Return the column `text` for these bodies."""
+    """Return these bodies as strings, or as nulls if they are not UTF-8."""
     return pa.chunked_array([*map(_as_text, bodies.chunks)], pa.string())
 
 

@@ -30,6 +30,7 @@ import pyarrow.parquet as pq
 
 from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.actors.protocol.layout import Layout
+from trilogue.client.calls.call_column import calls_of
 from trilogue.client.client import parts_of
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import PartitionStores, SeqRange
@@ -369,8 +370,11 @@ def _text_problem(batch: pa.RecordBatch) -> str:
     """Describe the first row whose `text` is not its body, or return "" if there is none."""
     if "text" not in batch.schema.names:
         return ""
-    wanted = _plain_array(text_of(pa.chunked_array([batch["body"].cast(pa.binary())])))
-    if (at := _first_unequal(batch["text"].cast(pa.string()), wanted)) < 0:
+    rows = pa.table({"session": batch["session"], "body": batch["body"].cast(pa.binary())})
+    texts, wanted = batch["text"].cast(pa.string()), _plain_array(text_of(rows["body"]))
+    if texts.null_count < wanted.null_count:  # Earlier formats have no text for a call.
+        wanted = pc.coalesce(wanted, pc.if_else(texts.is_valid(), _plain_array(calls_of(rows)), None))
+    if (at := _first_unequal(texts, wanted)) < 0:
         return ""
     return f"session {batch['session'][at].as_py()!r}, seq {batch['seq'][at].as_py()}: its text is not its body"
 

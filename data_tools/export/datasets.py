@@ -18,17 +18,17 @@ This module does not import Ray; ``datasource`` does.
 from __future__ import annotations
 
 import asyncio
-import glob
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
-from itertools import groupby
+from itertools import starmap
 from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.protocol.delivery.pattern_pages import LogPosition
-from trilogue.actors.protocol.errors import HistoryTrimmed, UsageError
-from trilogue.actors.protocol.ids import HIDDEN, check_session, partition_of
+from trilogue.actors.protocol.errors import Forbidden, HistoryTrimmed, UsageError
+from trilogue.actors.protocol.ids import HIDDEN, partition_of
 from trilogue.actors.protocol.layout import Layout
+from trilogue.actors.protocol.pattern_relations import may_overlap
 from trilogue.client import Client
 from trilogue.client.client import parts_of
 from trilogue.client.connection.discovery import DiscoveredSystem, find
@@ -36,10 +36,12 @@ from trilogue.client.extras import install_advice
 from trilogue.client.reading.bulk import SessionBounds
 from trilogue.client.reading.cursors import NOW, START, Cursor, SavedPosition, cursor_text, parse_cursor
 from trilogue.client.reading.pattern_source import LogSpan
+from trilogue.client.reading.selection import Selection, check_texts, matches_in, select
 from trilogue.cluster.config.placement import machine_name, machine_of
 from trilogue.cluster.terminal import run
 from trilogue.data_tools.export.manifest import ranges_table, rows_of
-from trilogue.data_tools.export.read_tasks import PLAIN, AnyPart, Part, SpanPart, source_of
+from trilogue.data_tools.export.read_tasks import PLAIN, WITH_CALLS, AnyPart, Part, SpanPart, source_of
+from trilogue.durable.catalogue.entries import read_catalogue
 
 if TYPE_CHECKING:
     import ray.data
@@ -49,18 +51,19 @@ HEADS_AT_ONCE: Final = 64
 
 
 def read_sessions(
-    sessions: Iterable[str] | None = None,
+    sessions: str | Iterable[str] | None = None,
     columns: Iterable[str] | None = None,
     *,
     after: str | None = None,
     skip_trimmed: bool = False,
 ) -> ray.data.Dataset:
-    """Return the given sessions, or all sessions, as a Ray dataset. It has each message once, in its session's order.
+    """Return the sessions with these names or patterns, or all sessions, as a Ray dataset. It has each message once.
 
-    The columns are those of `Client.table`, but names are plain strings. `columns` selects a subset. This function finds the
-    system as a client does. The dataset holds the messages acked before this call, even if Ray executes the dataset later. Each
-    partition is read by one task, preferably on a node that has one of the partition's stores. Ray keeps each task's rows in
-    order, and its `preserve_order` execution option also orders the tasks.
+    The columns are those of `Client.table`, but names are plain strings. `columns` selects a subset. By default, the dataset
+    has `call` if the selection may include actors. This function finds the system as a client does. The dataset holds the
+    messages acked before this call, even if Ray executes the dataset later. Each partition is read by one task, preferably on
+    a node that has one of the partition's stores. Ray keeps each task's rows, and so each session's, in order. Its
+    `preserve_order` execution option also orders the tasks.
 
     The returned dataset has the attribute `cursor`, a short text. Pass it as `after`, with the same `sessions`, to get exactly
     the messages stored since. If some of those were trimmed, expired or deleted, executing the dataset fails unless you pass
@@ -71,43 +74,49 @@ def read_sessions(
     Ray Data cannot execute a dataset in a program that is connected through `ray://`. Trying raises `UsageError`; pass the
     dataset to a Ray task instead.
 
-    If a name in `sessions` has never had a message, executing the dataset raises `UsageError`; its `cursor` is still valid. If
-    that name has wildcards, or `sessions` is empty, this call raises it.
+    If a name or a pattern selects no session, executing the dataset raises `UsageError`; its `cursor` is still valid. This call
+    raises it for an empty list, and for a session's name that also matches others as a pattern.
 
     Raises `UsageError`, `InvalidSession`, or `Unavailable` if the system is not found. Raises `InvalidRange` for a bad cursor,
     and for one that a restore has made invalid.
     """
-    if isinstance(sessions, str) or isinstance(columns, str):
-        raise UsageError("read_sessions takes lists: write read_sessions(sessions=[…], columns=[…])")
-    named = list(dict.fromkeys(columns)) if columns is not None else PLAIN.names
-    if not named or not set(named) <= set(PLAIN.names):
-        raise UsageError(f"columns={named}: must be one or more of {', '.join(PLAIN.names)}")
-    wanted = None if sessions is None else list(dict.fromkeys(check_session(session) for session in sessions))
-    if wanted == []:
-        raise UsageError("sessions=[] selects nothing: name at least one session, or pass None for all")
+    if isinstance(columns, str):
+        raise UsageError("read_sessions takes a list of columns: write columns=[…]")
+    named = None if columns is None else list(dict.fromkeys(columns))
+    if named is not None and not (named and {*named} <= {*WITH_CALLS.names}):
+        raise UsageError(f"columns={named}: must be one or more of {', '.join(WITH_CALLS.names)}")
+    texts = None if sessions is None else check_texts(sessions)
     start = None if after in (None, START) else NOW if after == NOW else parse_cursor(after)
     need_ray_data()
     import ray
 
     from trilogue.data_tools.export.datasource import dataset, refused_dataset
 
-    parts, hosts, cursor = run(plan_after(wanted, start, skips_trimmed=skip_trimmed))
+    selection, may_have_calls = run(_resolved(texts))
+    parts, hosts, cursor = run(plan_after(selection, start, skips_trimmed=skip_trimmed))
     nodes = nodes_of(ray.nodes()) if ray.is_initialized() else {}  # type: ignore[no-untyped-call]
-    if unknown := run(_unknown_among(wanted)) if wanted else []:
-        if patterns := [name for name in unknown if glob.escape(name) != name]:
-            raise UsageError(f"no session is named {patterns[0]!r}: read_sessions takes names, and no patterns")
-        # A program may take a cursor before its sessions exist.
-        result = refused_dataset(f"no session is named {unknown[0]!r}: correct the name, or leave it out of `sessions`")
+    if selection is not None and selection.unmatched:  # A program may take a cursor before its sessions exist.
+        result = refused_dataset(f"{selection.problem_of(selection.unmatched[0])}: correct it, or leave it out of `sessions`")
     else:
+        named = named or (WITH_CALLS if may_have_calls else PLAIN).names
         result = dataset([(nodes.get(host, ""), mine) for host, mine in assign(parts, hosts, nodes).items()], named)
     result.cursor = cursor  # type: ignore[attr-defined]
     return result
 
 
-async def _unknown_among(sessions: list[str]) -> list[str]:
+async def _resolved(texts: list[str] | None) -> tuple[Selection | None, bool]:
+    """Return what the texts select, and whether that may be an actor."""
     found = await find(None, None)
     async with Client(address=",".join(found.addresses), token=found.token, tls=found.tls) as client:
-        return [name for name, head in (await client.heads(sessions)).items() if not head]
+        selection = None if texts is None else await select(parts_of(client).history, texts)
+        try:
+            classes = (await read_catalogue(client)).entries
+        except Forbidden:
+            return selection, False
+    if selection is None:
+        return None, bool(classes)
+    names_actor = any(name.partition("/")[0] in classes for name in selection.names if "/" in name)
+    return selection, names_actor or any(may_overlap(f"{name}/*", one) for name in classes for one in selection.patterns)
 
 
 def need_ray_data() -> None:
@@ -119,7 +128,7 @@ def need_ray_data() -> None:
 
 
 async def plan_after(
-    sessions: list[str] | None,
+    sessions: Selection | None,
     start: Cursor | str | None,
     address: str | None = None,
     token: str | None = None,
@@ -138,7 +147,7 @@ async def plan_after(
 async def _plan_in(
     client: Client,
     found: DiscoveredSystem,
-    sessions: list[str] | None,
+    sessions: Selection | None,
     start: Cursor | str | None,
     skips_trimmed: bool,
     layout: Layout,
@@ -166,7 +175,7 @@ async def _plan_in(
     for p, (span, _, _) in spans.items():
         if span.start.frame < span.last:
             parts.append(SpanPart(located, found.token, p, span, names[p], skips_trimmed, count, tls=found.tls))
-            if ranges := await _internal_ranges(client, logs[p], names[p] or (), span):
+            if ranges := await _internal_ranges(client, logs[p], (names[p] or Selection()).names, span):
                 parts.append(Part(located, found.token, p, ranges_table(ranges), tls=found.tls))
     stores = {part.partition: await tables.stores_of(logs[part.partition]).addresses() for part in parts}
     return parts, {p: [*map(machine_of, addresses)] for p, addresses in stores.items()}, cursor
@@ -189,12 +198,14 @@ async def _internal_ranges(client: Client, log: int, sessions: Iterable[str], sp
     return [one for one in ranges if one.first_seq <= one.last_seq]
 
 
-def _by_partition(sessions: list[str] | None, partitions: int) -> dict[int, frozenset[str] | None]:
-    """Group the selected sessions by partition. If `sessions` is None, map every partition to None, which means all."""
+def _by_partition(sessions: Selection | None, partitions: int) -> dict[int, Selection | None]:
+    """Return what is selected in each partition that may have any of it. None means all sessions."""
     if sessions is None:
         return dict.fromkeys(range(partitions))
-    key = partial(partition_of, partitions=partitions)
-    return {partition: frozenset(names) for partition, names in groupby(sorted(sessions, key=key), key)}
+    names = defaultdict[int, list[str]](list, {partition: [] for partition in range(partitions) if sessions.patterns})
+    for name in sessions.names:
+        names[partition_of(name, partitions)].append(name)
+    return {partition: Selection(frozenset(names[partition]), sessions.patterns) for partition in sorted(names)}
 
 
 async def _cut_back(client: Client, log: int, part: Part, end: LogPosition) -> Part:
@@ -214,23 +225,23 @@ async def _cut_back(client: Client, log: int, part: Part, end: LogPosition) -> P
 
 
 async def plan(
-    client: Client, found: DiscoveredSystem, sessions: list[str] | None, layout: Layout
+    client: Client, found: DiscoveredSystem, sessions: Selection | None, layout: Layout
 ) -> tuple[list[Part], dict[int, list[str]]]:
     """Return the input (`Part`) of each read task, and {partition: hosts of its stores}."""
     tables = parts_of(client).tables
-    partitions = layout.partitions
 
-    async def planned(partition: int) -> tuple[Part, list[str]]:
-        stores = tables.stores_of(layout.logs[partition])
-        if sessions is None:
+    async def planned(partition: int, selected: Selection | None) -> tuple[Part, list[str]]:
+        log = layout.logs[partition]
+        stores = tables.stores_of(log)
+        if selected is None:
             ranges = [one async for one in tables.sessions(stores) if not one.session.startswith(HIDDEN)]
         else:
-            ranges = await _ranges_of(client, [s for s in sessions if partition_of(s, partitions) == partition])
+            matched = await matches_in(parts_of(client).links, log, selected.patterns)
+            ranges = sorted([*matched.values(), *await _ranges_of(client, [*selected.names.difference(matched)])])
         hosts = [machine_of(one) for one in await stores.addresses()]
         return Part(",".join(found.addresses), found.token, partition, ranges_table(ranges), tls=found.tls), hosts
 
-    named = None if sessions is None else {partition_of(session, partitions) for session in sessions}
-    plans = await asyncio.gather(*(planned(p) for p in range(partitions) if named is None or p in named))
+    plans = await asyncio.gather(*starmap(planned, _by_partition(sessions, layout.partitions).items()))
     return [part for part, _ in plans], {part.partition: hosts for part, hosts in plans}
 
 

@@ -22,7 +22,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.cluster.config.lasting_nodes import ID_LABEL, avoiding_options
 from trilogue.cluster.machines import living_nodes
 from trilogue.cluster.ray_support.ray_internals import private_name
-from trilogue.data_tools.export.read_tasks import PLAIN, AnyPart, read
+from trilogue.data_tools.export.read_tasks import WITH_CALLS, AnyPart, read
 
 CPUS_EACH: Final = 0.5
 """The CPUs reserved per read task. A task spends about half its time waiting for a store."""
@@ -52,7 +52,7 @@ class SessionsDatasource(Datasource):
         """Return one task per partition. `parallelism` is ignored, because a session stays in order only within one task."""
         unknown = partial(BlockMetadata, num_rows=None, size_bytes=None, exec_stats=None, input_files=None)
         if not self._parts:
-            nothing = PLAIN.empty_table().select(self._columns)
+            nothing = WITH_CALLS.empty_table().select(self._columns)
             return [ReadTask(lambda: [nothing], unknown(num_rows=0), schema=nothing.schema)]
         return [ReadTask(partial(read_in_task, part, self._columns), unknown()) for part in self._parts]
 

@@ -34,10 +34,12 @@ from trilogue.actors.protocol.format.records import Run, part_of, size_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.client import Client
+from trilogue.client.calls.call_column import CALL_FIELD, calls_of
 from trilogue.client.client import parts_of
 from trilogue.client.connection.routes import Divided
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.reading.pattern_source import LogSpan, PatternSource
+from trilogue.client.reading.selection import Selection
 from trilogue.client.reading.tables import SCHEMA, RowCollector
 from trilogue.data_tools.export.manifest import rows_of
 
@@ -46,6 +48,7 @@ PLAIN: Final = pa.schema([f.with_type(pa.string()) if pa.types.is_dictionary(f.t
 
 Each task would build its own dictionary, but Ray must join, sort and group the blocks of different tasks together.
 """
+WITH_CALLS: Final = PLAIN.append(CALL_FIELD)
 
 
 class Part(NamedTuple):
@@ -66,7 +69,7 @@ class SpanPart(NamedTuple):
     token: str
     partition: int
     span: LogSpan
-    sessions: frozenset[str] | None
+    sessions: Selection | None
     skips_trimmed: bool
     partitions: int  # Their number when the task was planned.
     host: str = ""
@@ -82,7 +85,7 @@ Item = TypeVar("Item")
 def read(part: AnyPart, columns: list[str], *, is_retry: bool, limits: Limits = DEFAULT_LIMITS) -> Iterator[pa.Table]:
     """Yield the Ray Data blocks of one read task. `is_retry` is true if the task may be a retry."""
     for block in _prefetched(lambda: _blocks(part, is_retry, limits)):
-        yield block.select(columns)
+        yield (block.append_column(CALL_FIELD, calls_of(block)) if CALL_FIELD.name in columns else block).select(columns)
 
 
 async def _blocks(part: AnyPart, is_retry: bool, limits: Limits) -> AsyncGenerator[pa.Table]:
@@ -178,7 +181,7 @@ async def _entries(client: Client, part: SpanPart) -> AsyncIterator[list[Entry]]
 
 async def _span(client: Client, part: SpanPart, is_retry: bool) -> AsyncIterator[list[Run]]:
     async for page in _entries(client, part):
-        entries = [one for *_, one in page if part.sessions is None or one.session in part.sessions]
+        entries = [one for *_, one in page if part.sessions is None or part.sessions.has(one.session)]
         if (gap := next((one for one in entries if isinstance(one, RemovedMessages)), None)) is not None:
             if not part.skips_trimmed:
                 raise TrilogueError(

@@ -1,30 +1,27 @@
 """Chooses the sessions and seq ranges that an export adds. Rules:
 
-1. A `--session` text is a name if a session has ever had it, and otherwise a pattern, which never matches internal sessions.
-   It is refused if it selects nothing, or if it is a name that also matches other sessions. Sessions that only the export still
-   has count as matches, so that a run can apply their deletion.
-2. A session that several texts select is exported once.
+1. The texts of `--session` select sessions as everywhere (``reading.selection``).
+2. Sessions that only the export still has count as matches, so that a run can apply their deletion.
 3. One partition's seq ranges are listed before any is read, so that the progress is known. They are held as an Arrow table.
 """
 
 from __future__ import annotations
 
 import asyncio
-import glob
 from collections.abc import AsyncIterator, Callable, Iterable
-from functools import partial
 from typing import Final, NamedTuple
 
 import pyarrow as pa
 
-from trilogue.actors.protocol.errors import Forbidden, UsageError
+from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.globs import matches
-from trilogue.actors.protocol.ids import HIDDEN, partition_of
+from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.name_filter import NameFilter
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SessionBounds
 from trilogue.client.reading.listing import sessions_in
+from trilogue.client.reading.selection import select
 from trilogue.client.reading.tables import Tables
 from trilogue.data_tools.export.manifest import RANGES, Exported, ExportScope, ranges_table, rows_of
 
@@ -43,6 +40,7 @@ class Selector:
 
     def __init__(self, parts: ClientParts, tables: Tables, chosen: ExportSelection, layout: Layout) -> None:
         self._links = parts.links
+        self._history = parts.history
         self._tables = tables
         self._chosen = chosen
         self._first_layout = layout  # `chosen.partition` is one of its partitions.
@@ -50,44 +48,14 @@ class Selector:
         self._patterns = list[str]()
 
     async def resolve(self, exported_sessions: Callable[[], Iterable[str]]) -> None:
-        """Decide which texts are names, and which are patterns (rule 1). Raises `UsageError`. `exported_sessions` may block."""
-        texts = [*dict.fromkeys(self._chosen.sessions)]
-        plain = [text for text in texts if glob.escape(text) == text or text.startswith(HIDDEN)]
-        heads = await self._tables.heads(plain)
-        self._names.update(plain)
-        unmatched = [name for name in plain if not heads[name]]
-        for text in (text for text in texts if text not in heads):
-            other = await self._links.across(partial(self._other_match, text))
-            if not await self._is_name(text):
-                self._patterns.append(text)
-                unmatched += [text] if other is None else []
-            elif other is None:
-                self._names.add(text)
-            else:
-                raise UsageError(
-                    f"--session {text!r} is the name of a session, and a pattern that matches {other!r}: write "
-                    f"{glob.escape(text)!r} for the name, or spell the pattern differently, as with ** for *"
-                )
-        if unmatched:
+        """Decide which texts are names, and which are patterns. Raises `UsageError`. `exported_sessions` may block."""
+        found = await select(self._history, [*dict.fromkeys(self._chosen.sessions)])
+        self._names, self._patterns = {*found.names}, [*found.patterns]
+        if found.unmatched:
             exported = await asyncio.to_thread(lambda: {*exported_sessions()})
-            for text in unmatched:
-                if text not in exported and not (text in self._patterns and any(matches(one, text) for one in exported)):
-                    problem = f"no session {'matches' if text in self._patterns else 'is named'} {text!r}"
-                    raise UsageError(f"{problem}, so nothing was exported: `trilogue sessions` lists the names")
-
-    async def _is_name(self, text: str) -> bool:
-        try:
-            return bool((await self._tables.heads([text]))[text])
-        except Forbidden:
-            return False
-
-    async def _other_match(self, pattern: str, layout: Layout) -> str | None:
-        """Return a session that the pattern matches, and whose name is not the pattern itself."""
-        for log in layout.logs:
-            async for page in sessions_in(self._links, log, NameFilter(pattern)):
-                if others := [one.session for one in page if one.session != pattern]:
-                    return others[0]
-        return None
+            for text in found.unmatched:
+                if text not in exported and not (text in found.patterns and any(matches(one, text) for one in exported)):
+                    raise UsageError(f"{found.problem_of(text)}, so nothing was exported: `trilogue sessions` lists the names")
 
     @property
     def scope(self) -> ExportScope:

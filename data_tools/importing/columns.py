@@ -29,7 +29,7 @@ TIMES: Final = ("sent_at_us", "sent_at")
 REQUIRED: Final = ("session", "sender", "body")
 COLUMNS_SHOWN_MAX: Final = 20
 # These columns of an export are not imported, because the target system assigns its own values.
-_DERIVED: Final = {"n", "stored_at", "stored_at_us", "partition"}
+_DERIVED: Final = {"n", "stored_at", "stored_at_us", "partition", "call"}
 
 
 class NestedKeys:

@@ -23,6 +23,7 @@ from trilogue.actors.protocol.ids import (
 )
 from trilogue.actors.protocol.provenance import are_structures, form_of, imported_id_of, values_of
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
+from trilogue.client.calls.readable import CALL_JSON_STARTS, call_json
 from trilogue.data_tools.export.large_calls import EXPORTED, split_exported
 from trilogue.data_tools.importing.columns import ORDER, TEXT, TIMES, Columns, RecordLayout
 from trilogue.data_tools.importing.field_columns import FieldColumns, by_layout
@@ -264,7 +265,10 @@ class RowParser:
         place = layout.places.get("body")
         is_decided = "edit" in present or "body" in self._columns.defaults
         if place is not None and place.column.lower() == TEXT:
-            if body is None and not (is_decided or "body_base64" in present or "body" in self._columns.named):
+            is_chosen = "body_base64" in present or "body" in self._columns.named
+            if body is not None and body.startswith(CALL_JSON_STARTS) and not is_chosen:
+                raise Ambiguous("this text may only describe a call: keep the export's column body, or add --column body=text")
+            if body is None and not (is_decided or is_chosen):
                 fix = "keep the export's column body, or add --column body=text to erase such messages"
                 raise Ambiguous(f"a row without a text may be erased or binary: {fix}")
         elif isinstance(given, str) and given != text and (decoded := unescaped(given)) is not None:
@@ -275,7 +279,7 @@ class RowParser:
         elif given == "" and not is_typed and not is_decided:
             fix = "write Parquet, or add --default body= to store empty messages"
             raise Ambiguous(f"CSV does not show whether this message is empty or erased: {fix}")
-        if isinstance(text, str) and text and text.encode(errors="replace") != body:
+        if isinstance(text, str) and text and text.encode(errors="replace") != body and text != call_json(body or b""):
             raise Ambiguous("the columns body and text differ: add --column body=body or --column body=text")
         return body
 

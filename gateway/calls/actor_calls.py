@@ -47,11 +47,11 @@ from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
 from trilogue.client.calls.call_messages import CALL, SEND, pack_call, session_of
 from trilogue.client.calls.outcomes import VALUE, failure_in
+from trilogue.client.calls.readable import result_json
 from trilogue.client.client import parts_of
 from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.durable.catalogue.arguments import encode_json, encode_texts
 from trilogue.durable.catalogue.entries import Catalogue, ClassDescription, NotInCatalogue, read_catalogue
-from trilogue.durable.catalogue.readable import result_json
 from trilogue.durable.catalogue.schema_check import MayBeSlow
 from trilogue.gateway import traces
 from trilogue.gateway.auth.authentication import AdmittedRequest

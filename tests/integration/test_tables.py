@@ -14,6 +14,7 @@ from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import tuned
 from trilogue.client import Client, HistoryTrimmed, SyncClient, UsageError
 from trilogue.client.client import parts_of
+from trilogue.client.reading.selection import Selection
 from trilogue.cluster import read_sessions
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.data_tools.export.comparison import compare
@@ -104,6 +105,7 @@ def test_ray_dataset_has_each_message_of_a_session_once_and_in_order(system: Any
     assert [*rows[0]] == ["session", "seq", "sender", "sender_id", "n", "sent_at", "stored_at", "body", "headers"]
     assert read_sessions(after=dataset.cursor).count() == 0
     assert read_sessions(after="now").schema().names == [*rows[0]]
+    assert read_sessions(f"{NAMES[0][:-1]}[{NAMES[0][-1]}]", ["seq", "call"]).count() == read_sessions(NAMES[:1]).count()
     mistyped = read_sessions([NAMES[0], "typo"])
     assert mistyped.cursor
     for execute in (mistyped.take_all, mistyped.count, mistyped.materialize):
@@ -112,9 +114,7 @@ def test_ray_dataset_has_each_message_of_a_session_once_and_in_order(system: Any
     for wrong in (
         {"columns": ["text"]},
         {"columns": []},
-        {"sessions": "a"},
         {"sessions": []},
-        {"sessions": [NAMES[0], "room-*"]},
     ):
         with pytest.raises(UsageError):
             read_sessions(**wrong)
@@ -130,7 +130,7 @@ def test_ray_dataset_survives_a_killed_task(system: Any, tmp_path: Path) -> None
             await asyncio.gather(*(client.send("killed-task", b"%d" % k) for k in range(2000)))
 
     run(talk())
-    [part], *_ = run(plan_after(["killed-task"], None))
+    [part], *_ = run(plan_after(Selection(frozenset(["killed-task"])), None))
     mark = tmp_path / "killed"
     rows = ray.data.read_datasource(dying([part], str(mark)), override_num_blocks=1).take_all()
     assert mark.exists()

@@ -20,7 +20,9 @@ from in_process_system import TOKEN, System, in_system
 from local_system.gateway import SECRET, token_of
 from trilogue.cli.commands import sessions as commands
 from trilogue.client import DEFAULT_LIMITS, TrilogueError
+from trilogue.client.client import parts_of
 from trilogue.client.reading.cursors import parse_cursor
+from trilogue.client.reading.selection import select
 from trilogue.cluster.gateway import Gateway
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.data_tools.export import datasets, read_tasks
@@ -183,7 +185,8 @@ def test_tail_command_treats_its_argument_as_a_pattern_unless_a_session_has_that
 async def rows_after(system: System, cursor: str | None, sessions: list[str] | None = None, **options: Any) -> tuple[Any, str]:
     """Plan and run the read tasks of a dataset. Return its sorted (session, seq) rows and its cursor."""
     start, address = cursor and parse_cursor(cursor), ",".join(system.known.addresses)
-    parts, _, next_cursor = await datasets.plan_after(sessions, start, address, TOKEN, **options)
+    selection = sessions and await select(parts_of(system.client).history, sessions)
+    parts, _, next_cursor = await datasets.plan_after(selection, start, address, TOKEN, **options)
     await system.client.send("a", b"after the plan")
     blocks = [block for part in parts async for block in read_tasks._blocks(part, False, DEFAULT_LIMITS)]
     return sorted((row["session"], row["seq"]) for block in blocks for row in block.to_pylist()), next_cursor
@@ -231,3 +234,13 @@ async def test_datasets_have_internal_sessions_only_if_they_are_named(system: Sy
     with mock.patch.object(datasets, "plan", plan_during_a_read):
         rows, end = await rows_after(system, None, ["~read/alice"])
     assert (rows[-1], (await rows_after(system, end, ["~read/alice"]))[0]) == (("~read/alice", 2), [("~read/alice", 3)])
+
+
+@in_system
+async def test_a_dataset_of_a_pattern_has_its_later_sessions_after_its_cursor(system: System) -> None:
+    await system.client.post_many([(name, b"") for name in ("order-1", "order-2", "order-1", "user-1", "user-2")])
+    rows, cursor = await rows_after(system, None, ["order-*", "order-1", "user-1"])
+    assert rows == [("order-1", 1), ("order-1", 2), ("order-2", 1), ("user-1", 1)]
+    await system.client.post_many([(name, b"") for name in ("order-2", "order-9", "user-1", "user-2")])
+    rows, _ = await rows_after(system, cursor, ["order-*", "order-1", "user-1"])
+    assert rows == [("order-2", 2), ("order-9", 1), ("user-1", 2)]

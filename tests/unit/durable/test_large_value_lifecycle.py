@@ -14,6 +14,7 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.client import Unavailable
 from trilogue.client.calls.call_messages import CALL, CallMessage, unpack_call
 from trilogue.client.calls.large_values import detach_call, detach_outcome, large_value
+from trilogue.client.calls.readable import call_text
 from trilogue.client.client import parts_of
 from trilogue.client.commits import value_review
 from trilogue.client.commits.commits import HandlerCommit, pack
@@ -22,7 +23,6 @@ from trilogue.client.commits.value_review import ValueReview, value_pages
 from trilogue.cluster import App, Context
 from trilogue.cluster.running.locate import ask
 from trilogue.durable.bookkeeping import value_collector
-from trilogue.durable.catalogue.readable import call_text
 from trilogue.durable.management import operator_commands
 from trilogue.durable.management.timeline.values import arguments_of, result_of
 

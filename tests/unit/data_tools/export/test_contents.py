@@ -23,9 +23,10 @@ from trilogue.actors.protocol.limits import tuned
 from trilogue.cli import main as cli
 from trilogue.cli.commands import data
 from trilogue.client import Rights
+from trilogue.client.calls.call_column import calls_of
 from trilogue.cluster import App, Context, import_messages
 from trilogue.cluster.running.locate import LocatedSystem
-from trilogue.data_tools.export import exporting
+from trilogue.data_tools.export import columns, exporting
 from trilogue.data_tools.export.comparison import compare
 from trilogue.data_tools.export.exporting import ExportSelection, export
 from trilogue.data_tools.export.formats import read_manifest, read_ranges
@@ -281,3 +282,34 @@ def test_no_report_or_file_has_the_secret_of_a_url(system, tmp_path, capsys) -> 
     assert run_command(system, "export", "--to", url, "--json") == 0
     assert json.loads(capsys.readouterr().out)["to"] == f"file://{tmp_path}?token=***"
     assert b"SECRET" not in read_manifest(ExportTarget.open(url)).as_json()
+
+
+# ---------------------------------------------------------------------- calls
+
+
+@pytest.mark.parametrize("source", ["export", "export of format 5", "parquet", "csv"])
+def test_calls_are_json_in_the_column_text_and_their_export_verifies_and_imports(system, tmp_path, source) -> None:
+    system.start(app)
+    system.client.actor(Visit, 1).note("green tea")
+    system.client.send("Visit", system.client.history("Visit/1")[0].body)
+    out = tmp_path / "out"
+    with mock.patch.object(columns, "calls_of", (lambda rows: pa.nulls(len(rows), pa.string())) if "5" in source else calls_of):
+        export_to(system, out)
+    shown = (None, None) if "5" in source else ("note", "green tea")
+    assert rows(out, "session", "text->>'method'", "text->'arguments'->>'text'") == [("Visit", None, None), ("Visit/1", *shown)]
+    assert problems_of(system, out) == []
+    path = out if source.startswith("export") else tmp_path / f"copy.{source}"
+    if path != out:
+        duckdb.sql(f"copy (select * exclude (headers) from '{out}/**/*.parquet') to '{path}'")
+    stored = system.client.history("Visit/1")[0].body
+    with TestSystem() as other:
+        import_messages(path, address=other.address, token=other.token)
+        assert [one.body for one in other.client.history("Visit/1")] == [stored]
+
+
+def test_a_calls_text_is_not_imported_in_place_of_its_body(system, tmp_path) -> None:
+    system.client.actor(Visit, 1).note.send("green tea")
+    export_to(system, tmp_path / "out")
+    duckdb.sql(f"copy (select * exclude (body) from '{tmp_path}/out/**/*.parquet') to '{tmp_path}/texts.parquet'")
+    with TestSystem() as other, pytest.raises(TrilogueError, match="may only describe a call"):
+        import_messages(tmp_path / "texts.parquet", address=other.address, token=other.token)

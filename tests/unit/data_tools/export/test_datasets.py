@@ -21,6 +21,7 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import tuned
 from trilogue.client import Client
 from trilogue.client.connection.discovery import find
+from trilogue.client.reading.selection import Selection
 from trilogue.data_tools.export.datasets import assign, nodes_of, plan
 from trilogue.data_tools.export.manifest import RANGES
 from trilogue.data_tools.export.read_tasks import Cutter, Part, read
@@ -49,7 +50,9 @@ def add_messages(actor: FakeSessionActor, session: str, count: int) -> None:
 async def part_of(actor: FakeSessionActor, sessions: list[str] | None = None) -> Part:
     """Return the planned `Part` for the only read task."""
     async with Client(address=actor.server.address, token=TOKEN) as client:
-        [part], _ = await plan(client, await find(actor.server.address, TOKEN), sessions, Layout(1))
+        [part], _ = await plan(
+            client, await find(actor.server.address, TOKEN), sessions and Selection(frozenset(sessions)), Layout(1)
+        )
     return part
 
 

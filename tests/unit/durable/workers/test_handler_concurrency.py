@@ -1,8 +1,11 @@
 """A handler's `concurrency` bounds its calls, and its threads whatever the calls do."""
 
 import asyncio
+import sqlite3
 import threading
 import time
+from contextlib import closing
+from pathlib import Path
 
 import pytest
 
@@ -79,3 +82,22 @@ def test_a_cap_is_a_positive_number(concurrency):
 def test_a_plain_handler_takes_no_cap():
     with pytest.raises(UsageError, match="write it as `async def`"):
         App("g").on("a*", concurrency=1)(lambda event, ctx: None)
+
+
+@pytest.mark.real_clock
+def test_the_manuals_recipe_for_sqlite_works_in_the_threads_of_steps(tmp_path, monkeypatch):
+    page = (Path(__file__).parents[4] / "docs/guides/actors/steps.md").read_text()
+    names = {"closing": closing, "sqlite3": sqlite3}
+    exec(page.partition("### SQLite")[2].partition("```text")[2].partition("```")[0], names)
+    monkeypatch.chdir(tmp_path)
+    app = App("g")
+
+    @app.on("order-*", concurrency=2)
+    async def project(event, ctx):
+        await ctx.once("write", names["write"], event.session, event.seq)
+
+    with closing(sqlite3.connect("orders.db")) as database, TestSystem(app) as system:
+        database.execute("CREATE TABLE events (session, seq, PRIMARY KEY (session, seq))")
+        system.client.post_many([(f"order-{k % 4}", b"") for k in range(8)]).result()
+        system.settle()
+        assert database.execute("SELECT count(*) FROM events").fetchone() == (8,)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -33,16 +34,17 @@ if TYPE_CHECKING:
 app = Commands()
 WAITS_SHOWN_MAX: Final = 3
 
-ClassName = Annotated[str, typer.Argument(metavar="CLASS", help="The actor's class.")]
-ActorId = Annotated[str, typer.Argument(metavar="ID", help="The actor's id.")]
+Actor = Annotated[str, typer.Argument(metavar="ACTOR", help="The actor as CLASS/ID, such as Order/4, or as two words.")]
+Shifted = Annotated[str | None, typer.Argument(metavar="", hidden=True)]
+"""The further word of a command whose actor is written as two words."""
 Timeout = Annotated[float, seconds_option("How long to wait, such as 10 (seconds), 500ms or 2m.", least=0.001, most=86_400)]
 
 
 @app.command(help="Call a method of a durable actor, and print its result. Exit code 1: the call failed, or may still run.")
 def call(
-    class_name: ClassName,
-    actor_id: ActorId,
+    actor: Actor,
     method: Annotated[str, typer.Argument(metavar="METHOD", help="The method; `trilogue classes` lists them.")],
+    shifted: Shifted = None,
     words: Annotated[
         list[str] | None,
         typer.Argument(metavar="[NAME=VALUE]...", help="The arguments, or one JSON object; - reads that from standard input."),
@@ -59,25 +61,28 @@ def call(
 
     if no_wait and one_way:
         raise UsageError("--no-wait keeps the call's result, and --one-way does not: pass only one of them")
+    class_name, actor_id, (method, *words) = _parsed(
+        [actor, method, shifted, *(words or ())], "METHOD [NAME=VALUE]...", 1, None
+    )
     system = locate(address, data)
     with reporting_interruption("reading standard input", "nothing was sent"):
-        given: list[str] | list[bytes] = [read_standard_input()] if words == ["-"] else words or []
+        given: list[str] | list[bytes] = [read_standard_input()] if words == ["-"] else words
     mode: actor_calls.Mode = "one-way" if one_way else "start" if no_wait else "wait"
     wanted = actor_calls.CommandLineCall(class_name, actor_id, method, given, mode, key)
     with reporting_interruption("waiting for the call", "it may still run, so repeat it only with the same --key"):
         report = run(actor_calls.call(system, wanted, timeout))
 
     def fetch_command(seq: int) -> str:
-        return shell_command_line("result", *named_by(address, data), names=(class_name, actor_id, seq))
+        return shell_command_line("result", *named_by(address, data), names=(f"{class_name}/{actor_id}", seq))
 
     _end_call(report, json, None if one_way else fetch_command)
 
 
 @app.command(help="Wait for the result of a stored call, and print it. Exit code 1: the call failed, or has no result yet.")
 def result(
-    class_name: ClassName,
-    actor_id: ActorId,
-    seq: Annotated[int, typer.Argument(metavar="SEQ", help="The call's seq.", min=1)],
+    actor: Actor,
+    seq: Annotated[str, typer.Argument(metavar="SEQ", help="The call's seq.")],
+    shifted: Shifted = None,
     timeout: Timeout = 60.0,
     address: Address = None,
     data: Data = None,
@@ -85,15 +90,18 @@ def result(
 ) -> None:
     from trilogue.cli.operations import actor_calls
 
+    class_name, actor_id, [seq] = _parsed([actor, seq, shifted], "SEQ", 1, 1)
+    if not re.fullmatch(r"[0-9]{1,20}", seq):
+        raise UsageError(f"{seq!r:.100} is no SEQ: give the call's number, which `trilogue timeline` shows")
     with reporting_interruption("waiting for the result"):
-        report = run(actor_calls.result(locate(address, data), class_name, actor_id, seq, timeout))
+        report = run(actor_calls.result(locate(address, data), class_name, actor_id, int(seq), timeout))
     _end_call(report, json, None)
 
 
 @app.command(help="Print the committed state of an actor, or of a handler's session. Exit code 1: it has none.")
 def state(
-    name: Annotated[str, typer.Argument(metavar="CLASS|SESSION", help="The actor's class, or a session's id.")],
-    actor_id: Annotated[str | None, typer.Argument(metavar="[ID]", help="The actor's id.")] = None,
+    name: Annotated[str, typer.Argument(metavar="ACTOR|SESSION", help="An actor such as Order/4, or a session's id.")],
+    actor_id: Shifted = None,
     group: Annotated[str | None, option("GROUP", "The app, if several handle the session.", "--group")] = None,
     address: Address = None,
     data: Data = None,
@@ -111,8 +119,8 @@ def state(
 
 @app.command(help="Print an actor's latest calls with their outcomes, attempts, steps and tracebacks, and its schedules.")
 def timeline(
-    class_name: ClassName,
-    actor_id: ActorId,
+    actor: Actor,
+    shifted: Shifted = None,
     limit: Annotated[int, option("N", "Print at most N calls.", min=1, max=1_000)] = 20,
     before: Annotated[int | None, option("SEQ", "Print the calls before this seq.", min=1)] = None,
     address: Address = None,
@@ -122,6 +130,7 @@ def timeline(
     from trilogue.cli.commands.timeline_text import timeline_lines
     from trilogue.cli.operations import actor_calls
 
+    class_name, actor_id, _ = _parsed([actor, shifted], "", 0, 0)
     with reporting_interruption("reading the timeline"):
         found = run(actor_calls.timeline(locate(address, data), class_name, actor_id, before, limit, shortens=not json))
     end_with(found, json, timeline_lines(found, named_by(address, data)))
@@ -179,6 +188,15 @@ def classes(
     listed = [{**one._asdict(), "methods": {name: it._asdict() for name, it in one.methods.items()}} for one in found]
     lines = [line for one in found for line in _lines_of(one)]
     end_with({"classes": listed}, json, lines or "there are no actor classes: start an app that has one")
+
+
+def _parsed(given: list[str | None], form: str, least: int, most: int | None) -> tuple[str, str, list[str]]:
+    """Return an actor's class and id, and the `least` to `most` words after them. No class has a slash in its name."""
+    first, *rest = (word for word in given if word is not None)
+    class_name, *words = *first.split("/", 1), *rest
+    if len(words) <= least or (most is not None and len(words) > most + 1):
+        raise UsageError(f"write {f'CLASS/ID {form}'.strip()}, where CLASS/ID is an actor such as Order/4")
+    return class_name, words[0], words[1:]
 
 
 def _end_call(report: dict[str, Any], json: bool, fetch_command: Callable[[int], str] | None) -> None:

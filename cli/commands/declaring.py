@@ -23,6 +23,9 @@ DECISIVE_OPTIONS: Final = frozenset(
 class _Command(TyperCommand):
     """Warns or refuses if an option that takes one value is given several, because the parser keeps only the last one."""
 
+    def collect_usage_pieces(self, ctx: Any) -> list[str]:
+        return [piece for piece in super().collect_usage_pieces(ctx) if piece != "[]"]  # A hidden argument has no name.
+
     # The context's type is private to Typer.
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         rest = super().parse_args(ctx, [*args])

@@ -12,6 +12,7 @@ import typer
 
 from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.actors.runtime.process import rare_collections
+from trilogue.cli.commands.app_sessions import AppOrActor, app_and_sessions
 from trilogue.cli.commands.check_text import check_in_words
 from trilogue.cli.commands.declaring import Commands
 from trilogue.cli.commands.failures import discarding
@@ -22,36 +23,30 @@ from trilogue.cli.commands.failures.failed_calls import (
     Method,
     Since,
     Until,
-    counts_in_words,
     need_failed_status,
     resumed_in_words,
 )
 from trilogue.cli.commands.failures.retrying import RetryCommand
+from trilogue.cli.commands.handlers_text import print_groups
 from trilogue.cli.commands.options import Address, Data, Json, flag, named_by, option
 from trilogue.cli.commands.output import PROBLEMS_SHOWN, end_with, print_lines
-from trilogue.cli.console import OutputConsole
 from trilogue.cli.operations import handler_groups, resuming
 from trilogue.cli.operations.user_code import print_handler_logs
 from trilogue.client.calls.choices import Choice, choice_of
 from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.cluster.app import start_workers
-from trilogue.cluster.health import kinds
-from trilogue.cluster.health.groups import choices_in_words, limit_in_words, problems_of_group
-from trilogue.cluster.health.kinds import HealthProblem, passes, worst_first
+from trilogue.cluster.health.groups import problems_of_group
+from trilogue.cluster.health.kinds import passes, worst_first
 from trilogue.cluster.on_ray.worker_homes import join_system
 from trilogue.cluster.running.locate import check_system_responds, locate
-from trilogue.cluster.terminal import duration, reporting_interruption, run, shell_command_line, write_lines
+from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, write_lines
 from trilogue.durable.management import operator_commands
-from trilogue.durable.management.backlog import BacklogStatus
-from trilogue.durable.management.failing_calls import FailingSession
 from trilogue.durable.management.failures.resuming import Included
-from trilogue.durable.management.group_status import GroupStatus, HungSession, ParkedSession
-from trilogue.durable.management.statuses import CallStatus
 from trilogue.durable.management.unfinished_calls import FAILED
 
 app = Commands(help="Run a group of handlers, show its status, and manage its sessions.", no_args_is_help=True)
 
-GroupName = Annotated[str, typer.Argument(metavar="GROUP", help="The name of the group's App.")]
+GroupName = Annotated[str, typer.Argument(metavar="APP", help="The app's name.")]
 Target = Annotated[str, typer.Argument(metavar="MODULE:APP", help="shop:app is the App named `app` in shop.py.")]
 Sessions = Annotated[list[str] | None, typer.Argument(metavar="SESSION…", help="The sessions' ids.")]
 AllEligible = Annotated[bool, typer.Option("--all", help="All eligible sessions (not for `pause`).")]
@@ -73,11 +68,6 @@ ORDERS: Final[dict[operator_commands.Order, tuple[str, str, str]]] = {
     ),
 }
 """For each command: its help text, its output for a changed session, and its output for an unchanged session."""
-_SHOWN_IN_DETAIL: Final = (
-    *(kinds.NO_WORKER, kinds.APP_STOPPED, kinds.PATTERNS_DIFFER, kinds.WORKER_WARNING, kinds.CALLS_FAILED),
-    *(kinds.WORKER_BLOCKED, kinds.CALL_HUNG, kinds.STEP_FAILING, kinds.SESSIONS_PARKED, kinds.SIGNALS_UNRECEIVED),
-)
-"""The problems for which `status` has lines of its own."""
 
 
 @app.command("run", help="Run the handlers of an App until Ctrl-C, or until they are stopped or replaced.")
@@ -108,16 +98,17 @@ def run_group(
 
 
 @app.command(
-    help="Show each group's backlog, its hung, failing and parked sessions, and its failed calls. "
+    help="Show each app's backlog, its hung, failing and parked sessions, and its failed calls. "
     "Exit code 1: a session is parked or retrying, "
-    "a group has no worker, or its workers have different patterns."
+    "an app has no worker, or its workers have different patterns."
 )
 def status(
-    group: Annotated[str | None, typer.Argument(metavar="[GROUP]", help="Only this group.")] = None,
+    group: Annotated[str | None, typer.Argument(metavar="[APP|ACTOR]", help="Only this app, or this actor's.")] = None,
     address: Address = None,
     data: Data = None,
     json: Json = False,
 ) -> None:
+    group = group and app_and_sessions(group, None, address, data)[0]
     with reporting_interruption("querying the handlers' status"):
         system = locate(address, data)
         groups = run(handler_groups.status(system, group))
@@ -126,20 +117,21 @@ def status(
     of_system = [one for one in of_system if group in (None, one.subject)]
     problems = worst_first([*of_system, *(problem for one in groups for problem in problems_of_group(one, named))])
     listed, ok = [one.as_json() for one in problems], passes("handlers status", problems)
-    end_with({"groups": groups, "problems": listed}, json, lambda _: _print_groups(groups, named, problems), ok)
+    end_with({"groups": groups, "problems": listed}, json, lambda _: print_groups(groups, named, problems), ok)
 
 
 def _add_order(what: operator_commands.Order) -> None:
     @app.command(what, help=ORDERS[what][0])
     def order(
-        group: GroupName,
+        group: AppOrActor,
         sessions: Sessions = None,
         everything: AllEligible = False,
         address: Address = None,
         data: Data = None,
         json: Json = False,
     ) -> None:
-        done = _order(what, group, sessions or (), everything, address, data)
+        group, sessions = app_and_sessions(group, sessions, address, data)
+        done = _order(what, group, sessions, everything, address, data)
         if what == "resume" and not json:
             _point_to_failed_calls(group, done, address, data)
         end_with({"group": group, "changed": done}, json, _changes_in_words(done, *ORDERS[what][1:]))
@@ -187,7 +179,7 @@ def _changes_in_words(done: dict[str, bool], changed: str, same: str) -> list[st
 
 @app.command(help=ORDERS["retry"][0])
 def retry(
-    group: GroupName,
+    group: AppOrActor,
     sessions: Sessions = None,
     everything: AllEligible = False,
     status: Annotated[
@@ -210,7 +202,8 @@ def retry(
     data: Data = None,
     json: Json = False,
 ) -> None:
-    selection, sessions = CallOptions(class_name, method, error_type, since, until), sessions or []
+    group, sessions = app_and_sessions(group, sessions, address, data)
+    selection = CallOptions(class_name, method, error_type, since, until)
     if status not in (None, FAILED):
         raise UsageError(f"--status {status!r:.100}: only failed selects calls here; omit it to retry parked sessions")
     if seq is not None and (len(sessions) != 1 or everything or selection.options()):
@@ -258,7 +251,7 @@ def retry(
 
 @app.command(help=ORDERS["skip"][0])
 def skip(
-    group: GroupName,
+    group: AppOrActor,
     sessions: Sessions = None,
     everything: AllEligible = False,
     stops: Annotated[bool, typer.Option("--stop", help="Stop the call instead, so that it can compensate.")] = False,
@@ -266,8 +259,9 @@ def skip(
     data: Data = None,
     json: Json = False,
 ) -> None:
+    group, sessions = app_and_sessions(group, sessions, address, data)
     if not stops:
-        done = _order("skip", group, sessions or (), everything, address, data)
+        done = _order("skip", group, sessions, everything, address, data)
     elif everything or not sessions:
         raise UsageError("name the sessions whose calls to stop")
     else:
@@ -282,7 +276,7 @@ _add_order("resume")
 app.command(help=discarding.HELP)(discarding.discard)
 
 
-@app.command(help="Stop the group's workers on all machines after their pending commits. States and timers are kept.")
+@app.command(help="Stop the app's workers on all machines after their pending commits. States and timers are kept.")
 def stop(group: GroupName, address: Address = None, data: Data = None, json: Json = False) -> None:
     with reporting_interruption("stopping the workers", "repeat the command to continue"):
         stopped = handler_groups.stop(locate(address, data), group)
@@ -293,8 +287,8 @@ def stop(group: GroupName, address: Address = None, data: Data = None, json: Jso
 
 
 @app.command(
-    help="Delete the states and timers of a stopped group. Messages are kept, so the next app with its classes or patterns "
-    'needs begin="now" to skip them, or begin="first" to run them again, with their steps and sends.'
+    help="Delete the states and timers of a stopped app. Messages are kept, so the next app with its classes or patterns "
+    'needs begin="now" to skip them, or begin="first" or a time to run them again, with their steps and sends.'
 )
 def remove(group: GroupName, address: Address = None, data: Data = None, json: Json = False) -> None:
     warning = (
@@ -303,7 +297,7 @@ def remove(group: GroupName, address: Address = None, data: Data = None, json: J
     )
     if not json:  # A script may parse both streams as one.
         print_lines(f"warning: {warning}", stderr=True)
-    with reporting_interruption("deleting the states", "some states are deleted: repeat the command before the group starts"):
+    with reporting_interruption("deleting the states", "some states are deleted: repeat the command before the app starts"):
         sessions = run(handler_groups.remove(locate(address, data), group))
     if not json:
         _warn_if_remembered(group, address, data)
@@ -359,111 +353,3 @@ def rebuild(
     if len(refused) > PROBLEMS_SHOWN:
         lines.append(f"  {len(refused) - PROBLEMS_SHOWN:,} more: --json lists them")
     end_with({"group": group.name, **report._asdict()}, json, lines, not refused)
-
-
-def _print_groups(groups: Sequence[GroupStatus], named: Sequence[object], problems: Sequence[HealthProblem] = ()) -> None:
-    write = OutputConsole().write_line
-    if not groups:
-        write("no group of handlers has run here: start one with `trilogue handlers run MODULE:APP`")
-    for one in groups:
-        write(one["group"], "bold")
-        for worker, partitions in one["workers"].items():
-            noun = "partitions" if len(partitions) > 1 else "partition"
-            has = f"{noun} {', '.join(map(str, partitions))}" if partitions else "a spare"
-            write(f"  worker  {worker}: {has}")
-        if not one["workers"]:
-            write(f"  worker  none: start some with `{shell_command_line('handlers', 'run', *named)} MODULE:APP`", "red")
-        write(f"  behind  {_behind_in_words(one['behind'])}")
-        for problem in problems:
-            if problem.subject == one["group"] and problem.kind not in _SHOWN_IN_DETAIL:
-                write(f"  problem {problem.text}", "yellow")
-        for limit in one.get("limits", ()):
-            write(f"  limit   {limit_in_words(limit)}")
-        for work in one.get("held_back", ()):
-            write(f"  held back: {work}")
-        for warning in one["warnings"]:
-            write(f"  warning {warning}", "yellow")
-        # A call that blocks its worker may be the reason why the others hang.
-        for hung in sorted(one["hung"], key=lambda hung: "blocks_worker" not in hung)[:PROBLEMS_SHOWN]:
-            for line, style in _hung_in_words(one["group"], hung, named):
-                write(line, style)
-        if (more := len(one["hung"]) - PROBLEMS_SHOWN) > 0:
-            write(f"  hung    {more:,} more: --json lists them")
-        for failing in one.get("failing", [])[:PROBLEMS_SHOWN]:
-            for line, style in _failing_in_words(one["group"], failing, named):
-                write(line, style)
-        if (more := len(one.get("failing", ())) - PROBLEMS_SHOWN) > 0:
-            write(f"  failing {more:,} more: --json lists them")
-        for parked in one["parked"][:PROBLEMS_SHOWN]:
-            for line, style in _parked_in_words(one["group"], parked, named):
-                write(line, style)
-        if (more := len(one["parked"]) - PROBLEMS_SHOWN) > 0:
-            retry = shell_command_line("handlers", "retry", *named, one["group"], "--all")
-            write(f"  parked  {more:,} more: --json lists them; `{retry}`")
-        for signal in one.get("unreceived_signals", [])[:PROBLEMS_SHOWN]:
-            call, age = f"call {signal['seq']} to {signal['session']}", duration(signal["reported_s"])
-            write(f"  signal  {signal['name']!r} for {call} was dropped {age} ago, because {signal['reason']}", "yellow")
-        if (more := len(one.get("unreceived_signals", ())) - PROBLEMS_SHOWN) > 0:
-            write(f"  signal  {more:,} more: --json lists them")
-        for line, style in counts_in_words(one["group"], one["failed"], named) if "failed" in one else ():
-            write(line, style)
-
-
-def _behind_in_words(behind: BacklogStatus) -> str:
-    if not behind["messages"]:
-        return "nothing" if behind["exact"] else "unknown: too much was stored since the last checkpoint"
-    timers = behind.get("timers", 0)
-    counts = {"message": behind["messages"] - timers, "overdue timer": timers}
-    work = " and ".join(counted(count, noun) for noun, count in counts.items() if count)
-    much = f"{work} in {counted(behind['sessions'], 'session')}"
-    oldest = f"; the oldest has waited for {duration(behind['oldest_s'])}, in {behind['oldest']!r}" if behind["oldest"] else ""
-    return f"{'' if behind['exact'] else 'at least '}{much}{oldest}"
-
-
-def _event_in_words(one: HungSession | ParkedSession | FailingSession) -> str:
-    return f" at timer {one['timer']!r}" if one["timer"] else f" at message {one['seq']}" if one["seq"] else ""
-
-
-def _hung_in_words(group: str, hung: HungSession, named: Sequence[object]) -> list[tuple[str, str | None]]:
-    skip, pause = (shell_command_line("handlers", what, *named, names=(group, hung["session"])) for what in ("skip", "pause"))
-    heading = f"  hung    {hung['session']}{_event_in_words(hung)}: its call has been"
-    since = f"{hung['worker']} for {duration(hung['for_s'])}, with {counted(hung['waiting'], 'message')} waiting"
-    if hung.get("blocks_worker"):
-        advice = f"if it does not end, `{pause}` and restart the worker; then `resume` or `skip` the session"
-        return [(f"{heading} blocking {since}", "red"), (f"          {advice}", None)]
-    return [
-        (f"{heading} running without progress on {since}", "yellow"),
-        (f"          if that is too long, `{skip}`; or `{pause}`", None),
-    ]
-
-
-def _failing_in_words(group: str, failing: FailingSession, named: Sequence[object]) -> list[tuple[str, str | None]]:
-    session = failing["session"]
-    since = f"for {duration(failing['for_s'])}, with {counted(failing['waiting'], 'message')} waiting"
-    lines: list[tuple[str, str | None]] = [(f"  {failing['status']} {session}{_event_in_words(failing)}, {since}", "yellow")]
-    for step in failing["steps"]:
-        when = f"is in {duration(step['retry_in_s'])}" if step["retry_in_s"] else "is due or running"
-        lines.append((f"          step {step['name']!r} has failed in attempt {step['attempts']}; the next {when}", None))
-        lines += [(f"          | {line}", "dim") for line in step["error"].split("\n")]
-    if failing["steps_more"]:
-        lines.append((f"          and {counted(failing['steps_more'], 'other step')}", None))
-    retry, skip = (shell_command_line("handlers", what, *named, names=(group, session)) for what in ("retry", "skip"))
-    return [*lines, (f"          to try now, `{retry}`; or `{skip}`", None)]
-
-
-def _parked_in_words(group: str, parked: ParkedSession, named: Sequence[object]) -> list[tuple[str, str | None]]:
-    session = parked["session"]
-    since = f"for {duration(parked['for_s'])}, with {counted(parked['waiting'], 'message')} waiting"
-    retry, skip, resume = (
-        shell_command_line("handlers", what, *named, names=(group, session)) for what in ("retry", "skip", "resume")
-    )
-    reason = [(f"          | {line}", "dim") for line in parked["reason"].split("\n")]
-    if parked["status"] == CallStatus.PAUSED:
-        return [(f"  paused  {session} {since}: `{resume}`", "yellow"), *reason]
-    at = _event_in_words(parked)
-    if parked["status"] == CallStatus.PARKED:
-        remedy = f"choose {choices_in_words(group, session, named)}" if "needs_choice" in parked else f"fix it, then `{retry}`"
-        return [(f"  parked  {session}{at}, {since}", "red"), *reason, (f"          {remedy}; or `{skip}`", None)]
-    when = f"is in {duration(parked['retry_in_s'])}" if parked["retry_in_s"] else "is due or running"
-    heading = f"  {parked['status']:7} {session}{at}, {since}; attempt {parked['attempts'] + 1} {when}"
-    return [(heading, "yellow"), *reason, (f"          to try now, `{retry}`; or `{skip}`", None)]

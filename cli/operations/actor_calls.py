@@ -18,6 +18,7 @@ from trilogue.cli.operations.messages import default_sender
 from trilogue.client import Client
 from trilogue.client.calls.call_messages import CALL, SEND, pack_call, session_of
 from trilogue.client.calls.outcomes import failure_in
+from trilogue.client.calls.readable import readable, result_json
 from trilogue.client.client import parts_of
 from trilogue.client.commits.chunked_log import is_manifest
 from trilogue.client.commits.commit_codec import commit_of
@@ -27,7 +28,6 @@ from trilogue.client.commits.state_io import current_state
 from trilogue.client.connection.queries import SEQ_MAX, check_count
 from trilogue.cluster.running.locate import LocatedSystem, check_system_responds, client_of
 from trilogue.durable.catalogue.entries import CATALOGUE, Catalogue, ClassDescription, NotInCatalogue, read_catalogue
-from trilogue.durable.catalogue.readable import readable, result_json
 from trilogue.durable.management import operator_commands
 from trilogue.durable.management.failures.failed_calls import listing_report
 from trilogue.durable.management.timeline.building import Timeline, timeline_of
@@ -57,7 +57,7 @@ async def call(system: LocatedSystem, wanted: CommandLineCall, timeout_s: float)
     Raises `UsageError` if nothing was stored, and `CallTimeout` if it is unknown whether the call is stored.
     """
     if "=" in wanted.method or wanted.method.startswith("{"):
-        raise UsageError(f"{wanted.method!r:.100} is no method's name: write CLASS ID METHOD, and then the arguments")
+        raise UsageError(f"{wanted.method!r:.100} is no method's name: write CLASS/ID METHOD, and then the arguments")
     session, key = session_of(wanted.class_name, wanted.actor_id), None if wanted.key is None else check_key(wanted.key)
     async with _calling(system) as client:
         described = _described(await _catalogue(client), wanted.class_name)
@@ -95,7 +95,7 @@ async def state(
         elif actor_id is not None:
             groups = [_group_of(await _catalogue(client), name)]
         else:
-            groups = await operator_commands.groups(client)
+            groups = await _group_of_actor(client, session) or await operator_commands.groups(client)
         parts = parts_of(client)
         states = await parts.links.across(lambda _: _states(access_to(parts, session), groups, session))
     found = [one for one in states if one.stored]
@@ -112,6 +112,27 @@ async def state(
         raise TrilogueError(MISSING_CHUNKS)
     report = {"session": session, "group": group, "seq": commit.cursor, "state": readable(stored, shortens=shortens)}
     return report if wait is None else {**report, "wait": wait}
+
+
+async def _group_of_actor(client: Client, session: str) -> list[str]:
+    with contextlib.suppress(Forbidden, NotInCatalogue):
+        return [(await read_catalogue(client)).group_of(session.partition("/")[0])] if "/" in session else []
+    return []
+
+
+async def group_of_actors(system: LocatedSystem, sessions: Sequence[str]) -> str:
+    """Return the one group that has all these actors. Raises `UsageError`."""
+    async with client_of(system) as client:
+        catalogue = await _catalogue(client)
+    advice = "name the app first, and then its sessions"
+    for session in sessions:
+        if "/" not in session or session.partition("/")[0] not in catalogue.entries:
+            classes = ", ".join(catalogue.names) or "none"
+            raise UsageError(f"{session!r:.100} is no actor (existing classes: {classes}): for a handler, {advice}")
+    first, *others = dict.fromkeys(catalogue.group_of(session.partition("/")[0]) for session in sessions)
+    if others:
+        raise UsageError(f"these actors belong to the apps {first} and {others[0]}: give one command for each")
+    return first
 
 
 class _GroupState(NamedTuple):

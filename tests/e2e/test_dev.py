@@ -91,7 +91,7 @@ def test_a_newcomers_mistakes_name_their_remedy_and_change_nothing(scripts):
 
     dev = scripts.command("dev", "bank:Account", "--http", "off").until("does not start")
     assert "write bank:app\n" in dev.output
-    assert "write CLASS ID METHOD" in scripts.command("call", "Account", "deposit", "amount=1").finish(2)
+    assert "write CLASS/ID METHOD" in scripts.command("call", "Account", "deposit", "amount=1").finish(2)
     assert "Ctrl-C" in scripts.command("up", "--copies", 3, "--app", "bank:app").finish(1)
     assert "only one copy" in scripts.command("status").finish()
     assert "Ctrl-C" in scripts.command("down").finish(1)

@@ -7,6 +7,7 @@ from typing import Annotated, Final
 import typer
 
 from trilogue.actors.protocol.errors import UsageError, counted
+from trilogue.cli.commands.app_sessions import AppOrActor, app_and_sessions
 from trilogue.cli.commands.failures.failed_calls import Confirmation, ErrorType, Method, Since, Until, kinds_in_words
 from trilogue.cli.commands.options import Address, Data, Json, flag, option
 from trilogue.cli.commands.output import end_with
@@ -24,7 +25,7 @@ HELP: Final = (
 
 
 def discard(
-    group: Annotated[str, typer.Argument(metavar="GROUP", help="The name of the group's App.")],
+    group: AppOrActor,
     sessions: Annotated[list[str] | None, typer.Argument(metavar="SESSION…", help="Only calls of these actors.")] = None,
     seq: Annotated[int | None, option("SEQ", "Only this call of the one actor.", min=1, max=SEQ_MAX)] = None,
     class_name: Annotated[str | None, option("CLASS", "Only failed calls of this class.", "--class")] = None,
@@ -37,15 +38,16 @@ def discard(
     data: Data = None,
     json: Json = False,
 ) -> None:
-    if seq is not None and len(sessions or ()) != 1:
+    group, sessions = app_and_sessions(group, sessions, address, data)
+    if seq is not None and len(sessions) != 1:
         raise UsageError("--seq names one call: give exactly one session")
     system = locate(address, data)
     system.trust.need_all_rights("discard failed calls")
     query = CallQuery({}, FAILED, method=method, error_type=error_type, since=since, until=until)
     with reporting_interruption("counting the failed calls", "nothing was discarded"):
-        listed = run(resuming.select(system, group, sessions or [], class_name, query, with_settled=True))
+        listed = run(resuming.select(system, group, sessions, class_name, query, with_settled=True))
         failures = [one for one in listed if seq in (None, one.note.seq)]
-        if unmatched := {*(sessions or ())} - {one.session for one in failures}:
+        if unmatched := {*sessions} - {one.session for one in failures}:
             raise UsageError(f"no failed call of {min(unmatched)!r} matches, so nothing was discarded")
         if not failures and (class_name or method or error_type):
             raise UsageError("no failed call matches, so nothing was discarded: `trilogue calls --status failed` lists them")

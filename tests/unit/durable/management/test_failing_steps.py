@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import pytest
 
 from in_process_system import in_system
-from trilogue.cli.commands.handlers import _print_groups
+from trilogue.cli.commands.handlers_text import print_groups
 from trilogue.cli.commands.timeline_text import timeline_lines
 from trilogue.client.client import parts_of
 from trilogue.client.commits.commit_codec import commit_of, pack_commit
@@ -176,7 +176,7 @@ async def test_a_failing_step_is_shown_everywhere_and_is_not_hung(system, caplog
     assert [(one["name"], one["status"]) for one in entry["steps"]][-2:] == [("pack", "succeeded"), ("book", "failing")]
     assert entry["retry_ms"] == entry["steps"][-1]["retry_ms"] == pytest.approx(1000 * call.due.timestamp(), abs=1)
     assert "step book failing after attempt 2, the next at" in "\n".join(timeline_lines(timeline, ()))
-    _print_groups([found], ())
+    print_groups([found], ())
     assert "step 'book' has failed in attempt 2; the next is in" in capsys.readouterr().out
     assert "@g/Order/1 has failed in attempt 2 of step 'book', and tries again in 100.0 s" in caplog.text
     assert all(text in caplog.messages[-1] for text in ("in work", ERROR))
@@ -291,7 +291,7 @@ async def test_any_error_is_reported_within_bounds(system, caplog, capsys, kind)
     assert len(pack(commit.claim.failing)) <= LISTED_BYTES_MAX + 10
     assert ODD_ERRORS[kind][1].partition("\x1b")[0] in caplog.messages[-1]
     assert len(caplog.text) < 15_000
-    _print_groups([found], ())
+    print_groups([found], ())
     assert "\x1b[2J" not in capsys.readouterr().out + caplog.messages[-1]
 
 

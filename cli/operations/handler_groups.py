@@ -6,14 +6,13 @@ Naming a group that does not exist raises `UsageError`.
 from __future__ import annotations
 
 import contextlib
-import importlib
 import os
 from collections.abc import Sequence
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
 
 from trilogue.actors.protocol.errors import LaunchError, TrilogueError, Unavailable, UsageError, counted
-from trilogue.cli.operations.user_code import describe_failure, importing_from_source, print_traceback
+from trilogue.cli.operations.user_code import import_module_of
 from trilogue.client import Client
 from trilogue.client.connection.discovery import own_namespace
 from trilogue.cluster.app import App
@@ -40,25 +39,9 @@ def check_module(target: str) -> None:
 
 
 def load_group(target: str) -> Group:
-    """Import `MODULE:APP` from its source files, and return its group. Raises `UsageError`.
-
-    If the code fails, print its traceback, and raise an error that names the file and line: a `UsageError` for a missing module
-    or a misuse of trilogue, and otherwise a `LaunchError`.
-    """
-    module, _, name = target.partition(":")
-    module = module.removesuffix(".py")
-    advice = "write MODULE:APP, in the folder of MODULE.py"
-    if not all(module.split(".")):
-        raise UsageError(f"{target} names no module: {advice}")
-    try:
-        with importing_from_source():
-            imported = importlib.import_module(module)
-    except (Exception, SystemExit) as error:
-        if isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}."):
-            raise UsageError(f"{target} cannot be imported ({error}): {advice}") from None
-        print_traceback(error)
-        kind = UsageError if isinstance(error, ModuleNotFoundError | UsageError) else LaunchError
-        raise kind(f"{target} cannot be imported: {describe_failure(error)}") from None
+    """Import `MODULE:APP` from its source files, and return its group. Raises as `import_module_of`."""
+    imported, name = import_module_of(target, "MODULE:APP"), target.partition(":")[2]
+    module = target.partition(":")[0].removesuffix(".py")
     if not isinstance(found := getattr(imported, name or "app", None), App):
         apps = " or ".join(f"{module}:{key}" for key, value in vars(imported).items() if isinstance(value, App))
         raise UsageError(f"{module} has no App named {name or 'app'!r}: write {apps or 'MODULE:APP'}")

@@ -29,6 +29,7 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from trilogue.actors.protocol.errors import UsageError, counted
+from trilogue.actors.protocol.format.grants import common_part
 from trilogue.actors.protocol.layout import Layout
 from trilogue.client.calls.call_column import calls_of
 from trilogue.client.client import parts_of
@@ -138,8 +139,8 @@ async def _compare_grants(
     newer = 0
     for member, _, levels, _ in await current_grants(parts, layout, covers, exported, is_same_scope=False):
         old = exported[member].levels if member in exported else {}
-        newer += sum(old.get(session) not in (level, "write") for session, level in levels.items())
-        if lost := [session for session, level in old.items() if levels.get(session) not in (level, "write")]:
+        newer += sum(common_part(old.get(session), level) != level for session, level in levels.items())
+        if lost := [session for session, level in old.items() if common_part(levels.get(session), level) != level]:
             text = f"it has {counted(len(lost), 'grant')} that the system has revoked or lowered, such as {lost[0]!r}"
             findings.add("revoked", f"member {member!r}", f"{text}: export again")
     if newer:

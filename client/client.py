@@ -501,15 +501,20 @@ class Client:
         """
         return await parts_of(self).history.history(session, after, limit, last, since, before)
 
-    async def table(self, session: str, after: int = START, limit: int | None = None) -> pyarrow.Table:
-        """Return up to `limit` messages after seq `after` as a `pyarrow.Table`, in order and without gaps.
+    async def table(self, session: str | Iterable[str], after: int = START, limit: int | None = None) -> pyarrow.Table:
+        """Return up to `limit` messages as a `pyarrow.Table`. `session` is a name, a pattern such as "order-*", or a list.
 
         Columns: session, seq, sender, sender_id, n, sent_at and stored_at (timestamps, µs, UTC), body (binary; null if erased)
-        and headers (a map). Names are dictionary-encoded. The table ends at the session's last message at the time of the call.
-        It is read in pages of about 1 MiB, so it needs little memory beyond the table itself. Deleted messages and errors are
-        as for `history`, but its size has no bound.
+        and headers (a map). Names are dictionary-encoded. If any message is a call to an actor, a further column `call` has
+        each call as JSON. The table ends at each session's last message at the time of the call, and its size has no bound.
+
+        With one name, the rows begin after seq `after`, and deleted messages and errors are as for `history`. With a pattern or
+        a list, each session's rows are together and in order, and trimmed messages are omitted. `UsageError` is then raised for
+        `after`, for a text that selects no session, and for a session's name that also matches others as a pattern.
         """
-        return await parts_of(self).tables.table(session, after, limit)
+        from trilogue.client.direct.message_tables import table_of  # Arrow is slow to load.
+
+        return await table_of(parts_of(self).history, parts_of(self).tables, session, after, limit)
 
     async def heads(self, sessions: Iterable[str]) -> dict[str, int]:
         """Return the last seq of each session, or 0 for an empty session. Raises the same errors as `history`."""

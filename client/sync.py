@@ -307,8 +307,8 @@ class SyncClient:
         """Return the session's messages after a seq, from a time on, or its `last` messages. See `Client.history`."""
         return self._call(lambda: self._client.history(session, after, limit, last, since=since, before=before))
 
-    def table(self, session: str, after: int = START, limit: int | None = None) -> pyarrow.Table:
-        """Return the session's messages as a `pyarrow.Table`. See `Client.table`."""
+    def table(self, session: str | Iterable[str], after: int = START, limit: int | None = None) -> pyarrow.Table:
+        """Return the selected sessions' messages as a `pyarrow.Table`. See `Client.table`."""
         return self._call(lambda: self._client.table(session, after, limit))
 
     def heads(self, sessions: Iterable[str]) -> dict[str, int]:

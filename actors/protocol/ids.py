@@ -72,7 +72,8 @@ def _checked(text: object, what: str, bytes_max: int, refusal: type[UsageError])
     if type(text) is str and text.isascii() and 0 < len(text) <= bytes_max:
         return text
     if not isinstance(text, str):
-        raise refusal(f"{what} must be a str, not {type(text).__name__}: decode it first")
+        advice = "decode it first" if isinstance(text, bytes | bytearray | memoryview) else "pass one text"
+        raise refusal(f"{what} must be a str, not {type(text).__name__}: {advice}")
     if not text:
         raise refusal(f"{what} is empty: give it at least one character")
     try:

@@ -48,7 +48,7 @@ def _check_columns(names: list[str], arguments: dict[str, Any]) -> None:
         if name not in names:
             raise InvalidBatch(f"the table has no column {name!r}: add it, or rename one of {names}")
     for name in names:
-        if name not in COLUMNS + IGNORED_COLUMNS:
+        if name not in COLUMNS + IGNORED_COLUMNS and not (name == "call" and "sender_id" in names):
             raise InvalidBatch(f"the table's column {name!r} would not be stored: drop it, or rename it to one of {COLUMNS}")
         if names.count(name) > 1:
             raise InvalidBatch(f"the table has several columns {name!r}: keep one")

@@ -45,6 +45,9 @@ def read_messages(messages: Messages, sender: Senders, keys: Keys, headers: Batc
         from trilogue.client.outbox.arrow_input import read_table
 
         sessions, bodies, senders, keys, headers = read_table(messages, senders, keys, headers, limits)
+    elif hasattr(messages, "columns"):  # Iterating over a DataFrame gives its columns, and not its rows.
+        advice = "pass pyarrow.table(frame), with the columns session and body"
+        raise TypeError(f"the messages must be pairs or an Arrow table, not {type(messages).__name__}: {advice}")
     else:
         sessions, bodies = _read_pairs(messages, limits)
     if senders is not None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, wait
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from trilogue.gateway.serving.standalone import GatewayOptions
 
 LOOK_S: Final = 0.1
+GATEWAY_END_S: Final = 15.0
 SPARE_PORTS: Final = 20
 Say = Callable[[str], object]
 
@@ -82,12 +84,24 @@ def _serving(system: LocatedSystem, options: GatewayOptions) -> Iterator[str]:
     from trilogue.gateway.serving.standalone import serve
 
     url: Future[str] = Future()
+    has_ended = threading.Event()
+
+    async def run() -> None:
+        try:
+            await serve(system, options, url.set_result)
+        finally:
+            has_ended.set()
+
     with contextlib.closing(LoopThread("trilogue-gateway", asyncio.new_event_loop(), lambda: None)) as thread:
-        serving: Future[Any] = thread.submit(serve(system, options, url.set_result))
+        serving: Future[Any] = thread.submit(run())
         wait([url, serving], return_when=FIRST_COMPLETED)
         if not url.done():
             serving.result()
-        yield url.result()
+        try:
+            yield url.result()
+        finally:  # The server must end its requests itself. Closing the loop would cancel them, with a traceback for each.
+            serving.cancel()
+            has_ended.wait(GATEWAY_END_S)
 
 
 class _Reloader:

@@ -1,15 +1,17 @@
 """The back end keeps the accounts, issues tokens, creates rooms, and serves the page.
 
 It believes any name: put your sign-in into `user` before you let others reach it. Its files `users.db` and `jwt.key` are in the
-current directory.
+current directory. The variable `GATEWAY_URL` says where browsers and this program find the gateway.
 """
 
+import os
 import secrets
 import sqlite3
 import time
 from contextlib import closing
 from functools import cache
 from pathlib import Path
+from typing import NoReturn
 from urllib.parse import quote
 from urllib.request import Request, urlopen
 
@@ -19,7 +21,10 @@ from messenger import Account, Room
 
 from trilogue import SyncClient
 
+USUAL_GATEWAY_URL = "http://127.0.0.1:4437"
+
 web = Flask(__name__)
+web.config["GATEWAY_URL"] = os.environ.get("GATEWAY_URL", USUAL_GATEWAY_URL).rstrip("/")
 
 
 @cache
@@ -33,12 +38,23 @@ def sql(query: str, *values: str) -> str:
         return next(db.execute(query, values), [""])[0]
 
 
+def refuse(status: int, reason: str) -> NoReturn:
+    abort(Response(reason, status, mimetype="text/plain"))
+
+
+def name_in(parameter: str) -> str:
+    name = request.args.get(parameter, "").strip()
+    if not (0 < len(name) <= 40 and name.isprintable() and name.strip(".") and "/" not in name):
+        refuse(400, "a name has 1 to 40 characters, which must not include a slash or be only dots")
+    return name
+
+
 def user() -> str:
-    return request.args["name"]  # take the name from your own sign-in instead
+    return name_in("name")  # take the name from your own sign-in instead
 
 
 def id_of(name: str) -> str:
-    return sql("SELECT id FROM users WHERE name = ?", name) or abort(Response("there is no such account", 404))
+    return sql("SELECT id FROM users WHERE name = ?", name) or refuse(404, "there is no such account")
 
 
 def sign(subject: str, **rights: object) -> str:
@@ -48,7 +64,12 @@ def sign(subject: str, **rights: object) -> str:
 
 @web.get("/")
 def page() -> str:
-    return Path(__file__).with_name("index.html").read_text()
+    return Path(__file__).with_name("index.html").read_text("utf-8").replace(USUAL_GATEWAY_URL, web.config["GATEWAY_URL"])
+
+
+@web.get("/sw.js")
+def service_worker() -> Response:
+    return Response(Path(__file__).with_name("sw.js").read_bytes(), mimetype="text/javascript")
 
 
 @web.post("/account")
@@ -62,7 +83,7 @@ def sign_up() -> str:
 
 @web.post("/id")
 def find_id() -> str:
-    return id_of(request.args["of"])
+    return id_of(name_in("of"))
 
 
 @web.post("/name")
@@ -78,11 +99,12 @@ def token() -> str:
 @web.post("/rooms")
 def create() -> tuple[str, int]:
     """Create the session before any member has a grant, because its creator chooses its content type and may close it."""
-    founder, room = id_of(user()), request.args["id"]
+    founder, room = id_of(user()), name_in("id")
     headers = {"Authorization": "Bearer " + sign("backend", write=[f"chat/{room}"]), "Content-Type": "application/json"}
-    urlopen(Request(f"http://127.0.0.1:4437/v1/stream/chat/{quote(room, safe='')}", headers=headers, method="PUT")).close()
-    is_hers = client().actor(Room, room).create(founder)
-    return ("", 204) if is_hers else ("this name is taken", 409)
+    urlopen(Request(f"{web.config['GATEWAY_URL']}/v1/stream/chat/{quote(room)}", headers=headers, method="PUT")).close()
+    if not client().actor(Room, room).create(founder):
+        refuse(409, "this name is taken")
+    return "", 204
 
 
 @web.delete("/account")

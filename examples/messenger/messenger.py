@@ -1,12 +1,16 @@
-"""The actors that decide who is in a room, and the handler that notifies members of unread messages."""
+"""The actors that decide who is in a room, the check of what members write, and the handler that notifies them."""
 
+import json
+import re
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 
-from trilogue import App, Client, Context, Event, TerminalError, internal
+from trilogue import App, Client, Context, Event, TerminalError, internal, read_only
+from trilogue.cluster.gateway import Draft
 
 app = App("messenger")
 QUIET_S = 10
+CARD_NUMBER = re.compile(r"\b\d{4}(?:[ -]?\d{4}){3}\b")
 
 
 @app.actor
@@ -70,7 +74,7 @@ class Room:
             ctx.revoke(member, f"Room/{ctx.id}")
             ctx.revoke(member, f"chat/{ctx.id}")
 
-    @internal
+    @read_only
     def everyone(self) -> list[str]:
         return self.members
 
@@ -79,6 +83,21 @@ class Room:
         self.members.append(member)
         ctx.grant(member, f"Room/{ctx.id}")
         ctx.grant(member, f"chat/{ctx.id}")
+
+
+def moderate(draft: Draft) -> bytes:
+    """The gateway calls this before it stores anything that a member writes."""
+    if draft.kind == "signal":  # The page shows only who is typing.
+        return draft.body
+    match draft.values:
+        case [{"text": str(text), **others}] if not others:
+            if len(text) > 2000 or not text.strip():
+                raise TerminalError("a message has 1 to 2,000 characters")
+            if re.search("https?://", text, re.IGNORECASE):
+                raise TerminalError("links are not allowed")
+            masked = CARD_NUMBER.sub("[card number]", text)
+            return draft.body if masked == text else json.dumps({"text": masked}).encode()
+    raise TerminalError('a message must be {"text": "…"}')
 
 
 @app.resource

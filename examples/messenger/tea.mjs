@@ -1,8 +1,9 @@
 // Two members of the messenger talk from Node. Start the messenger, install the client's package, and run `node tea.mjs`.
 import { connect } from "trilogue"
 
-const post = async path => (await fetch(`http://127.0.0.1:8000${path}`, { method: "POST" })).text()
-const signIn = name => connect({ url: "http://127.0.0.1:4437", getToken: () => post(`/token?name=${name}`) })
+const { PAGE_URL = "http://127.0.0.1:8000", GATEWAY_URL = "http://127.0.0.1:4437" } = process.env
+const post = async path => (await fetch(PAGE_URL + path, { method: "POST" })).text()
+const signIn = name => connect({ url: GATEWAY_URL, getToken: () => post(`/token?name=${name}`) })
 
 function until(client, condition) {
   return new Promise(resolve => {

@@ -177,11 +177,13 @@ def test_the_messenger_keeps_its_accounts_and_rooms_between_runs(checkout, http)
     assert http.get(room).status_code == 401
     http.headers["authorization"] = f"Bearer {token.text}"
     eventually(lambda: http.get(room).is_success, DEADLINE_S, "the room is granted")
-    assert "access-control-allow-origin" in http.post(room, json="tea?", headers={"origin": web}).raise_for_status().headers
+    sent = http.post(room, json={"text": "tea?"}, headers={"origin": web})
+    assert "access-control-allow-origin" in sent.raise_for_status().headers
+    assert http.post(room, json={"text": "https://tea.example"}).json()["detail"] == "links are not allowed"
     press_ctrl_c(program)
 
     program = checkout.serving("messenger", 4437)
-    assert http.get(room).json() == ["tea?"]
+    assert http.get(room).json() == [{"text": "tea?"}]
     http.post(f"{web}/token?name=ann").raise_for_status()
     press_ctrl_c(program)
 

@@ -123,7 +123,9 @@ class Installation:
         scripts.environment |= system
         web = scripts.python("-m", "flask", "--app", "backend", "run", "--port", self._web_port)
         worker = scripts.command("handlers", "run", "messenger:app")
-        gateway = scripts.command("gateway", "--port", self._gateway_port, "--key", "jwt.key", "--origin", url)
+        gateway = scripts.command(
+            "gateway", "--port", self._gateway_port, "--key", "jwt.key", "--origin", url, "--before-write", "messenger:moderate"
+        )
         for program, text in ((web, url), (gateway, "://"), (worker, "messenger")):
             program.until(text)
         yield Messenger(self.folder, url, f"http://127.0.0.1:{self._gateway_port}", scripts, worker)
@@ -146,8 +148,8 @@ def browser() -> Iterator[Browser]:
         yield launched
 
 
-def visit(browser: Browser, messenger: Messenger, name: str) -> Page:
-    page = browser.new_context().new_page()
+def visit(browser: Browser, messenger: Messenger, name: str, **options) -> Page:
+    page = browser.new_context(**options).new_page()
     page.set_default_timeout(WAIT_MS)
     page.goto(f"{messenger.url}/?name={name}")
     shows(page, "#state", "online")
@@ -166,10 +168,12 @@ def shows(page: Page, selector: str, *texts: str) -> None:
 def test_the_key_that_confirms_a_composition_sends_nothing(browser: Browser, messenger: Messenger) -> None:
     page = visit(browser, messenger, "mei")
     enter(page, "#create", "tea-house")
-    page.fill("#say", "ni")
-    page.dispatch_event("#say", "keydown", {"key": "Enter", "isComposing": True})
-    page.dispatch_event("#say", "keydown", {"key": "Enter", "keyCode": 229})  # as in Safari
-    enter(page, "#say", "你好")
+    page.click("#say")
+    devtools = page.context.new_cdp_session(page)
+    devtools.send("Input.imeSetComposition", {"text": "ni", "selectionStart": 2, "selectionEnd": 2})
+    devtools.send("Input.dispatchKeyEvent", {"type": "rawKeyDown", "key": "Enter", "windowsVirtualKeyCode": 229})
+    devtools.send("Input.insertText", {"text": "你好"})
+    page.press("#say", "Enter")
     shows(page, "#messages li", "mei: 你好")
 
 
@@ -198,9 +202,142 @@ def test_members_chat_in_the_page_until_one_is_removed(browser: Browser, messeng
     for page in (cat, dan):
         shows(page, "#messages li", "cat: <b>tea?</b>", "dan: yes")
 
-    enter(cat, "#remove", "dan")
+    for page in (cat, dan):
+        shows(page, "#title", "kitchen")
+        shows(page, "#members li", "cat", "dan")
+    expect(dan.get_by_label("Remove")).to_have_count(0)
+    cat.get_by_label("Remove dan").click()
+    shows(cat, "#members li", "cat")
     shows(dan, "#rooms button")
     expect(dan.locator("main")).to_be_hidden()
+
+
+def test_the_check_refuses_and_rewrites_and_later_messages_go_on(browser: Browser, messenger: Messenger) -> None:
+    Member(messenger, "ola").found("shop", Member(messenger, "pia"))
+    ola, pia = (visit(browser, messenger, name) for name in ("ola", "pia"))
+    for page in (ola, pia):
+        page.click("#rooms button")
+    ola.context.set_offline(True)
+    for text in ("see https://spam.example", "pay with 4111 1111 1111 1111", "thanks"):
+        enter(ola, "#say", text)
+    ola.context.set_offline(False)
+    for page in (ola, pia):
+        shows(page, "#messages li", "ola: pay with [card number]", "ola: thanks")
+    shows(ola, "#refused b", "Not sent to shop: links are not allowed")
+    assert not any(is_on_disk(messenger, text) for text in ("spam.example", "4111 1111"))
+    ola.get_by_role("button", name="Edit").click()
+    expect(ola.locator("#say")).to_have_value("see https://spam.example")
+    shows(ola, "#refused li")
+
+
+def test_a_message_goes_to_the_open_room_after_a_new_name_was_refused(browser: Browser, messenger: Messenger) -> None:
+    Member(messenger, "quy").found("taken")
+    page = visit(browser, messenger, "ray")
+    enter(page, "#create", "porch")
+    enter(page, "#say", "one")
+    enter(page, "#create", "taken")
+    shows(page, "#problem", "this name is taken")
+    enter(page, "#say", "two")
+    shows(page, "#messages li", "ray: one", "ray: two")
+
+
+def test_all_unread_messages_can_be_reached_and_only_shown_ones_count_as_read(browser: Browser, messenger: Messenger) -> None:
+    def shows_seqs(first: int, last: int) -> None:
+        shows(page, "#messages li", *(f"sam: {seq}" for seq in range(first, last + 1)))
+
+    sam, tia = (Member(messenger, name) for name in ("sam", "tia"))
+    sam.found("busy", tia)
+    sam.ask("POST", "batch/chat/busy", [{"text": str(seq)} for seq in range(1, 191)]).raise_for_status()
+    tia.ask("POST", "read", {"chat/busy": 60}).raise_for_status()
+    page = visit(browser, messenger, "tia")
+    page.click("#rooms button")
+    shows_seqs(61, 160)
+    expect(page.get_by_text("sam: 61", exact=True)).to_be_in_viewport()
+    expect(page.locator("#rooms button")).to_have_text(re.compile(r"busy \(1[12]\d\)"), timeout=WAIT_MS)
+    for first in (11, 1):
+        page.click("#older")
+        shows_seqs(first, 160)
+    expect(page.locator("#older")).to_be_hidden()
+    page.click("#newer")
+    shows_seqs(1, 190)
+    page.get_by_text("sam: 190").scroll_into_view_if_needed()
+    shows(page, "#rooms button", "busy (0)")
+
+
+def test_the_page_opens_without_its_servers_and_keeps_waiting_messages(browser: Browser) -> None:
+    with ExitStack() as stack:
+        installation = Installation(stack)
+        system = installation.launch("data", 1)
+        with installation.serving(system) as messenger:
+            uma = Member(messenger, "uma")
+            uma.found("train", Member(messenger, "val"))
+            uma.say("train", "where are you?").raise_for_status()
+            page = visit(browser, messenger, "val")
+            page.click("#rooms button")
+            shows(page, "#members li", "uma", "val")
+            page.wait_for_function("async () => (await navigator.serviceWorker.ready).active")
+        enter(page, "#say", "in a tunnel")
+        shows(page, "#messages li", "uma: where are you?", "in a tunnel (waiting)")
+        page.reload()
+        shows(page, "#messages li", "uma: where are you?", "in a tunnel (waiting)")
+        shows(page, "#members li", "uma", "val")
+        with installation.serving(system):
+            shows(page, "#messages li", "uma: where are you?", "val: in a tunnel")
+
+
+def test_messages_that_were_refused_after_a_removal_can_be_retried_or_discarded(browser: Browser, messenger: Messenger) -> None:
+    wes, xia = (Member(messenger, name) for name in ("wes", "xia"))
+    wes.found("club", xia)
+    page = visit(browser, messenger, "xia")
+    page.click("#rooms button")
+    page.context.set_offline(True)
+    for text in ("keep", "drop"):
+        enter(page, "#say", text)
+    wes.call("club", "remove", xia).raise_for_status()
+    eventually(lambda: xia.ask("GET", "stream/chat/club").status_code == 403, DEADLINE_S, "the grant is revoked")
+    page.context.set_offline(False)
+    shows(page, "#refused b", *["Not sent to club: you were not in this room"] * 2)
+    shows(page, "#rooms button")
+    wes.call("club", "invite", xia).raise_for_status()
+    page.click("#rooms button")
+    page.locator("#refused li", has_text="drop").get_by_text("Discard").click()
+    shows(page, "#refused q", "keep")
+    page.get_by_text("Retry").click()
+    shows(page, "#messages li", "xia: keep")
+    shows(page, "#refused li")
+
+
+def test_on_a_phone_drafts_stay_in_their_rooms_and_bad_names_are_explained(browser: Browser, messenger: Messenger) -> None:
+    page = visit(browser, messenger, "yan", viewport={"width": 390, "height": 750}, is_mobile=True)
+    for name in ("x" * 300, "..", "a/b"):
+        enter(page, "#create", name)
+        expect(page.locator("#problem")).to_contain_text("a name has 1 to 40 characters", timeout=WAIT_MS)
+    for name in ("  w ", "W" * 40):
+        enter(page, "#create", name)
+        shows(page, "#title", name.strip())
+        expect(page.locator("#say")).to_have_value("")
+        enter(page, "#say", "y" * 200)
+        page.fill("#say", f"draft {name[-1]}")
+        shows(page, "#messages li", "yan: " + "y" * 200)
+        expect(page.locator("#say")).to_be_in_viewport(ratio=1)
+        assert page.evaluate("document.documentElement.scrollWidth") == 390
+        page.click("#back")
+    page.locator("#rooms button").last.click()
+    expect(page.locator("#say")).to_have_value("draft  ")
+    enter(page, "#invite", "nobody")
+    shows(page, "#problem", "there is no such account")
+    assert Member(messenger, " yan ").id == Member(messenger, "yan").id
+
+
+def test_dev_ends_quietly_while_pages_are_open(browser: Browser) -> None:
+    with ExitStack() as stack:
+        dev = Installation(stack).scripts.command("dev", "messenger:app", "--http", "0").until("messenger:app runs")
+        page = stack.enter_context(closing(browser.new_context())).new_page()
+        with page.expect_response("**/v1/sync*", timeout=WAIT_MS):
+            page.goto(re.search(r"console, open (\S+)", dev.output)[1])
+        dev.process.terminate()
+        dev.process.wait(DEADLINE_S)
+        assert "Traceback" not in dev.output
 
 
 def test_only_the_member_who_has_not_read_a_message_is_notified(browser: Browser, messenger: Messenger) -> None:
@@ -311,7 +448,7 @@ def test_a_move_to_one_partition_changes_nothing_for_two_open_browsers(browser: 
         return [[one.ask("GET", path).json() for path in ("unread-counts", f"grants/{one.id}")] for one in members]
 
     def shows_rooms(page: Page, *texts: str) -> None:
-        buttons = page.locator("#rooms button").all_inner_texts
+        buttons = page.locator("#rooms button").all_text_contents
         eventually(lambda: sorted(buttons()) == [*texts], DEADLINE_S, lambda: str(buttons()))
 
     with ExitStack() as stack:
@@ -331,7 +468,7 @@ def test_a_move_to_one_partition_changes_nothing_for_two_open_browsers(browser: 
             founder.ask("PUT", "message/chat/board/1", {"text": "wages"}).raise_for_status()
             installation.scripts.command("trim", "chat/quiet", "--before", 3).finish()
             for page in (ann, bob):
-                page.get_by_role("button", name="board").click()
+                page.locator("#rooms button", has_text="board").click()
                 shows(page, "#messages li", "ann: wages")
             shows_rooms(bob, "board (0)", "quiet (0)", "tea (2)")
             eventually(
@@ -358,7 +495,7 @@ def test_a_move_to_one_partition_changes_nothing_for_two_open_browsers(browser: 
             stranger = visit(browser, messenger, "eve")
             enter(stranger, "#create", "board")
             shows(stranger, "#problem", "this name is taken")
-            enter(ann, "#remove", "bob")  # Ann owns the room since its founder has gone.
+            ann.get_by_label("Remove bob").click()  # Ann owns the room since its founder has gone.
             shows_rooms(bob, "quiet (1)", "tea (2)")
 
 

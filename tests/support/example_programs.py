@@ -30,5 +30,5 @@ def copy_with_ports(source, target, ports):
     target.mkdir(parents=True, exist_ok=True)
     pattern = rf"\b({'|'.join(map(str, ports))})\b"
     for path in source.iterdir():
-        if path.suffix in (".py", ".html", ".mjs"):
+        if path.suffix in (".py", ".html", ".js", ".mjs"):
             (target / path.name).write_text(re.sub(pattern, lambda port: str(ports[int(port[0])]), path.read_text()))

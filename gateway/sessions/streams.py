@@ -328,6 +328,9 @@ def _refused(mutation: Mutation, result: MutationResult, headers: list[Header]) 
             return problem(409, "the session is closed: write to another one", *headers, kind=ProblemType.SESSION_CLOSED)
         case MutationOutcome.OVERTAKEN:
             return problem(412, "another write came first: read the new messages, then decide again", *headers)
+    if mutation.action != CREATE and result.outcome == MutationOutcome.OTHER_TYPE:
+        kinds = f"the Content-Type {_kind(result, '')}, and this one has {mutation.content_type}"
+        return problem(409, f"this session takes only messages with {kinds}: write to another session", *headers)
     state = "closed" if result.properties.closed else "open"
     return problem(409, f"the session is {state}, and its Content-Type is {_kind(result, '')}", *headers)
 

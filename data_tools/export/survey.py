@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
-from itertools import count
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.format.grants import after_in
@@ -16,7 +15,7 @@ from trilogue.client.parts import ClientParts
 from trilogue.data_tools.export.formats import DAMAGED
 from trilogue.data_tools.export.grants import GrantsOfMember, current_grants, read_grants
 from trilogue.data_tools.export.history_checks import HistoryChecks
-from trilogue.data_tools.export.keys import write_keys_of
+from trilogue.data_tools.export.keys import with_keys
 from trilogue.data_tools.export.left_behind import KINDS, count_internal
 from trilogue.data_tools.export.manifest import ExportManifest, ExportScope, Round, Survey
 from trilogue.data_tools.export.sessions import write_sessions_of
@@ -72,11 +71,7 @@ async def take_survey(
     counts = await count_internal(parts, checks.layout, covers)
     policy = await parts.links.status(policy_in)
     if begun is not None and (selected.is_everything or selected == scope):
-        numbers = count(len(described.paths))  # These files continue the numbers of the other notes of their kind.
-        paths = await write_keys_of(
-            parts, checks.layout, covers, begun.began_us, target, lambda: manifest.new_note("sessions", next(numbers))
-        )
-        begun = replace(begun, key_files=paths, retention=policy)
+        begun = await with_keys(parts, checks.layout, covers, target, manifest, replace(begun, retention=policy), described)
     else:
         begun = None
         counts["retention_rules"] = len(policy.rules) + bool(policy.keep_s) + bool(policy.keep_bytes)

@@ -262,6 +262,25 @@ def test_all_unread_messages_can_be_reached_and_only_shown_ones_count_as_read(br
     shows_seqs(1, 190)
     page.get_by_text("sam: 190").scroll_into_view_if_needed()
     shows(page, "#rooms button", "busy (0)")
+    page.set_viewport_size({"width": 390, "height": 400})
+    expect(page.get_by_text("sam: 190")).to_be_in_viewport()
+
+
+def test_the_page_follows_a_grant_that_hides_the_past_and_then_shows_it(browser: Browser, messenger: Messenger) -> None:
+    abe, bea = (Member(messenger, name) for name in ("abe", "bea"))
+    abe.found("vault", bea)
+    abe.ask("POST", "batch/chat/vault", [{"text": text} for text in ("one", "two")]).raise_for_status()
+    page = visit(browser, messenger, "bea")
+    page.click("#rooms button")
+    shows(page, "#messages li", "abe: one", "abe: two")
+    with SyncClient(**messenger.access) as client:
+        client.grant(bea.id, "chat/vault", after=2)
+        shows(page, "#messages li")
+        abe.say("vault", "three").raise_for_status()
+        shows(page, "#messages li", "abe: three")
+        assert [one.seq for one in client.history("chat/vault", last=1, before=3)] == [2]
+        client.grant(bea.id, "chat/vault", after=1)
+        shows(page, "#messages li", "abe: two", "abe: three")
 
 
 def test_the_page_opens_without_its_servers_and_keeps_waiting_messages(browser: Browser) -> None:
@@ -281,6 +300,8 @@ def test_the_page_opens_without_its_servers_and_keeps_waiting_messages(browser: 
         page.reload()
         shows(page, "#messages li", "uma: where are you?", "in a tunnel (waiting)")
         shows(page, "#members li", "uma", "val")
+        shows(page, "#state", "offline")
+        shows(page, "#problem", "")
         with installation.serving(system):
             shows(page, "#messages li", "uma: where are you?", "val: in a tunnel")
 

@@ -107,11 +107,6 @@ def grant_of(write: object, after: object = 0) -> Grant:
     return PartialGrant(level, after) if after else level
 
 
-def level_of(write: object) -> Grant:
-    """Return the grant of a whole session."""
-    return grant_of(write)
-
-
 def change_bodies(changes: Mapping[str, Grant | None]) -> list[bytes]:
     """Return the messages that make these changes. None revokes, and comes first. Raises `InvalidSession`."""
     for session in changes:

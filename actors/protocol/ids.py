@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import hashlib
 import unicodedata
+from collections.abc import Collection
+from typing import Any
 
 from trilogue.actors.protocol.errors import InvalidKey, InvalidSender, InvalidSession, UsageError
 
@@ -66,6 +68,11 @@ def check_sender(sender: object) -> str:
 def check_key(key: object) -> str:
     """Return `key` if it is a valid idempotency key; raise `InvalidKey` otherwise."""
     return _checked(key, "an idempotency key", KEY_BYTES_MAX, InvalidKey)
+
+
+def are_plain(names: Collection[Any], bytes_max: int) -> bool:
+    """Return whether all names are ASCII text of a valid length. This takes no call for each, and others may be valid too."""
+    return {*map(type, names)} == {str} and all(names) and max(map(len, names)) <= bytes_max and "".join(names).isascii()
 
 
 def _checked(text: object, what: str, bytes_max: int, refusal: type[UsageError]) -> str:

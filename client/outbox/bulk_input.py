@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from trilogue.actors.protocol.errors import InvalidHeaders, InvalidKey, InvalidSender, TrilogueError, UsageError
 from trilogue.actors.protocol.format.headers import BatchHeaders, pack_headers, pack_plain_headers
-from trilogue.actors.protocol.ids import check_key, check_sender
+from trilogue.actors.protocol.ids import KEY_BYTES_MAX, are_plain, check_key, check_sender
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client.outbox.outbox import ManyMessages, as_bytes, at_position, check_capacity, check_size
 
@@ -62,7 +62,7 @@ def read_messages(messages: Messages, sender: Senders, keys: Keys, headers: Batc
     if keys is not None:
         _check_length("keys", keys, len(bodies), InvalidKey)
         keys = [*keys]
-        sizes = [*map(add, sizes, _each(_key_bytes, keys))]
+        sizes = [*map(add, sizes, map(len, keys) if are_plain(keys, KEY_BYTES_MAX) else _each(_key_bytes, keys))]  # type: ignore[arg-type]
     return ManyMessages(sessions, default, senders, bodies, packed, keys, sizes, sum(sizes))
 
 

@@ -3,14 +3,14 @@
 1. The messages have consecutive tickets (``session_queue``), so a ticket gives a message's position in the call.
 2. Wherever a message does not simply get its ack, it has its own `Waiter`, and the rules of `post` apply to it.
 3. The future is resolved when the last message has its outcome. If any outcome is an error, it fails with `PostsFailed`.
-4. The messages that one response simply acks stay columns, which their calls share. Their acks are built on first use.
+4. The messages that one response simply acks stay runs, which their calls share. Their acks are built on first use.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from itertools import count
 from typing import Any, NamedTuple, Protocol, overload
 
 from trilogue.actors.protocol.errors import PostsFailed, TrilogueError
@@ -33,44 +33,64 @@ class Waiter(Protocol):
         """Fail the future with the error."""
 
 
-class StoredMessages:
-    """The messages that one response has acked (rule 4). `details` are its copies, epoch and machines."""
+StoredRun = tuple[str, int, int, Any, Any]
+"""Acked messages: the session, first seq, count, sender id and first number. A mixed run has lists in place of the last two."""
 
-    __slots__ = ("_by_ticket", "_columns", "_details", "_tickets")
 
-    def __init__(
-        self,
-        tickets: list[int],
-        sessions: list[str],
-        sender_ids: list[str],
-        numbers: list[int],
-        seqs: list[int],
-        details: tuple[int, int, int],
-    ) -> None:
-        self._tickets = tickets
-        self._columns = sessions, sender_ids, numbers, seqs
-        self._details = details
-        self._by_ticket: list[int] = []
+def report_stored(runs: list[StoredRun], waiters: list[Any], tickets: list[int], details: tuple[int, int, int]) -> None:
+    """Give the messages of these runs their acks. `tickets` may be empty if no waiter is a `BulkPost`.
 
-    def settle(self, waiters: list[Any]) -> int:
-        """Report these messages to those of their waiters that are calls of `post_many`. Return how many these have."""
-        settled = 0
+    `details` are the copies, the epoch and the machines.
+    """
+    if tickets and BulkPost in map(type, waiters):
+        stored = StoredMessages(runs, tickets, details)
+        others = len(waiters)
         for post, messages in Counter(waiters).items():
             if type(post) is BulkPost:
-                post.acks.parts.append(self)
+                post.acks.parts.append(stored)
                 post.count(messages)
-                settled += messages
-        return settled
+                others -= messages
+        if not others:
+            return
+    waiters.reverse()
+    for ack in _acks_of(runs, details):
+        waiter = waiters.pop()  # A future that nobody holds is freed at once, which spares garbage collections.
+        if type(waiter) is not BulkPost and waiter is not None and not waiter.done():
+            waiter.set_result(ack)
+
+
+def _acks_of(runs: list[StoredRun], details: tuple[int, int, int]) -> Iterator[Ack]:
+    copies, epoch, machines = details
+    known_id = sender = None
+    for session, first_seq, messages, sender_id, n in runs:
+        if type(sender_id) is not str:
+            for seq, own_id, own_n in zip(count(first_seq), sender_id, n):
+                yield _new(Ack, (session, seq, sender_of(own_id), own_id, own_n, copies, epoch, False, machines))
+            continue
+        if sender_id is not known_id:
+            known_id, sender = sender_id, sender_of(sender_id)
+        for seq in range(first_seq, first_seq + messages):
+            yield _new(Ack, (session, seq, sender, sender_id, n, copies, epoch, False, machines))
+            n += 1
+
+
+class StoredMessages:
+    """The messages that one response has acked, whose acks are built when one of their calls first needs them."""
+
+    __slots__ = ("_acks", "_details", "_runs", "_tickets")
+
+    def __init__(self, runs: list[StoredRun], tickets: list[int], details: tuple[int, int, int]) -> None:
+        self._runs = runs
+        self._tickets = tickets
+        self._details = details
+        self._acks: dict[int, Ack] = {}  # By ticket.
 
     def fill(self, acks: list[Any], first_ticket: int) -> None:
         """Put the acks of one call's messages at their positions."""
-        tickets, (sessions, sender_ids, numbers, seqs), (copies, epoch, machines) = self._tickets, self._columns, self._details
-        order = self._by_ticket = self._by_ticket or sorted(range(len(tickets)), key=tickets.__getitem__)
-        start, end = (bisect_left(order, one, key=tickets.__getitem__) for one in (first_ticket, first_ticket + len(acks)))
-        for at in order[start:end]:
-            sender_id = sender_ids[at]
-            ack = sessions[at], seqs[at], sender_of(sender_id), sender_id, numbers[at], copies, epoch, False, machines
-            acks[tickets[at] - first_ticket] = _new(Ack, ack)
+        known = self._acks = self._acks or dict(zip(self._tickets, _acks_of(self._runs, self._details), strict=True))
+        tickets = range(first_ticket, first_ticket + len(acks))
+        for ticket in filter(tickets.__contains__, known) if len(known) < len(tickets) else filter(known.__contains__, tickets):
+            acks[ticket - first_ticket] = known[ticket]
 
 
 class PostedAcks(Sequence[Ack]):

@@ -32,7 +32,16 @@ from trilogue.actors.protocol.errors import (
     UsageError,
 )
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, Headers, content_of, pack_headers
-from trilogue.actors.protocol.ids import KEY_BYTES_MAX, check_sender, check_writable, sender_id_of
+from trilogue.actors.protocol.ids import (
+    KEY_BYTES_MAX,
+    RESERVED,
+    SENDER_BYTES_MAX,
+    SESSION_BYTES_MAX,
+    are_plain,
+    check_sender,
+    check_writable,
+    sender_id_of,
+)
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.rights import Rights
@@ -109,7 +118,9 @@ class Outbox:
         self.window = BulkWindow()
         self.failures = PostFailures()
         self.drains = Drains(self)
-        self._named: dict[tuple[str, str | None], Numbering] = {}  # The numberings that are known to accept messages.
+        # The numberings that are known to accept messages, by sender and then by session.
+        self._named: dict[str | None, dict[str, Numbering]] = {}
+        self._has_stopped = False  # Whether any numbering has stopped.
         self._sender_ids: dict[str, str] = {}  # By sender, under the current outbox id.
         self._attached: tuple[SessionQueue, ...] = ()  # Includes all queues that have attachments.
         self._sender = sender
@@ -138,32 +149,30 @@ class Outbox:
         the same errors as `Client.post`, without enqueueing anything.
         """
         try:
-            numbering = self._named.get((session, self._sender if sender is None else sender))
-        except TypeError:  # An unhashable name; `_usable_name` reports it.
+            numbering: Numbering | None = self._named[self._sender if sender is None else sender][session]
+        except KeyError, TypeError:  # `_usable_name` reports an unhashable name.
             numbering = None
         if numbering is None:
             sender = self._usable_name(session, sender)
-        headers = b""
-        if type(body) is HeadedBody:
-            headers = body.headers
-            body = body.body
-        elif type(body) is not bytes:
-            body = as_bytes(body)
-        size = len(body) + len(headers) + MESSAGE_OVERHEAD_BYTES
+        if type(body) is bytes:
+            headers, size = b"", len(body) + MESSAGE_OVERHEAD_BYTES
+        else:
+            body, headers = (body.body, body.headers) if type(body) is HeadedBody else (as_bytes(body), b"")
+            size = len(body) + len(headers) + MESSAGE_OVERHEAD_BYTES
         taken = size if key is None else size + len(key.encode())
-        if size > self._size_bytes_max or self.messages >= self._messages_max or self.bytes + taken > self._bytes_max:
+        messages, all_bytes = self.messages + 1, self.bytes + taken
+        if size > self._size_bytes_max or messages > self._messages_max or all_bytes > self._bytes_max:
             self.check_room(0, 0, size - MESSAGE_OVERHEAD_BYTES, taken - size)
         if numbering is None:  # Only now, because a refused message must not cost a numbering.
             assert sender is not None
             if len(self.numberings) >= self.limits.lanes_max:
                 self.forget_idle()
             numbering = self._name(session, sender)
-        self.messages += 1
-        self.bytes += taken
+        self.messages, self.bytes = messages, all_bytes
         self.last_ticket = ticket = self.last_ticket + 1
         numbering.last_n = n = numbering.last_n + 1
         queue = numbering.queue
-        queue.fields += (ticket, numbering, n, now_us, body, headers, key, taken, waiter)
+        queue.fields.extend((ticket, numbering, n, now_us, body, headers, key, taken, waiter))
         if awaited:
             if (flow := queue.flow) is not None:
                 # Submit the outbox's only message directly, which skips `save` and an iteration of the event loop.
@@ -188,15 +197,14 @@ class Outbox:
         """
         if self.refusal is not None:
             raise type(self.refusal)(*self.refusal.args)
-        numberings, unnamed = self.check_names(many)
+        numberings, senders, unnamed = self.check_names(many)
         self.check_room_for_many(0, 0, many)
         if unnamed and len(self.numberings) + len(unnamed) > self.limits.lanes_max:
             self.forget_idle()
-            numberings, unnamed = self.check_names(many)
-        for (session, sender), positions in unnamed.items():
-            numbering = self._name(session, sender)
-            for position in positions:
-                numberings[position] = numbering
+            numberings, senders, unnamed = self.check_names(many)
+        sessions, name = many.sessions, self._name
+        for position in unnamed:
+            numberings[position] = name(sessions[position], senders[position])
         post = BulkPost(future, self.last_ticket + 1, len(numberings))
         if not numberings:
             post.count(0)
@@ -254,43 +262,49 @@ class Outbox:
     def check(self, session: str, body: bytes, sender: str | None) -> bytes:
         """Validate the names and the body's type, and return the body as bytes. Thread-safe."""
         try:
-            known = (session, self._sender if sender is None else sender) in self._named
+            known = session in self._named.get(self._sender if sender is None else sender, ())
         except TypeError:
             known = False
         if not known:
             self.writer(session, sender)
         return body if type(body) is bytes else as_bytes(body)
 
-    def check_names(self, many: ManyMessages) -> tuple[list[Any], dict[tuple[str, str], list[int]]]:
+    def check_names(self, many: ManyMessages) -> tuple[list[Any], Sequence[Any], list[int]]:
         """Raise unless each message's sender may post to its session. Thread-safe.
 
-        Return each message's numbering, or None if that is not cached, and the positions of the latter by session and sender.
+        Return each message's numbering, or None if that is not cached, its sender, and the positions that have None.
         """
         sessions = many.sessions
         senders: Sequence[Any] | None = many.senders
+        named: Iterable[dict[str, Numbering]]
         if senders is None:
-            senders = [self.name(many.sender)] * len(sessions)
-        elif None in senders:
-            default = self._sender if many.sender is None else many.sender
-            senders = [default if sender is None else sender for sender in senders]
-        unnamed: dict[tuple[str, str], list[int]] = {}
+            senders = [sender := self.name(many.sender)] * len(sessions)
+            named = repeat(self._named.get(sender, {}))
+        else:
+            if None in senders:
+                default = self._sender if many.sender is None else many.sender
+                senders = [default if sender is None else sender for sender in senders]
+            named = map(self._named.get, senders, repeat({}))
         try:
-            numberings = [*map(self._named.get, zip(sessions, senders, strict=True))]
+            numberings: list[Any] = [*map(dict.get, named, sessions)]
         except TypeError:  # An unhashable name; `_usable_name` reports it.
             numberings = [None] * len(sessions)
-        if all(numberings):
-            return numberings, unnamed
-        position = 0
-        try:
-            for position in compress(count(), map(not_, numberings)):
-                names = session, sender = sessions[position], senders[position]
-                if isinstance(session, str) and isinstance(sender, str) and names in unnamed:
-                    unnamed[names].append(position)
-                else:
-                    unnamed.setdefault((session, self._usable_name(session, sender)), []).append(position)
-        except TrilogueError as error:
-            raise at_position(position, error) from None
-        return numberings, unnamed
+        unnamed = [*compress(count(), map(not_, numberings))]
+        if unnamed and not self._are_plainly_usable([sessions[at] for at in unnamed], [senders[at] for at in unnamed]):
+            for position in unnamed:
+                try:
+                    self._usable_name(sessions[position], senders[position])
+                except TrilogueError as error:
+                    raise at_position(position, error) from None
+        return numberings, senders, unnamed
+
+    def _are_plainly_usable(self, sessions: list[Any], senders: list[Any]) -> bool:
+        """Return True only if `_usable_name` accepts all these pairs. This takes no call for each."""
+        if self.refusal is not None or self._has_stopped or self.rights() is not None:
+            return False
+        if not are_plain(sessions, SESSION_BYTES_MAX) or RESERVED in "".join(sessions):
+            return False
+        return are_plain(senders, SENDER_BYTES_MAX) and "".join(senders).isprintable()
 
     def check_room(self, more_messages: int, more_bytes: int, body_bytes: int, key_bytes: int) -> None:
         """Raise `MessageTooLarge` or `Overloaded` if the message does not fit.
@@ -330,13 +344,15 @@ class Outbox:
 
     def _name(self, session: str, sender: str) -> Numbering:
         """Return the numbering for names that `_usable_name` has accepted. Create it if needed, and cache it in `_named`."""
-        names = session, sender
-        numbering = self.numberings.get(names)
-        if numbering is None:
+        if (named := self._named.get(sender)) is None:
+            named = self._named[sender] = {}
+        elif session in named:
+            return named[session]
+        if (numbering := self.numberings.get(names := (session, sender))) is None:
             if (sender_id := self._sender_ids.get(sender)) is None:
                 sender_id = self._sender_ids[sender] = sender_id_of(sender, self.outbox_id)
             numbering = self.numberings[names] = Numbering(self.queue(session), sender, self.outbox_id, sender_id)
-        self._named[names] = numbering
+        named[session] = numbering
         return numbering
 
     def queue(self, session: str) -> SessionQueue:
@@ -452,6 +468,7 @@ class Outbox:
     def stop(self, numbering: Numbering, error: TrilogueError) -> None:
         """Fail the sender's messages in the session, and refuse new ones. None of the queue's messages may be in flight."""
         numbering.stopped = error
+        self._has_stopped = True
         self._named.clear()
         self._refuse(numbering.queue, lambda message: message.numbering is numbering, error)
 

@@ -59,20 +59,18 @@ from trilogue.actors.protocol.limits import ANSWERS_KEPT_MAX, Limits
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.timing.backoff import retry_after_s
 from trilogue.actors.protocol.timing.response_time import ResponseTime
-from trilogue.client.outbox.bulk_posts import BulkPost, StoredMessages
+from trilogue.client.outbox.bulk_posts import StoredRun, report_stored
 from trilogue.client.outbox.bulk_window import BulkWindow, cost_bytes
 from trilogue.client.outbox.drains import Drains
 from trilogue.client.outbox.failures import PostFailures
 from trilogue.client.outbox.heads import Heads
 from trilogue.client.outbox.session_queue import (
     GIVEN_UP_BEFORE,
-    KEY,
     NUMBERING,
     SIZE,
     TICKET,
     WAITER,
     WIDTH,
-    Fields,
     N,
     Numbering,
     SessionQueue,
@@ -81,7 +79,7 @@ from trilogue.client.outbox.session_queue import (
     message_in,
     messages_in,
 )
-from trilogue.client.outbox.submissions import add_runs, without_predecessor
+from trilogue.client.outbox.submissions import add_runs, with_short_keyed_runs, without_predecessor
 from trilogue.client.outbox.submit_pacing import EXTENDED_MESSAGES_MIN, PIPELINE_MESSAGES_MIN, Pacer
 
 Submission = tuple[list[list[Any]], list[list[Any]]]
@@ -359,8 +357,6 @@ class PartitionFlow:
             limits = self._limits
             if end - first > limits.run_messages_max:
                 end = first + limits.run_messages_max
-            if end - first > limits.keyed_run_messages_max and any(queue.column(KEY, first, end)):
-                end = first + limits.keyed_run_messages_max
             if not (is_one_run := queue.is_one_run(first, end)):  # Count each message as a run.
                 end = min(end, first + limits.turn_runs_max - len(runs))
                 overheads = map(_overhead_of, queue.column(NUMBERING, first, end))
@@ -370,9 +366,12 @@ class PartitionFlow:
             if is_one_run and size > bytes_left:
                 messages, size = fit(queue.column(SIZE, first, end), bytes_left)
                 end = first + messages
+        before = len(runs)
         add_runs(runs, fields, first, end, is_one_run)
         self._mark_sent(queue, end, size, now)
-        return size + fields[start + NUMBERING].overhead_bytes if is_one_run else used
+        if end - first > self._limits.keyed_run_messages_max:
+            runs[before:] = with_short_keyed_runs(runs[before:], self._limits.keyed_run_messages_max)
+        return size + fields[start + NUMBERING].overhead_bytes * (len(runs) - before) if is_one_run else used
 
     def _add_given_up(self, given_up: list[list[Any]], queue: SessionQueue, end: int, bytes_left: int, now: float) -> int:
         """Like `_add_runs`, for the numbers of given-up messages."""
@@ -474,9 +473,14 @@ class PartitionFlow:
         outbox = self._outbox
         queues = outbox.queues
         heads = outbox.heads.recent
-        stored: Fields = []  # The messages that are next in their queues, and are simply stored.
-        seqs: list[int] = []
-        taken: dict[SessionQueue, int] = {}  # How many fields each queue has in `stored`.
+        # The messages that are next in their queues, and are simply stored.
+        stored: list[StoredRun] = []
+        waiters: list[Any] = []
+        tickets: list[int] = []  # Only a `post_many` needs them.
+        has_bulk = outbox.bulk_calls > 0
+        size = 0
+        oldest = inf  # The earliest time at which one of them was submitted.
+        progressed: list[SessionQueue] = []
         buffered: dict[SessionQueue, None] = {}
         try:
             for session, sender_id, first_n, messages, seq, duplicate in runs:
@@ -484,41 +488,56 @@ class PartitionFlow:
                 if queue is None:
                     continue
                 fields = queue.fields
-                start = taken.get(queue, 0)
-                stop = start + messages * WIDTH
-                is_plain = start < stop <= queue.sent * WIDTH and seq > 0
-                is_plain = is_plain and not (duplicate or queue.early or queue.refusals or queue.conflicted)
-                if type(sender_id) is not str:
-                    if is_plain := is_plain and queue.has_mixed_run(start // WIDTH, messages, sender_id, first_n):
-                        numberings = fields[start + NUMBERING : stop : WIDTH]
-                        for numbering, n in zip(numberings, fields[start + N : stop : WIDTH], strict=True):
-                            numbering.first_n = n + 1
-                elif is_plain:
-                    numbering = fields[start + NUMBERING]
-                    last = stop - WIDTH
-                    is_run = fields[last + NUMBERING] is numbering and fields[last + N] - first_n == messages - 1
-                    if is_plain := is_run and fields[start + N] == first_n and numbering.sender_id == sender_id:
+                stop = messages * WIDTH
+                if duplicate or seq <= 0 or not 0 < messages <= queue.sent or queue.early or queue.refusals or queue.conflicted:
+                    is_plain = False
+                elif type(sender_id) is str:
+                    numbering = fields[NUMBERING]
+                    if is_plain := (
+                        fields[N] == first_n
+                        and numbering.sender_id == sender_id
+                        and fields[stop - WIDTH + NUMBERING] is numbering
+                        and fields[stop - WIDTH + N] - first_n == messages - 1
+                    ):
                         numbering.first_n = first_n + messages
+                        stored.append((queue.session, seq, messages, numbering.sender_id, first_n))
+                elif is_plain := queue.has_mixed_run(0, messages, sender_id, first_n):
+                    numberings, numbers = fields[NUMBERING:stop:WIDTH], fields[N:stop:WIDTH]
+                    for numbering, n in zip(numberings, numbers, strict=True):
+                        numbering.first_n = n + 1
+                    stored.append((queue.session, seq, messages, [one.sender_id for one in numberings], numbers))
                 if not is_plain:
                     buffer = self._buffer if type(sender_id) is str else self._buffer_mixed
                     buffer(queue, sender_id, first_n, messages, SubmitOutcome(seq, duplicate, copies, epoch, machines))
                     buffered[queue] = None
                     continue
-                if messages == 1:
-                    seqs.append(seq)
-                else:
-                    seqs += range(seq, seq + messages)
-                    seq += messages - 1
-                stored += fields[start:stop]
-                taken[queue] = stop
-                if seq > heads.get(session, 0):
+                waiters += fields[WAITER:stop:WIDTH]
+                size += sum(fields[SIZE:stop:WIDTH])
+                if has_bulk:
+                    tickets += fields[TICKET:stop:WIDTH]
+                del fields[:stop]
+                queue.sent -= messages
+                queue.saved -= messages
+                if queue.tried_at < oldest:
+                    oldest = queue.tried_at
+                queue.tried_at = now
+                queue.tries = 0
+                queue.is_careful = False
+                if queue.flushes or queue.batches or queue.attachments or queue.saved > queue.sent:
+                    progressed.append(queue)
+                if (seq := seq + messages - 1) > heads.get(session, 0):
                     heads[session] = seq
         finally:
-            oldest = self._settle_stored(taken, stored, seqs, now, (copies, epoch, machines))
+            self.in_flight_messages -= len(waiters)
+            self.in_flight_bytes -= size
+            outbox.messages -= len(waiters)
+            outbox.bytes -= size
+            for queue in progressed:
+                self._progressed(queue)
+            report_stored(stored, waiters, tickets, (copies, epoch, machines))
         for queue in buffered:
             if self._settle_early(queue):  # Restart the retry delay only if the queue's first message was settled.
-                if queue not in taken:
-                    oldest = min(oldest, queue.tried_at)
+                oldest = min(oldest, queue.tried_at)
                 queue.tried_at = now
         if oldest != inf:
             acks = self._acks
@@ -538,41 +557,6 @@ class PartitionFlow:
             outbox.heads.bound()
         if outbox.drains.waiting:
             outbox.drains.wake()
-
-    def _settle_stored(
-        self, taken: dict[SessionQueue, int], stored: Fields, seqs: list[int], now: float, details: tuple[int, int, int]
-    ) -> float:
-        """Remove and ack the messages that `acked` has collected. Return the earliest time at which one was submitted."""
-        size = sum(stored[SIZE::WIDTH])
-        self.in_flight_messages -= len(seqs)
-        self.in_flight_bytes -= size
-        self._outbox.messages -= len(seqs)
-        self._outbox.bytes -= size
-        oldest = inf
-        for queue, stop in taken.items():
-            del queue.fields[:stop]
-            messages = stop // WIDTH
-            queue.sent -= messages
-            queue.saved -= messages
-            if queue.tried_at < oldest:
-                oldest = queue.tried_at
-            queue.tried_at = now
-            queue.tries = 0
-            queue.is_careful = False
-            if queue.flushes or queue.batches or queue.attachments or queue.saved > queue.sent:
-                self._progressed(queue)
-        waiters = stored[WAITER::WIDTH]
-        if self._outbox.bulk_calls and BulkPost in map(type, waiters):
-            numberings = stored[NUMBERING::WIDTH]
-            names = [one.session for one in numberings], [one.sender_id for one in numberings]
-            if StoredMessages(stored[TICKET::WIDTH], *names, stored[N::WIDTH], seqs, details).settle(waiters) == len(seqs):
-                return oldest
-        copies, epoch, machines = details
-        for numbering, n, seq, waiter in zip(stored[NUMBERING::WIDTH], stored[N::WIDTH], seqs, waiters, strict=True):
-            if type(waiter) is not BulkPost and waiter is not None and not waiter.done():
-                ack = numbering.session, seq, numbering.sender, numbering.sender_id, n, copies, epoch, False, machines
-                waiter.set_result(_new(Ack, ack))
-        return oldest
 
     def _progressed(self, queue: SessionQueue) -> None:
         """Do what is due after messages have left the queue."""

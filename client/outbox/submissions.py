@@ -7,11 +7,18 @@ whichever runs are lost, refused or repeated. Messages whose senders keep changi
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from itertools import compress, count
 from operator import is_not
 from typing import Any, Final
 
-from trilogue.actors.protocol.sequencing.sequencer_events import SUBMITTED_FIELDS, optional_items
+from trilogue.actors.protocol.sequencing.sequencer_events import (
+    SUBMITTED_AFTER,
+    SUBMITTED_BODIES,
+    SUBMITTED_FIELDS,
+    has_keys,
+    optional_items,
+)
 from trilogue.client.outbox.session_queue import BODY, HEADERS, KEY, NUMBERING, SENT_AT, WIDTH, Fields, N
 
 MIXED_RUN_LENGTH_MAX: Final = 3
@@ -25,8 +32,8 @@ def add_runs(runs: list[list[Any]], fields: Fields, first: int, end: int, is_one
     session = numbering.session
     times = fields[start + SENT_AT : stop : WIDTH]
     bodies = fields[start + BODY : stop : WIDTH]
-    keys = _if_used(fields[start + KEY : stop : WIDTH])
-    headers = _if_used(fields[start + HEADERS : stop : WIDTH])
+    keys: list[Any] | None = column if any(column := fields[start + KEY : stop : WIDTH]) else None
+    headers: list[Any] | None = column if any(column := fields[start + HEADERS : stop : WIDTH]) else None
     after = None
     if first and (before := fields[start - WIDTH + NUMBERING]) is not numbering:
         after = before.sender_id, fields[start - WIDTH + N]
@@ -44,11 +51,12 @@ def add_runs(runs: list[list[Any]], fields: Fields, first: int, end: int, is_one
         return
     numberings = fields[start + NUMBERING : stop : WIDTH]
     numbers = fields[start + N : stop : WIDTH]
-    if keys is None and sum(map(is_not, numberings, numberings[1:])) * MIXED_RUN_LENGTH_MAX >= end - first:
+    if (not keys or all(keys)) and sum(map(is_not, numberings, numberings[1:])) * MIXED_RUN_LENGTH_MAX >= end - first:
         for numbering, n in zip(numberings, numbers, strict=True):
             if n > numbering.submitted_n:
                 numbering.submitted_n = n
-        runs.append([session, [[one.sender_id for one in numberings], numbers, times, bodies], headers, after])
+        columns = [[one.sender_id for one in numberings], numbers, times, bodies]
+        runs.append([session, [*columns, keys] if keys else columns, headers, after])
         return
     at, *ends = *compress(count(1), map(is_not, numberings, numberings[1:])), end - first
     add_runs(runs, fields, first, first + at, True)
@@ -63,6 +71,18 @@ def add_runs(runs: list[list[Any]], fields: Fields, first: int, end: int, is_one
         own_headers = headers and _if_used(headers[at:upto])
         runs.append([session, sender_id, numbers[at], times[at:upto], bodies[at:upto], own_keys, own_headers, after])
         at = upto
+
+
+def with_short_keyed_runs(runs: list[list[Any]], messages_max: int) -> Iterator[list[Any]]:
+    """Yield the runs, with several in place of each one that has keys and more than `messages_max` messages."""
+    for run in runs:
+        if not has_keys(run) or len(run[SUBMITTED_BODIES]) <= messages_max:
+            yield run
+            continue
+        session, sender_id, first_n, *columns = run[:SUBMITTED_AFTER]
+        for at in range(0, len(run[SUBMITTED_BODIES]), messages_max):
+            part = [session, sender_id, first_n + at, *(column and column[at : at + messages_max] for column in columns)]
+            yield part if at else part + run[SUBMITTED_AFTER:]
 
 
 def _if_used(column: list[Any]) -> list[Any] | None:

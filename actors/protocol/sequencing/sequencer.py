@@ -135,7 +135,11 @@ from trilogue.actors.protocol.timing.log_clock import Times, ago
 
 RECORD_OVERHEAD_BYTES = 640
 MESSAGE_OVERHEAD_BYTES = 16
-"""Upper bounds on the bytes that names, numbers and timestamps take in a frame: per record, and per message."""
+KEY_OVERHEAD_BYTES = 3
+"""Upper bounds on the bytes that names, numbers and timestamps take in a frame: per record, per message, and per key."""
+
+BULK_KEYS_SHARE = 16
+"""Keys arrive in bulk if a submission has `session_keys_hot_max` / BULK_KEYS_SHARE runs, or their run as many messages."""
 
 _MUTATION = object()  # the placeholder `Source` for the records of a mutation; these records get no acks
 _MIXED = object()  # the same for the records of a mixed run, except its last
@@ -169,6 +173,7 @@ class Sequencer:
         self._limits = limits
         self._key_honoured_us = limits.key_honoured_ms * 1000
         self._run_bytes_max = limits.submit_bytes_max + limits.body_bytes_max + 64 * KIB
+        self._bulk_min = max(2, limits.session_keys_hot_max // BULK_KEYS_SHARE)
         self._waiting: list[tuple[Any, ...]] = []
         self._waiting_from: list[Source] = []
         self._waiting_sizes: list[int] = []  # an upper bound on each record's size in a frame, in bytes
@@ -301,6 +306,7 @@ class Sequencer:
         body_bytes_max, run_bytes_max = self._limits.body_bytes_max, self._run_bytes_max
         now_us = self._last_stored_at_us
         total = 0
+        bulk_messages_min = 1 if len(runs) >= self._bulk_min else self._bulk_min
         for run in runs:
             if (fields := len(run)) == SUBMITTED_FIELDS:
                 session, sender_id, first_n, sent_at_us, bodies = run
@@ -312,7 +318,7 @@ class Sequencer:
                 session, sender_id, first_n, sent_at_us, bodies, keys = run
                 headers = after = None
             elif fields == MIXED_FIELDS:
-                if not self._number_mixed(source, run):
+                if not self._number_mixed(source, run, bulk_messages_min):
                     self._number_runs(source, [*unmixed([run])], effects, refusals, False)
                 continue
             else:
@@ -332,16 +338,21 @@ class Sequencer:
                 else:
                     headers = None
             size = content_bytes + MESSAGE_OVERHEAD_BYTES * count + RECORD_OVERHEAD_BYTES
-            if keys and not any(keys):
-                keys = None
-            if (
+            used = keys and (keys if all(keys) else [*filter(None, keys)])
+            bypasses = False
+            if not are_decided and (
                 first_n != last_n[sender_id] + 1
                 or (after and last_n.get(after[0], 0) < after[1])
                 or content_bytes > body_bytes_max
                 or size > run_bytes_max
                 or state.properties.closed
-                or (keys and (has_call(session, bodies) or not states.are_unused(session, state, keys)))
-            ) and not are_decided:
+                or (used and has_call(session, bodies))
+                or (
+                    used
+                    and not (bypasses := count >= bulk_messages_min and states.may_bypass(session, state, used))
+                    and not states.are_unused(session, state, keys)
+                )
+            ):
                 self._decide(source, run, effects, refusals)
                 continue
             seq = state.last_seq + 1
@@ -349,10 +360,14 @@ class Sequencer:
             state.last_record = cut_records + len(waiting) + 1
             last_n[sender_id] = first_n + count - 1
             hot.move_to_end(session)
-            if keys:
-                size += states.note_new_keys(session, state, keys, bodies, headers, now_us)
-                record = (KEYED, session, sender_id, first_n, seq, now_us, sent_at_us, bodies, keys)
-                waiting.append((*record, headers) if headers else record)
+            if used:
+                size += len("".join(used).encode()) + KEY_OVERHEAD_BYTES * count
+                record: tuple[Any, ...] = (KEYED, session, sender_id, first_n, seq, now_us, sent_at_us, bodies, keys)
+                waiting.append(record := (*record, headers) if headers else record)
+                if bypasses:
+                    states.bypassed.append((state.last_record, (record,)))
+                else:
+                    states.note_new_keys(state, record, state.last_record)
             elif headers:
                 waiting.append((RUN, session, sender_id, first_n, seq, now_us, sent_at_us, bodies, headers))
             else:
@@ -362,14 +377,19 @@ class Sequencer:
             total += size
         self.waiting_bytes += total
 
-    def _number_mixed(self, source: Source, run: list[Any]) -> bool:
+    def _number_mixed(self, source: Source, run: list[Any], bulk_messages_min: int) -> bool:
         """Queue the records of a mixed run if all its messages are plainly new and next. Otherwise return False."""
-        session, (sender_ids, ns, _, bodies), headers, after = run
+        session, (sender_ids, ns, _, bodies, *keyed), headers, after = run
+        keys = keyed[0] if keyed else None
+        if keys and (len(keys) < bulk_messages_min or has_call(session, bodies)):
+            return False
         state = self._admit(session, sender_ids[0])
         if state is None or state.properties.closed or (after and state.last_n.get(after[0], 0) < after[1]):
             return False
         content_bytes = sum(map(len, bodies)) + sum(map(len, headers or ()))
         size = content_bytes + len("".join(sender_ids).encode()) + (len(session.encode()) + MIXED_RECORD_BYTES) * len(ns)
+        if keys:
+            size += len("".join(keys).encode()) + KEY_OVERHEAD_BYTES * len(keys)
         if content_bytes > self._limits.body_bytes_max or size > self._run_bytes_max:
             return False
         last_ns = dict.fromkeys(sender_ids, 0)
@@ -381,10 +401,14 @@ class Sequencer:
             if last_ns[sender_id] != n - 1:
                 return False
             last_ns[sender_id] = n
+        if keys and not self._states.may_bypass(session, state, keys):
+            return False
         state.last_n |= last_ns
         first_seq = state.last_seq + 1
         state.last_seq += len(ns)
-        self._queue(session, state, records_of(run, first_seq, self._last_stored_at_us), size, _MIXED)
+        self._queue(session, state, records := records_of(run, first_seq, self._last_stored_at_us), size, _MIXED)
+        if keys:
+            self._states.bypassed.append((state.last_record, records))
         ack = session, (sender_ids[0], sender_ids[-1]), (ns[0], ns[-1]), len(ns), first_seq, False
         self._waiting_from[-1] = MixedAck(source, ack)
         return True
@@ -763,7 +787,8 @@ class Sequencer:
             ack: tuple[Any, ...]
             for record, source in zip(records, sources, strict=True):
                 if source is _MIXED:
-                    readable.append(record)  # type: ignore[arg-type]
+                    run: Any = record if record[KIND] == RUN else (RUN, *record[SESSION:RUN_FIELDS], *record[KEYS + 1 :])
+                    readable.append(run)
                     messages += 1
                     continue
                 kind = record[KIND]
@@ -774,7 +799,7 @@ class Sequencer:
                     messages += count
                     sessions[session].committed_seq = first_seq + count - 1
                     ack = (session, record[SENDER_ID], record[FIRST_N], count, first_seq, False)
-                    run: Any = record if kind == RUN else (RUN, *record[SESSION:RUN_FIELDS], *record[KEYS + 1 :])
+                    run = record if kind == RUN else (RUN, *record[SESSION:RUN_FIELDS], *record[KEYS + 1 :])
                     readable.append(run)  # A plain tuple in the shape of a `Run` saves 0.3 µs.
                     if source is _MUTATION:
                         continue
@@ -799,6 +824,8 @@ class Sequencer:
                     answers = acks[source] = []
                     effects.append(_new(AckedEffect, (source, answers)))
                 answers.append(ack)
+        if self._states.bypassed:
+            self._states.release_bypassed(self._committed_records, self._committed)
         if self._decided:
             effects += [one for due, one in self._decided if due <= self._committed_records]
             self._decided = [(due, one) for due, one in self._decided if due > self._committed_records]

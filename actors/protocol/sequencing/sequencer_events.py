@@ -9,7 +9,7 @@ from trilogue.actors.protocol.errors import InvalidKey, ProtocolError
 from trilogue.actors.protocol.format.headers import check_packed
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey
 from trilogue.actors.protocol.format.records import NO_PROPERTIES, Numbered, Properties, Run, Unnumbered
-from trilogue.actors.protocol.ids import KEY_BYTES_MAX, check_key
+from trilogue.actors.protocol.ids import KEY_BYTES_MAX, are_plain, check_key
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.mixed_runs import MIXED_FIELDS, check_mixed
 from trilogue.actors.protocol.sequencing.mutations import Mutation, MutationResult
@@ -256,7 +256,9 @@ def check_runs(runs: list[Any], limits: Limits, *, may_be_mixed: bool = True) ->
             if type(after) is not list or len(after) != 2 or type(after[0]) is not str or type(after[1]) is not int:
                 raise ProtocolError(_UNKNOWN_SHAPE)
         elif fields == MIXED_FIELDS and may_be_mixed:
-            all_headers += check_mixed(run, run_messages_max)
+            keys, headers = check_mixed(run, run_messages_max)
+            all_keys += keys
+            all_headers += headers
             continue
         else:
             raise ProtocolError(_UNKNOWN_SHAPE)
@@ -282,7 +284,7 @@ def check_runs(runs: list[Any], limits: Limits, *, may_be_mixed: bool = True) ->
                 raise ProtocolError(_UNKNOWN_SHAPE)
             all_headers += headers
     if all_keys:
-        _check_keys([key for key in all_keys if key is not None])
+        _check_keys(all_keys if all(all_keys) else [key for key in all_keys if key is not None])
     if all_headers:
         check_packed(all_headers)
 
@@ -294,8 +296,8 @@ def has_keys(run: list[Any]) -> bool:
 
 def _check_keys(keys: list[Any]) -> None:
     try:
-        for key in keys:
-            if type(key) is not str or not key.isascii() or not 0 < len(key) <= KEY_BYTES_MAX:
+        if not are_plain(keys, KEY_BYTES_MAX):
+            for key in keys:
                 check_key(key)
     except InvalidKey as error:
         raise ProtocolError(str(error)) from None

@@ -14,7 +14,8 @@ A session is *hot* while its state is cached, and *cold* otherwise. Rules:
 5. A cached state is newer than a lookup's result. For a cached session, the result supplies only the missing senders and keys.
 6. Idempotency keys follow the same rules as senders, with `keys_whole` in place of `whole`. The evicted keys of such a state go
    into a Bloom filter (``evicted_keys``), so that its new keys still need no lookup. Evicting an expired key changes neither
-   the filter nor `covers_upto`, unless it may be a call's key, which a store can renew.
+   the filter nor `covers_upto`, unless it may be a call's key, which a store can renew. New keys that arrive in bulk *bypass*
+   the cache, and go into the filter. No store knows them before their commit, so a lookup of their session caches them.
 7. At most `states_names_max` names (of sessions, senders and keys) are being looked up at any time. Further names wait, and are
    then requested together.
 """
@@ -30,7 +31,7 @@ from typing import Any, NamedTuple
 from trilogue.actors.protocol.format.handler_sessions import may_be_actor
 from trilogue.actors.protocol.format.headers import compared_headers
 from trilogue.actors.protocol.format.idempotency_keys import NO_MESSAGE, UNREAD_HEADERS, KnownKey, digest_of
-from trilogue.actors.protocol.format.records import NO_PROPERTIES
+from trilogue.actors.protocol.format.records import KEYS, NO_PROPERTIES, SESSION
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.evicted_keys import EvictedKeys
@@ -54,8 +55,8 @@ HOT_PER_NEW_SESSION = 1_024
 time lookups have found `sessions_hot_max` / HOT_PER_NEW_SESSION new sessions."""
 EVICTIONS_KEPT_MAX = 64
 """How many eviction passes remember their `_Committed`. A session stays cached for about 16 passes after its last record."""
-FILTER_WORDS_PER_HOT_KEY = 8
-"""Sets the size of the filter of evicted keys, which is 8 MiB by default."""
+FILTER_WORDS_PER_HOT_KEY = 2
+"""Sets the size of the filter of evicted keys, which grows to 26 MiB by default."""
 KEPT_HEADERS_BYTES_MAX = 160
 """A cached key keeps its message's headers up to this size. Longer ones are kept as a digest, which takes 3 µs to compute."""
 
@@ -180,6 +181,8 @@ class SessionStates:
         self._keys = 0  # the total across all states
         self._with_keys = OrderedDict[str, SessionState]()  # the states with cached keys, in the order in which they lose them
         self._evicted_keys = EvictedKeys(FILTER_WORDS_PER_HOT_KEY * limits.keys_hot_max)
+        # The uncommitted records whose keys have bypassed the cache, in groups, each with its session's `last_record` then.
+        self.bypassed: deque[tuple[int, Sequence[tuple[Any, ...]]]] = deque()
         self._unreleased: dict[str, list[ParkedSubmission]] = {}  # from `told` until `ask_again`
         self._asked: dict[str, int] = {}  # {session: the number of names in its outstanding query}
         self._asked_names = 0
@@ -243,6 +246,8 @@ class SessionStates:
         if awaited is None:
             awaited = self.awaited[session] = _Awaited()
             self.to_ask.append(session)
+            if self.bypassed and (state := self.hot.get(session)) is not None and state.filter_round:
+                self._cache_bypassed()
         return awaited
 
     def ask(self) -> list[LookupEffect]:
@@ -422,29 +427,49 @@ class SessionStates:
         if len(state.keys) > self._limits.session_keys_hot_max:
             self.full_of_keys.add(session)
 
-    def note_new_keys(
-        self, session: str, state: SessionState, keys: list[Any], bodies: list[bytes], headers: list[bytes] | None, now_us: int
-    ) -> int:
-        """Cache the keys of the session's last record. Return an upper bound on their size in a frame, in bytes."""
+    def note_new_keys(self, state: SessionState, record: tuple[Any, ...], position: int) -> None:
+        """Cache the keys of a KEYED record. They stay cached until `position` records are committed."""
+        _, session, _, _, seq, now_us, _, bodies, keys = record[: KEYS + 1]
+        headers = record[KEYS + 1] if len(record) > KEYS + 1 else None
         known = state.keys
         if known is None:
             known = state.keys = {}
             self._with_keys[session] = state
         before = len(known)
-        size = 0
-        at = -len(keys)
-        for key in keys:
+        for at, key in enumerate(keys):
             if key is not None:
                 packed = headers[at] if headers else b""
                 if len(packed) > KEPT_HEADERS_BYTES_MAX:
                     packed = compared_headers(packed)
-                known[key] = _new(KnownKey, (state.last_seq + 1 + at, now_us, digest_of(bodies[at]), state.last_record, packed))
-                size += len(key.encode()) + 3
-            at += 1
+                known[key] = _new(KnownKey, (seq + at, now_us, digest_of(bodies[at]), position, packed))
         self._keys += len(known) - before
         if len(known) > self._limits.session_keys_hot_max:
             self.full_of_keys.add(session)
-        return size
+
+    def may_bypass(self, session: str, state: SessionState, keys: list[str]) -> bool:
+        """Like `are_unused`, but by the filter, which gets the keys. If True, the caller adds their records to `bypassed`."""
+        evicted = self._evicted_keys
+        if not state.keys_whole or state.filter_round not in (0, evicted.round):
+            return False
+        if state.keys and not state.keys.keys().isdisjoint(keys):
+            return False
+        if not evicted.add(session, keys, only_new=True) or state.filter_round not in (0, evicted.round):
+            return False
+        state.filter_round = evicted.round
+        return True
+
+    def _cache_bypassed(self) -> None:
+        for position, records in self.bypassed:
+            for record in records:
+                self.note_new_keys(self.hot[record[SESSION]], record, position)
+        self.bypassed.clear()
+
+    def release_bypassed(self, committed_records: int, committed_upto: int) -> None:
+        """Leave the bypassed keys of the committed records to the stores."""
+        bypassed = self.bypassed
+        while bypassed and bypassed[0][0] <= committed_records:
+            bypassed.popleft()
+            self.covers_upto = committed_upto
 
     def doubt_keys(
         self, state: SessionState, keys: Iterable[str | None], committed_records: int, committed_upto: int, over_us: int

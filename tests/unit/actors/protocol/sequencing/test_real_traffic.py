@@ -89,17 +89,20 @@ def one(n, body=b"x", key=None, headers=None, after=None, session="s", sender=AN
 # ---------------------------------------------------------------------- mixed runs
 
 
-def mixed(*messages, after=None, headers=None):
+def mixed(*messages, after=None, headers=None, keys=None):
     """Return a mixed run. Each message is a sender id and a number."""
     sender_ids, ns = map(list, zip(*messages, strict=True))
-    return ["s", [sender_ids, ns, [5] * len(ns), [b"x"] * len(ns)], headers, after]
+    return ["s", [sender_ids, ns, [5] * len(ns), [b"x"] * len(ns), *([] if keys is None else [keys])], headers, after]
 
 
 @pytest.mark.guarantee("G4", "G5")
 @pytest.mark.parametrize("seed", range(20))
-def test_a_mixed_run_stores_what_its_messages_would_as_single_runs(seed):
+@pytest.mark.parametrize("has_keys", [False, True])
+def test_a_mixed_run_stores_what_its_messages_would_as_single_runs(seed, has_keys):
     rng, senders = random.Random(seed), [ANN, BOB, "cy/" + "2" * 32]
-    together, apart = Partition(knows_names=seed % 2), Partition(knows_names=seed % 2)
+    together, apart = Partition(FEW_KEYS, knows_names=seed % 2), Partition(FEW_KEYS, knows_names=seed % 2)
+    if has_keys:  # The test's store never reports that it has sent all keys, so only a new session lets them bypass the cache.
+        together.sequencer.uncached_names.page_read([], None)
     for _ in range(30):
         numbers, messages = Counter(apart.last_n["s"]), []
         for sender in rng.choices([*senders * 20, "no sender id"], k=rng.randint(1, 6)):
@@ -107,9 +110,10 @@ def test_a_mixed_run_stores_what_its_messages_would_as_single_runs(seed):
             messages.append([sender, max(1, numbers[sender])])
         headers = [rng.choice([b"", HEADER]) for _ in messages]
         after = rng.choice([None, None, [ANN, apart.last_n["s"].get(ANN, 0)], [ANN, 1000]])
-        together.submit(mixed(*messages, after=after, headers=headers)).settle()
-        for (sender, n), packed, before in zip(messages, headers, [after, *messages], strict=False):
-            apart.submit(one(n, headers=packed or None, after=before, sender=sender))
+        keys = [f"k{rng.randrange(300)}" if has_keys else None for _ in messages]
+        together.submit(mixed(*messages, after=after, headers=headers, keys=keys if has_keys else None)).settle()
+        for (sender, n), packed, key, before in zip(messages, headers, keys, [after, *messages], strict=False):
+            apart.submit(one(n, key=key, headers=packed or None, after=before, sender=sender))
         apart.settle()
         assert msgpack.packb(together.log) == msgpack.packb(apart.log)
     assert len(together.heard) < len(apart.heard)
@@ -136,6 +140,11 @@ def test_a_mixed_run_stays_in_one_frame_of_bounded_size_and_gets_one_ack():
         mixed((ANN, 1), headers=[]),
         mixed((ANN, 1), headers=[b"\x01"]),
         mixed((ANN, 1), after=[ANN]),
+        mixed((ANN, 1), keys=[]),
+        mixed((ANN, 1), keys=[None]),
+        mixed((ANN, 1), keys=[""]),
+        mixed((ANN, 1), keys=["k" * 256]),
+        mixed((ANN, 1), keys="k"),
         ["s", [[], [], [], []], None, None],
         ["s", [[ANN, BOB], [1, 1], [5], [b"x", b"y"]], None, None],
         ["s", [[ANN], [1], [5], ["text"]], None, None],
@@ -243,9 +252,38 @@ def test_each_key_is_stored_once_through_evictions_and_with_or_without_the_short
         assert partition.sequencer.parked_bytes == 0
         return partition.log, partition.heard
 
-    with_short_path = play()
+    log_with_bypass, _ = play()
+    monkeypatch.setattr(SessionStates, "may_bypass", lambda *_: False)
+    with_short_path = log, _ = play()
+    # Other keys need lookups, so the sessions take other turns.
+    assert sorted(log_with_bypass, key=lambda record: record[1]) == sorted(log, key=lambda record: record[1])
     monkeypatch.setattr(SessionStates, "are_unused", lambda *_: False)
     assert play() == with_short_path
+
+
+def keyed(n, keys, sender=ANN):
+    return ["s", sender, n, [5] * len(keys), [key.encode() for key in keys], keys]
+
+
+@pytest.mark.guarantee("G5")
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_a_key_that_came_in_bulk_is_recognized_before_and_after_its_commit(is_committed):
+    keys = [f"k{k}" for k in range(100)]
+    partition = Partition().submit(keyed(1, keys))
+    assert partition.sequencer.count().keys == 0
+    if is_committed:
+        partition.settle()
+    partition.submit(keyed(1, [*(f"new{k}" for k in range(99)), "k7"], BOB))
+    [lookup] = [effect for effect in partition.effects if isinstance(effect, LookupEffect)]
+    assert (lookup.upto, lookup.asked[0].keys) == ((1, ["k7"]) if is_committed else (0, []))
+    assert partition.settle().heard[-1] == ("s", BOB, 100, 1, 8, REPEATED_KEY)
+    assert partition.last_seq["s"] == 199
+
+
+@pytest.mark.guarantee("G5")
+def test_a_key_that_occurs_twice_in_one_bulk_is_stored_once():
+    partition = Partition().submit(keyed(1, [f"k{k % 99}" for k in range(100)])).settle()
+    assert partition.heard == [("s", ANN, 1, 99, 1, False), ("s", ANN, 100, 1, 1, REPEATED_KEY)]
 
 
 # ---------------------------------------------------------------------- work

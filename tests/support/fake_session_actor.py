@@ -113,8 +113,8 @@ def single_runs(runs: list[list[Any]]) -> Iterator[list[Any]]:
             yield run
             continue
         session, columns, _, after = run
-        for sender_id, n, sent_at_us, body in zip(*columns, strict=True):
-            yield [session, sender_id, n, [sent_at_us], [body], None, None, after]
+        for sender_id, n, sent_at_us, body, *keys in zip(*columns, strict=True):
+            yield [session, sender_id, n, [sent_at_us], [body], keys or None, None, after]
             after = sender_id, n
 
 

@@ -3,8 +3,8 @@
 It shows that a new key is unused without a query to a store, also in a session with more keys than the cache holds. A full
 filter is emptied, which begins a new *round*. It says nothing about a session that has added keys in an earlier round.
 
-Each key sets twelve bits in one word. The words are wide, so a key costs one read and one write, and yet only about one new key
-in a million seems used while a word has eight keys. A CRC has too few bits for that, so a second checksum adds some.
+Each key sets sixteen bits in one word. The words are wide, so a key costs one read and one write, and yet only one new key in
+a million seems used while a word has eight keys. A CRC has too few bits for that, so a second checksum adds some.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ from typing import Final
 from zlib_ng.zlib_ng import adler32, crc32
 
 KEYS_PER_WORD_MAX: Final = 64
-"""A full filter fails to exclude about one new key in twenty."""
+"""A full filter fails to exclude about one new key in ten."""
 _WORD_BITS: Final = 510  # Python's integers have digits of 30 bits.
 _MASKS: Final = 4093  # A prime, so that all bits of a checksum count.
 
 
 @cache
 def _masks() -> list[int]:
-    """Return words with six bits. A key takes two of them, because a table is many times as fast as shifting."""
+    """Return words with eight bits. A key takes two of them, because a table is many times as fast as shifting."""
     sample = Random(0).sample
-    return [sum(1 << bit for bit in sample(range(_WORD_BITS), 6)) for _ in range(_MASKS)]
+    return [sum(1 << bit for bit in sample(range(_WORD_BITS), 8)) for _ in range(_MASKS)]
 
 
 class EvictedKeys:

@@ -350,7 +350,7 @@ class Sequencer:
                 or (
                     used
                     and not (bypasses := count >= bulk_messages_min and states.may_bypass(session, state, used))
-                    and not states.are_unused(session, state, keys)
+                    and not states.are_unused(session, state, used)
                 )
             ):
                 self._decide(source, run, effects, refusals)

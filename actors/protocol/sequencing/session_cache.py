@@ -398,18 +398,16 @@ class SessionStates:
             elif state is None or self._may_be_stored(session, state, key):
                 yield key
 
-    def are_unused(self, session: str, state: SessionState, keys: list[str | None]) -> bool:
+    def are_unused(self, session: str, state: SessionState, keys: list[str]) -> bool:
         """Return True only if no message has used any of these keys, and none of them occurs twice."""
         known = state.keys
         for key in keys:
-            if key is None:
-                continue
             if known is not None and key in known:
                 if known[key].seq:
                     return False
             elif (state.filter_round or not state.keys_whole) and self._may_be_stored(session, state, key):
                 return False
-        return len(keys) == 1 or len({*keys, None}) - 1 == len(keys) - keys.count(None)
+        return len(keys) == 1 or len({*keys}) == len(keys)
 
     def _may_be_stored(self, session: str, state: SessionState, key: str) -> bool:
         """Return whether a message may have used a key that is not cached."""

@@ -18,6 +18,7 @@ from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.protocol.sequencing.evicted_keys import EvictedKeys
 from trilogue.actors.protocol.sequencing.mixed_runs import unmixed
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
+from trilogue.actors.protocol.sequencing.session_cache import SessionStates
 from trilogue.client import Client, ConflictingKey
 from trilogue.cluster.files import SUPERVISOR
 
@@ -63,17 +64,17 @@ class TrafficRun(SystemRun):
         expected, keyed, outcomes = defaultdict(list), [], []
         open_sessions = ["room", *(f"order-{next(numbers)}" for _ in range(8))]
         while self.world.now < BEGIN_S + FAULTS_END_S + 1:
-            has_keys = rng.random() < 0.5  # Only messages without keys go as mixed runs.
+            keyed_share = rng.choice((0, 0.75, 1))  # In a mixed run, all messages have keys, or none.
             for _ in range(rng.choice((1, 3, 30))):
                 sender, body = rng.choice(SENDERS), b"%d" % next(numbers)
-                if has_keys and keyed and rng.random() < 0.1:
+                if keyed_share and keyed and rng.random() < 0.1:
                     session, key, seq = rng.choice(keyed)
                     _, original, headers = expected[session][seq - 1]
                     body, seq = rng.choice(((original, seq), (body, None)))
                     covered["repeated keys" if seq else "conflicting keys"] += 1
                 else:
                     session = open_sessions[slot := rng.randrange(len(open_sessions))]
-                    key = rng.choice((None, *3 * has_keys * [f"key {body}"]))
+                    key = f"key {body}" if rng.random() < keyed_share else None
                     headers = rng.choice(({}, {"type": rng.choice("abc")}))
                     expected[session].append((sender, body, headers))
                     seq = len(expected[session])
@@ -92,6 +93,7 @@ def _without_predecessors(self, source, runs, now_us, submit=Sequencer.submit):
 
 TRAFFIC_BUGS = {
     "evicted keys are forgotten": (EvictedKeys, "may_have", lambda *_: False),
+    "a lookup misses uncommitted keys": (SessionStates, "_cache_bypassed", lambda _: None),
     "a run may overtake its predecessor": (Sequencer, "submit", _without_predecessors),
 }
 

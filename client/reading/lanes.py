@@ -27,6 +27,12 @@ from trilogue.client.reading.shared_cursors import Piece, SharedCursor, common, 
 
 AHEAD_S_MAX: Final = 5
 """How far `since` may lie in the future, because clocks differ. The reader waits until then."""
+PAUSE_PER_SHARE_S: Final = 0.01
+"""How long a lane pauses between two pages of new messages, for each other share in its partition.
+
+Otherwise each share would fetch and apply its small part of every commit, which would multiply the cost of a message.
+"""
+PAUSE_S_MAX: Final = 0.05
 
 
 class Lane(NamedTuple):
@@ -56,8 +62,9 @@ class LaneSources:
 
     def of(self, partition: int, slots: range) -> PatternSource:
         """Return a lane's source. The servers need not look at the slots if the lane has all of its partition's."""
-        source = self._sources[partition]
-        return source if slots == slots_of(partition, self._layout.partitions) else source.within(slots)
+        source, whole = self._sources[partition], slots_of(partition, self._layout.partitions)
+        others = len(whole) / len(slots) - 1
+        return source.within(slots, min(others * PAUSE_PER_SHARE_S, PAUSE_S_MAX)) if others else source
 
     async def open(self, cursor: SharedCursor, since: tuple[int, bool] | None = None, *, changes: bool = False) -> list[Lane]:
         """Return the cursor's lanes, in the order of their slots. `since` applies to those at `START` (`check_since`)."""

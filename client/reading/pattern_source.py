@@ -153,11 +153,15 @@ class PatternSource:
         self._filters = filters
         self._size_bytes = size_bytes
         self._slots: tuple[int, int] | None = None
+        self._pause_s = self._paused_until_s = 0.0
 
-    def within(self, slots: range) -> PatternSource:
-        """Return a source of only the sessions in these hash slots. Its calls may also raise `VersionMismatch`."""
+    def within(self, slots: range, pause_s: float) -> PatternSource:
+        """Return a source of only the sessions in these hash slots. Its calls may also raise `VersionMismatch`.
+
+        Once new messages have brought it to the log's end, it lets the next ones gather for `pause_s`.
+        """
         source = copy.copy(self)
-        source._slots = slots.start, slots.stop
+        source._slots, source._pause_s = (slots.start, slots.stop), pause_s
         return source
 
     async def now_us(self) -> int:
@@ -235,14 +239,19 @@ class PatternSource:
 
     async def next_pages(self, span: LogSpan, known: Mark) -> AsyncGenerator[PackedPage]:
         """Yield one or more pages after `span.start`, whose mark is `known`. Wait for at most `feed_wait_ms` for a message."""
+        if self._pause_s and (wait_s := self._paused_until_s - asyncio.get_running_loop().time()) > 0:
+            await asyncio.sleep(wait_s)
         link = self._links.link(self._log)
         query = self._query(span.start, span.changes)
         connection = await link.readable(self._links.deadline())
         if self._slots is not None:
             _check_version(connection)
         last, page, newest = await link.poll(self._links.limits.feed_wait_ms, MessageType.FOLLOW, query.item, known)
-        if page is not None:
-            yield _page_of(page)._replace(mark=Mark.of(newest))
+        fed = None if page is None else _page_of(page)
+        if self._pause_s and (fed is None or (fed.entries and fed.end.frame >= last)):
+            self._paused_until_s = asyncio.get_running_loop().time() + self._pause_s
+        if fed is not None:
+            yield fed._replace(mark=Mark.of(newest))
             return
         async with aclosing(self.stored_pages(span._replace(last=last), Mark.of(newest))) as pages:
             async for stored in pages:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections import defaultdict
+from collections import Counter, defaultdict
 
 import pytest
 
@@ -109,6 +109,40 @@ async def test_a_live_reader_joins_the_positions_of_its_predecessors_through_a_d
         assert seqs == all_once(10)
         assert await messages.lag_s() == 0
         assert len(parse_cursor(messages.cursor).positions) == 4
+
+
+@in_system
+async def test_readers_with_different_numbers_of_shares_read_the_same_keyed_and_edited_frames(system):
+    client = system.client
+    for seq in 1, 2, 3:
+        await asyncio.gather(*(client.post(name, b"x", key=str(seq), headers={"a": "b"}) for name in (*ORDERS, "other")))
+    await client.replace("order-7", 2, b"new")
+    expected = sorted([(one, one.headers) async for one in client.follow("order-*", live=False)])
+    assert len(expected) == 3 * len(ORDERS)
+    for shares in 3, 5, 3:
+        readers = [client.follow("order-*", share=(k, shares), live=False) for k in range(shares)]
+        assert sorted([(one, one.headers) for reader in readers async for one in reader]) == expected
+
+
+@in_system
+async def test_the_shares_of_a_steady_stream_need_no_more_batches_than_one_reader(system):
+    client, batches, messages = system.client, Counter(), Counter()
+
+    async def consume(reader, shares):
+        while batch := await reader.batch():
+            batches[shares] += 1
+            messages[shares] += len(batch)
+
+    readers = [(await client.follow("order-*", share=(k, n)).__aenter__(), n) for n in (1, 8) for k in range(n)]
+    tasks = [asyncio.ensure_future(consume(*one)) for one in readers]
+    for _ in range(40):
+        await fill(client, 1)
+        await asyncio.sleep(0.005)
+    await asyncio.sleep(0.1)
+    for task in tasks:
+        task.cancel()
+    assert messages == {1: 40 * len(ORDERS), 8: 40 * len(ORDERS)}
+    assert batches[8] <= batches[1]
 
 
 @in_system

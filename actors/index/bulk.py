@@ -1,4 +1,4 @@
-"""Works on the columns of ``recent_sessions`` with numpy: appends the runs of a frame, and sorts the entries for a flush.
+"""Works on the columns of ``recent_sessions`` with numpy: appends the runs of some frames, and sorts the entries for a flush.
 
 Pure. This module loads numpy, so it is imported only when it is needed. A column cannot grow while numpy has a view of it,
 so no view is kept in a variable while frames are indexed.
@@ -8,29 +8,24 @@ from __future__ import annotations
 
 from array import array
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
-from itertools import chain, compress, count, filterfalse, islice, pairwise
-from operator import add, itemgetter
+from collections.abc import Generator, Iterator, Sequence
+from itertools import compress, count, filterfalse, islice, pairwise
 from typing import Any, Final
 
-import msgpack
 import numpy as np
+from zlib_ng.zlib_ng import crc32
 
+from trilogue.actors.index.chains import NONE, Chains
 from trilogue.actors.index.entries import ENTRY_BYTES
-from trilogue.actors.index.keys import key_name
+from trilogue.actors.index.recent_keys import KEY_BYTES
 from trilogue.actors.index.recent_sessions import (
-    KEY_BYTES,
-    NONE,
     PAIR_BYTES,
     RECORD_BYTES,
     SENDER_BITS,
     SESSION_BYTES,
-    Chains,
     RecentSessions,
 )
 from trilogue.actors.index.run_columns import Column, RunColumns
-from trilogue.actors.protocol.format.idempotency_keys import digest_of
-from trilogue.actors.protocol.format.records import BODIES, KEYS
 
 SLICE_ENTRIES = 4096
 """A flush handles about this many entries in one step, or one longer session."""
@@ -82,7 +77,12 @@ class _Groups:
         _view(chains.newest)[self.owners] = items[self.lasts]
 
 
-def add_runs(sessions: RecentSessions, runs: RunColumns, frame: bytes, frame_index: int, *, is_first: bool) -> bool:
+def link(chains: Chains, items: array[int], mask: int) -> None:
+    """Do what `Chains.append` does for each item. Its owner is what the mask leaves of it."""
+    _Groups(_view(items).astype(np.int64) & mask).link(chains)
+
+
+def add_runs(sessions: RecentSessions, runs: RunColumns, *, is_first: bool) -> bool:
     """Do what `RecentSessions.add` and `add_keys` do for each run. If seqs have a gap, add nothing and return False.
 
     `is_first` says that `sessions` begins with the log, so that a new session must begin with seq 1.
@@ -109,12 +109,13 @@ def add_runs(sessions: RecentSessions, runs: RunColumns, frame: bytes, frame_ind
     _extend(sessions.senders, senders)
     entries = np.empty(len(owners), _ENTRY)
     crcs = _view(sessions.sender_crcs)[senders]
-    for field, values in enumerate((runs.first_seqs, runs.first_ns, frame_index, runs.offsets, runs.sizes, runs.crcs, crcs)):
+    columns = runs.first_seqs, runs.first_ns, runs.frame_indexes, runs.offsets, runs.sizes, runs.crcs, crcs
+    for field, values in enumerate(columns):
         entries[f"f{field}"] = values
     sessions.entries += entries.tobytes()
     sessions.size_bytes += RECORD_BYTES * len(owners)
-    if runs.is_keyed.any():
-        _add_keys(sessions, runs, owners, frame)
+    if runs.keys:
+        _add_keys(sessions, runs, owners)
     return True
 
 
@@ -159,61 +160,61 @@ def _begin(sessions: RecentSessions, last_seqs: Column, senders: Column) -> None
     _extend(sessions.first_senders, senders)
     for column in sessions.last_times_us, sessions.last_ns:
         _extend(column, np.zeros_like(senders))
-    for chains in sessions.entry_chains, sessions.pair_chains, sessions.key_chains:
-        _extend(chains.newest, np.full_like(senders, NONE))
+    for chains in sessions.entry_chains, sessions.pair_chains:
+        chains.make_room(len(sessions.numbers))
     sessions.size_bytes += SESSION_BYTES * len(senders) + sum(map(len, islice(reversed(sessions.numbers), len(senders))))
 
 
-def _add_keys(sessions: RecentSessions, runs: RunColumns, owners: Column, frame: bytes) -> None:
-    keyed = np.flatnonzero(runs.is_keyed)
-    starts, ends = runs.offsets[keyed], (runs.offsets + runs.sizes)[keyed]
-    cuts = np.flatnonzero(starts[1:] != ends[:-1])  # Adjacent records are copied together.
-    stretches = map(slice, [starts[0], *starts[cuts + 1].tolist()], [*ends[cuts].tolist(), ends[-1]])
-    packed = b"".join([b"\xdd", len(keyed).to_bytes(4), *map(memoryview(frame).__getitem__, stretches)])
-    items = msgpack.unpackb(packed, use_list=False)
-    keys = [*chain.from_iterable(map(itemgetter(KEYS), items))]
-    bodies = chain.from_iterable(map(itemgetter(BODIES), items))
-    messages = runs.messages[keyed].astype(np.int64)
-    run_of = np.repeat(keyed, messages)  # For each message.
-    within = np.arange(len(keys)) - np.repeat(np.cumsum(messages) - messages, messages)
-    if None in keys:
+def _add_keys(sessions: RecentSessions, runs: RunColumns, owners: Column) -> None:
+    keys: list[Any] = runs.keys
+    messages = runs.messages[runs.keyed].astype(np.int64)
+    names = map(runs.sessions.__getitem__, runs.keyed.tolist())
+    starts = np.fromiter(map(crc32, map(str.encode, names)), np.uint32, len(messages)).repeat(messages)  # For each message.
+    run_of = runs.keyed.repeat(messages)
+    within = np.arange(len(keys)) - (messages.cumsum() - messages).repeat(messages)
+    if not all(keys):
         has_key = [key is not None for key in keys]
-        keys, run_of, within = [*compress(keys, has_key)], run_of[has_key], within[has_key]
-        bodies = chain(compress(bodies, has_key))
-    if not keys:
-        return
-    heads = np.empty((len(keys), 2), ">u8")  # The start of `key_value`.
-    heads[:, 0], heads[:, 1] = runs.stored_at_us[run_of], runs.first_seqs[run_of] + within.astype(np.uint64)
-    names = [*map(key_name, map(runs.sessions.__getitem__, run_of.tolist()), keys)]
-    sessions.known_keys.update(zip(names, map(add, heads.view("V16").ravel().tolist(), map(digest_of, bodies)), strict=True))
-    sessions.key_names += names
-    _Groups(owners[run_of]).link(sessions.key_chains)
-    sessions.size_bytes += KEY_BYTES * len(names) + sum(map(len, names))
+        keys, starts, run_of, within = [*compress(keys, has_key)], starts[has_key], run_of[has_key], within[has_key]
+    hashes = np.fromiter(map(crc32, map(str.encode, keys), starts.tolist()), np.uint32, len(keys))  # As `key_hashes` has them.
+    seqs = runs.first_seqs[run_of] + within.astype(np.uint64)
+    for column, values in zip(sessions.keyed.columns, (owners[run_of], hashes, seqs, runs.stored_at_us[run_of]), strict=True):
+        _extend(column, values)
+    sessions.size_bytes += KEY_BYTES * len(keys)
 
 
-def in_name_order(sessions: RecentSessions, names: Sequence[str]) -> Iterator[dict[str, tuple[Any, ...]]]:
-    """Yield a few sessions at a time, each with the fields of `SessionEntries`. `names` has all names, in order.
-
-    A step that only prepares the others yields no session.
-    """
+def ranked(sessions: RecentSessions, names: Sequence[str]) -> Generator[None, None, tuple[Column, Column]]:
+    """Return the number of each session in `names`, and the position of each number there: its *rank*."""
     numbers = np.empty(len(names), np.int64)
     for first in range(0, len(names), SLICE_ENTRIES):
         some = names[first : first + SLICE_ENTRIES]
         numbers[first : first + len(some)] = np.fromiter(map(sessions.numbers.__getitem__, some), np.int64, len(some))
-        yield {}
+        yield
     ranks = np.full(len(names) + 1, len(names), np.int32)  # The last one is that of `NONE`.
     ranks[numbers] = np.arange(len(names))
-    entry_ranks = ranks[_view(sessions.owners)]
-    bounds = np.concatenate(([0], np.cumsum(np.bincount(entry_ranks, minlength=len(names)))))
-    yield {}
-    order = _stable_order(entry_ranks)
-    yield {}
-    sender_ids = np.array(sessions.sender_ids, object)
+    return numbers, ranks
+
+
+def slices_by_rank(ranks: Column, ranks_end: int, slice_items: int) -> Iterator[tuple[int, int, Column, Column]]:
+    """Sort items by their ranks, and yield about `slice_items` at a time, without dividing a rank.
+
+    A slice has its first rank, the rank after its last, the positions of its items, and the bounds of each rank among those.
+    """
+    bounds = np.concatenate(([0], np.cumsum(np.bincount(ranks, minlength=ranks_end))))
+    order = _stable_order(ranks)
     first = 0
-    while first < len(names):
-        end = min(len(names), int(np.searchsorted(bounds, bounds[first] + SLICE_ENTRIES)))
-        own, rows = numbers[first:end], order[bounds[first] : bounds[end]]
-        cuts = bounds[first : end + 1] - bounds[first]
+    while first < ranks_end:
+        end = min(ranks_end, int(np.searchsorted(bounds, bounds[first] + slice_items)))
+        yield first, end, order[bounds[first] : bounds[end]], bounds[first : end + 1] - bounds[first]
+        first = end
+
+
+def in_name_order(
+    sessions: RecentSessions, names: Sequence[str], numbers: Column, ranks: Column
+) -> Iterator[dict[str, tuple[Any, ...]]]:
+    """Yield a few sessions at a time, each with the fields of `SessionEntries`. `names` has all names, in order."""
+    sender_ids = np.array(sessions.sender_ids, object)
+    for first, end, rows, cuts in slices_by_rank(ranks[_view(sessions.owners)], len(names), SLICE_ENTRIES):
+        own = numbers[first:end]
         packed = np.frombuffer(sessions.entries, _PACKED_ENTRY)[rows].tobytes()
         ends = (cuts * ENTRY_BYTES).tolist()
         entries = [packed[start:stop] for start, stop in pairwise(ends)]
@@ -224,12 +225,16 @@ def in_name_order(sessions: RecentSessions, names: Sequence[str]) -> Iterator[di
                 senders[at] = each[ends[at] : ends[at + 1]]
         last = (_view(column)[own].tolist() for column in (sessions.last_seqs, sessions.last_times_us))
         yield dict(zip(names[first:end], zip(entries, *last, senders, strict=True), strict=True))
-        first = end
 
 
 def hashes_of(names: Sequence[str]) -> Column:
     """Return Python's hash of each name."""
     return np.fromiter(map(hash, names), np.int64, len(names))
+
+
+def widened(packed: bytes) -> Column:
+    """Return little-endian numbers of 32 bits as signed ones of 64."""
+    return np.frombuffer(packed, "<u4").astype(np.int64)
 
 
 def set_bits(words: array[int], at: Column, bits: Column) -> None:

@@ -13,7 +13,7 @@
    whole file is deleted.
 6. SQLite syncs its write-ahead log before each checkpoint (`synchronous=NORMAL`). A power failure can therefore lose the newest
    segments, but it never leaves a partial segment.
-7. The last `index_filters_max` segments written by this process keep a Bloom filter of their sessions and keys in memory
+7. The last `index_filters_max` segments written by this process keep a Bloom filter of their sessions in memory
    (``filters``). To search for a name, SQLite does one lookup in each segment that has no filter. Those segments are few: once
    merging has caught up, each level has fewer than `index_merge_segments_max`.
 8. Apart from that search, queries read only the rows that they return. Queries use `CROSS JOIN` to keep SQLite from reordering
@@ -31,7 +31,7 @@
     edits     (segment, session, revision) -> seq, and the edit's location (`EditEntry`)
     counted   one row: the compactor's counts of reclaimable bytes (``manager``)
 
-The modules ``bundles``, ``old_keys`` and ``folds`` have further tables, and ``disk_writer`` changes the file.
+The modules ``bundles``, ``disk_keys`` and ``folds`` have further tables, and ``disk_writer`` changes the file.
 """
 
 from __future__ import annotations
@@ -41,7 +41,6 @@ import sqlite3
 from collections.abc import Iterator
 from heapq import merge
 from itertools import chain
-from math import inf
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -49,6 +48,7 @@ import msgpack
 from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.index.bundles import FORMAT_WITH_BUNDLES, DiskBundles
+from trilogue.actors.index.disk_keys import DiskKeys
 from trilogue.actors.index.entries import (
     ENTRY_BYTES,
     POSITION_BITS,
@@ -60,7 +60,6 @@ from trilogue.actors.index.entries import (
 )
 from trilogue.actors.index.filters import Filter, SegmentFilter, candidate_segments
 from trilogue.actors.index.folds import DiskFolds
-from trilogue.actors.index.old_keys import BundlesAndKeyRows
 from trilogue.actors.index.rows import DiskIndexDamaged as DiskIndexDamaged
 from trilogue.actors.index.rows import crc_of
 from trilogue.actors.protocol.errors import NewerFormat
@@ -213,8 +212,8 @@ class DiskIndex:
         self.path = path
         self.database = database
         self.folds = DiskFolds(database)
-        self.bundles = DiskBundles(database, "bundles")
-        self.key_bundles = BundlesAndKeyRows(database, "key_bundles")
+        self.bundles = DiskBundles(database)
+        self.keys = DiskKeys(database)
         self.segments: list[Segment] = []  # The live segments, oldest first.
         # Bloom filters, oldest first. A partition's filters cover its newest segments, without gaps.
         self.filters: list[Filter] = []
@@ -500,34 +499,6 @@ class DiskIndex:
         """Yield the session's `IndexPart`s in these segments, starting at the `IndexPart` that covers log location `at`."""
         for segment in segments:
             yield from self._parts(_FIRST_BEHIND, segment, session, at)
-
-    def keys(self, partition: int, segments: list[int], names: list[str]) -> dict[str, bytes]:
-        """Return the newest value of each of these idempotency keys (``keys``) that the segments have."""
-        _, filters = self._filtered.get(partition) or self._filters_of(partition)
-        filtered = {one.segment for one in filters}
-        unfiltered = [one for one in segments if one not in filtered and one in self.key_bundles.segments]
-        filters = [one for one in filters if one.segment in segments and one.segment in self.key_bundles.segments]
-        found: dict[str, bytes] = {}
-        for name in names if unfiltered or filters else ():
-            for segment in reversed(unfiltered + candidate_segments(filters, name)):
-                if value := self.key_bundles.find(segment, name):
-                    found[name] = value
-                    break
-        return found
-
-    def keys_between(self, segments: list[int], low: str, high: str, count: float = inf) -> dict[str, bytes]:
-        """Return the newest values of the keys with names from `low` up to, but excluding, `high`.
-
-        If there are more than `count`, each segment contributes at least its first `count` + 1.
-        """
-        found: dict[str, bytes] = {}
-        for segment in filter(self.key_bundles.segments.__contains__, segments):
-            left = count
-            for bundle in self.key_bundles.between(segment, low, high):
-                found |= bundle
-                if (left := left - len(bundle)) < 0:
-                    break
-        return found
 
     def written_in(self, partition: int, frame_index: int) -> Iterator[tuple[str, str, list[RecordLocation]]]:
         """Yield (session, sender_id, record locations) for one frame. Scans all rows of the frame's segment."""

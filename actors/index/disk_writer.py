@@ -4,22 +4,20 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator
-from functools import partial
-from itertools import chain, groupby, islice
+from itertools import chain, islice
 from typing import Any, Final
 
 import msgpack
 from zlib_ng.zlib_ng import crc32
 
-from trilogue.actors.index.bundles import BUNDLED_ENTRIES_MAX, FORMAT_WITH_BUNDLES, Bundle, schema_of
+from trilogue.actors.index.bundles import BUNDLED_ENTRIES_MAX, Bundle, add_bundle_tables
 from trilogue.actors.index.disk_index import PART_ENTRIES, DiskIndex, Segment, part_crc
 from trilogue.actors.index.entries import ENTRY_BYTES, POSITION_BITS, SessionEntries, sender_crc, seq_at, unpack_entry
 from trilogue.actors.index.filters import Filter
 from trilogue.actors.index.folds import CountedFold
-from trilogue.actors.index.keys import key_range, key_value, known_key, split_key_name
 from trilogue.actors.index.recent import Recent
 from trilogue.actors.index.recent_sessions import RecentSessions
-from trilogue.actors.index.rows import SLICE_ROWS, Job, add_tables, crc_of, has_table, insert, segments_in, transaction
+from trilogue.actors.index.rows import SLICE_ROWS, Job, crc_of, insert, segments_in, transaction
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES, just_after
 from trilogue.actors.protocol.timing.log_clock import expiry_cutoff_us
@@ -27,12 +25,12 @@ from trilogue.actors.runtime.clocks import wall_us
 
 LEVELS_MAX: Final = 3
 MERGE_ROWS: Final = 1024
+RELEASES_AT_ONCE: Final = 8
 SORTED_AT_ONCE: Final = 4096
 SPANNED_PARTS_MAX: Final = 64
 """A row of `senders` spans one row of `parts` for each sender of the session, up to this many."""
 BUNDLED_SESSION_BYTES: Final = 110
-BUNDLED_KEY_BYTES: Final = 36
-"""About what a session takes in a bundle apart from its entries, and what a key takes apart from its name."""
+"""About what a session takes in a bundle apart from its entries."""
 FREE_SHARE: Final = 4
 """The file is shrunk when more than 1 / FREE_SHARE of its pages are free."""
 FREE_PAGES_MIN: Final = 64
@@ -52,7 +50,7 @@ class DiskIndexWriter:
     """Performs all writes to an on-disk index: adds segments, merges them, and deletes orphaned rows."""
 
     def __init__(
-        self, disk_index: DiskIndex, limits: Limits, keys_released_upto: Callable[[int, str, int], int] | None = None
+        self, disk_index: DiskIndex, limits: Limits, keys_released_upto: Callable[[int, str, int], int] = lambda *_: 1 << 62
     ) -> None:
         self._keys_released_upto = keys_released_upto
         self._disk_index = disk_index
@@ -61,7 +59,7 @@ class DiskIndexWriter:
         self._key_kept_us = limits.key_kept_us
         self._database = disk_index.database
         self._bundles = disk_index.bundles
-        self._keys = disk_index.key_bundles
+        self._keys = disk_index.keys
         there = self._bundles.segments.union(self._keys.segments, *(segments_in(self._database, table) for table in _TABLES))
         self._garbage = there - {segment.id for segment in disk_index.segments}
         self._has_swept = True  # Rows were deleted, so the file may have free pages.
@@ -70,8 +68,7 @@ class DiskIndexWriter:
 
     def _new_id(self) -> int:
         """Allocate an id for a new segment. Rows with this id count as orphaned until the segment becomes live (rule 2)."""
-        if not has_table(self._database, "key_bundles"):
-            add_tables(self._database, [schema_of("bundles"), schema_of("key_bundles")], FORMAT_WITH_BUNDLES)
+        add_bundle_tables(self._database)
         self._next_id += 1
         self._garbage.add(self._next_id - 1)
         return self._next_id - 1
@@ -83,19 +80,14 @@ class DiskIndexWriter:
         floor, expiries = recent.watermarks
         newest = recent.upto, recent.frame_crc, recent.last_stored_at_us, floor
         segment = Segment(self._new_id(), partition, 0, *newest, msgpack.packb(recent.jumps), msgpack.packb(expiries))
-        known_keys = recent.sessions.known_keys
         before = self._disk_index.newest(partition)
-        made = Filter.empty(partition, before.upto if before else 0, segment.upto, len(recent.sessions) + len(known_keys))
+        made = Filter.empty(partition, before.upto if before else 0, segment.upto, len(recent.sessions))
         names: list[str] = []
         for some in _sorted(recent.sessions):
             made.add(some)
             names += some
             yield
         yield from self._insert_sessions(segment.id, names, recent.sessions)
-        for some in _sorted(known_keys):
-            made.add(some)
-            self._add_keys(segment.id, some, known_keys)
-            yield
         trims = ((segment.id, name, before, crc_of(name, before)) for name, before in sorted(recent.trims.items()))
         yield from self._insert("trims", trims)
         packed = ((name, one.revision, msgpack.packb(one)) for name, one in sorted(recent.properties.items()))
@@ -122,6 +114,7 @@ class DiskIndexWriter:
         new = self._merged = old[-1]._replace(id=self._new_id(), level=old[0].level + 1)
         keys_over_us = expiry_cutoff_us(new.jumps, new.last_stored_at_us, wall_us(), self._key_kept_us)
         ids = [segment.id for segment in old]
+        yield from self._keys.convert(ids)
         # The bundles come first, because a purge may move a session from a bundle into the tables at any step.
         after = "" if self._bundles.segments.intersection(ids) else None
         while after is not None:
@@ -141,21 +134,19 @@ class DiskIndexWriter:
     def _copy_keys(self, old: list[int], new: Segment, after: str, over_us: int) -> Generator[None, None, str | None]:
         """Like `_copy`, for the keys. Those stored by `over_us` are dropped, unless calls need them (``call_keys``)."""
         end = self._keys.end_of_slice(old, after)
-        low, high = just_after(after), just_after(end) if end is not None else ABOVE_ALL_NAMES
-        keys = self._disk_index.keys_between(old, low, high)
-        valid_from = key_value(0, max(0, over_us + 1), b"")
-        if keys and min(keys.values()) < valid_from:
-            dropped = sorted(name for name, value in keys.items() if value < valid_from)
-            needed = set[str]()
-            for session, names in groupby(dropped, lambda name: split_key_name(name)[0]) if self._keys_released_upto else ():
-                assert self._keys_released_upto is not None
-                released = self._keys_released_upto(new.partition, session, over_us)
-                needed.update(name for name in names if known_key(keys[name]).seq > released)
+        keys = self._keys.between(old, after, end)
+        released: dict[str, int] = {}
+        for session in keys.sessions_stored_by(over_us):
+            released[session] = self._keys_released_upto(new.partition, session, over_us)
+            if not len(released) % RELEASES_AT_ONCE:
                 yield
-            keys = self._disk_index.keys_between(old, low, high)  # A purge may have come in between.
-            keys = {name: value for name, value in keys.items() if value >= valid_from or name in needed}
-        self._add_keys(new.id, sorted(keys), keys)
+        # A purge may have come in between. The keys that it has removed are folded, so no search returns them.
+        yield from self._keys.add(new.id, keys.without(released, over_us))
         return end
+
+    def convert(self) -> Job | None:
+        """Return a job that converts the keys of an earlier format, or None if there are none."""
+        return self._keys.convert([*self._keys.unconverted]) if self._keys.unconverted else None
 
     def sweep(self) -> Job | None:
         """Return a job that deletes orphaned rows, or None if there are none."""
@@ -207,10 +198,10 @@ class DiskIndexWriter:
         with transaction(self._database):
             for session, entry, _ in folds:
                 for segment in self._bundles.segments.intersection(segments):
-                    if self._bundles.find(segment, session):
-                        self._unbundle(segment, self._bundles.take(segment, session, just_after(session)).items())
+                    if small := self._bundles.take(segment, session):
+                        self._unbundle(segment, [(session, small)])
                 for segment in self._keys.segments.intersection(segments):
-                    self._keys.take(segment, *key_range(session), partial(_is_before, entry.before))
+                    self._keys.remove(segment, session, entry.before)
         tables = [table for table in _TABLES if table == "parts" or disk_index.filled(table, partition)]
         disk_index.folds.purge(partition, folds, segments, tables)
         self._has_swept = True
@@ -227,11 +218,14 @@ class DiskIndexWriter:
             yield
 
     def _insert_sessions(self, segment: int, names: list[str], sessions: RecentSessions) -> Job:
-        from trilogue.actors.index import bulk
+        from trilogue.actors.index import bulk, key_columns
 
+        numbers, ranks = yield from bulk.ranked(sessions, names)
+        for keys in key_columns.in_name_order(sessions.keyed, names, ranks) if sessions.keyed else ():
+            yield from self._keys.add(segment, keys)
         tables: dict[str, list[tuple[Any, ...]]] = {"parts": [], "senders": []}
         most_bytes = BUNDLED_ENTRIES_MAX * ENTRY_BYTES
-        for small in bulk.in_name_order(sessions, names):
+        for small in bulk.in_name_order(sessions, names, numbers, ranks):
             for name in [name for name, fields in small.items() if len(fields[0]) > most_bytes]:
                 entry = SessionEntries._make(small.pop(name))
                 for table, build in ("parts", _part_rows), ("senders", _sender_rows):
@@ -251,9 +245,6 @@ class DiskIndexWriter:
         # A sender's id takes about as much as an entry.
         sizes = [BUNDLED_SESSION_BYTES + len(entries) * (1 if type(senders) is str else 2) for entries, _, _, senders in values]
         self._bundles.add(segment, names, values, sizes)
-
-    def _add_keys(self, segment: int, names: list[str], keys: dict[str, bytes]) -> None:
-        self._keys.add(segment, names, map(keys.__getitem__, names), map(BUNDLED_KEY_BYTES.__add__, map(len, names)))
 
     def _unbundle(self, segment: int, sessions: Iterable[tuple[str, Any]]) -> None:
         """Write rows of `parts` and `senders` for small sessions, which are given with their names."""
@@ -348,10 +339,6 @@ def _sorted(names: Iterable[str]) -> Iterator[list[str]]:
         ends = [len(part) if limit is None else bisect_left(part, limit) for part in parts]
         yield sorted(chain.from_iterable(map(list.__getitem__, parts, map(slice, starts, ends))))
         starts = ends
-
-
-def _is_before(seq: int, key: bytes) -> bool:
-    return known_key(key).seq < seq
 
 
 def _list(ids: Iterable[int]) -> str:

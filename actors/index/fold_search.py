@@ -111,7 +111,7 @@ class FoldSearch:
         after_frame = newest.upto_frame if newest else 0
         first_seq = newest.before if newest else 1
         last_frame = self._index.upto
-        if self._index.has_keys(session):
+        if self._index.keys.exist(session):
             last_frame = self._keys_upto()
             first_available = min(first_available, self._released_upto(session) + 1)
         records: list[RecordLocation] = []

@@ -1,44 +1,73 @@
-"""The form in which an index keeps idempotency keys, in memory and in the table `key_bundles` (``bundles``).
+"""The form in which an index keeps idempotency keys. Pure.
 
-A key's *name* joins its session and its text, so that names sort like those pairs. Its *value* is the time and the seq of its
-newest message, as 8 big-endian bytes each, followed by the body's digest. So values sort by time.
+The index has only a key's hash, with the seq and the time of its message. The key itself and the digest of the body are read
+from the journal (``session_keys``). On disk, keys are sorted by session and hash, and cut into blocks.
 """
 
 from __future__ import annotations
 
-import struct
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
 from typing import Final
 
-from trilogue.actors.protocol.format.idempotency_keys import KnownKey
+import msgspec
+from zlib_ng.zlib_ng import crc32
 
-_HEAD: Final = struct.Struct(">qQ")
+from trilogue.actors.index.rows import DiskIndexDamaged
+
+STORED_KEY_BYTES: Final = 20
 _SEPARATOR: Final = "\0\0"
 _ESCAPED_NUL: Final = "\0\1"
 
 
-def key_name(session: str, key: str) -> str:
-    """Return the name of a session's key."""
-    return session.replace("\0", _ESCAPED_NUL) + _SEPARATOR + key
+class KeyBlock(msgspec.Struct, array_like=True, gc=False):
+    """Consecutive keys, as columns of little-endian numbers."""
+
+    sessions: list[str]
+    ends: bytes  # 32 bits for each session: the position after its last key.
+    hashes: bytes  # 32 bits for each key.
+    seqs: bytes  # 64 bits.
+    times_us: bytes  # 64 bits, signed.
+
+    def of(self, session: str) -> tuple[Sequence[int], Sequence[int]]:
+        """Return the hashes and the seqs of the session's keys."""
+        at = bisect_left(self.sessions, session)
+        if at == len(self.sessions) or self.sessions[at] != session:
+            return (), ()
+        ends = memoryview(self.ends).cast("I")
+        own = slice(ends[at - 1] if at else 0, ends[at])
+        return memoryview(self.hashes).cast("I")[own], memoryview(self.seqs).cast("Q")[own]
 
 
-def split_key_name(name: str) -> tuple[str, str]:
-    """Return the session and the key. For an end of `key_range`, return the lowest pair that does not precede it."""
-    session, _, key = name.partition(_SEPARATOR)
-    return session.replace(_ESCAPED_NUL, "\0"), key
+_decode_block: Final = msgspec.msgpack.Decoder(KeyBlock).decode
+
+
+def unpack_block(packed: bytes) -> KeyBlock:
+    """Decode a block. Raises `DiskIndexDamaged`."""
+    try:
+        return _decode_block(packed)
+    except msgspec.DecodeError as error:
+        raise DiskIndexDamaged(f"a block of keys cannot be decoded: {error}") from None
+
+
+def key_hashes(session: str, keys: Iterable[str]) -> list[int]:
+    """Return the hash of each of a session's keys: the CRC of the session's name followed by the key."""
+    start = crc32(session.encode())
+    return [crc32(key.encode(), start) for key in keys]
+
+
+def key_position(session: str, key_hash: int) -> str:
+    """Return a string that sorts like the pair."""
+    return f"{session.replace('\0', _ESCAPED_NUL)}{_SEPARATOR}{key_hash:08x}"
+
+
+def split_key_position(position: str) -> tuple[str, int]:
+    """Return the session and the hash."""
+    session, _, key_hash = position.partition(_SEPARATOR)
+    return session.replace(_ESCAPED_NUL, "\0"), int(key_hash, 16)
 
 
 def key_range(session: str) -> tuple[str, str]:
-    """Return two strings: the names of the session's keys lie from the first up to, but excluding, the second."""
-    low = key_name(session, "")
-    return low, low.removesuffix(_SEPARATOR) + _ESCAPED_NUL
-
-
-def key_value(seq: int, stored_at_us: int, digest: bytes) -> bytes:
-    """Return the value of a key."""
-    return _HEAD.pack(stored_at_us, seq) + digest
-
-
-def known_key(value: bytes) -> KnownKey:
-    """Decode the value of a key."""
-    stored_at_us, seq = _HEAD.unpack_from(value)
-    return KnownKey(seq, stored_at_us, value[_HEAD.size :])
+    """Return two strings: the positions of the session's keys lie from the first up to, but excluding, the second."""
+    name = session.replace("\0", _ESCAPED_NUL)
+    return name + _SEPARATOR, name + _ESCAPED_NUL

@@ -110,8 +110,13 @@ class IndexManager:
                 self._tidying = None
             elif newest is None:
                 self.disk_index.folds.forget(partition)  # An interrupted flush may have left some.
-            index = self.indexes[partition] = PartitionIndex(partition, self.disk_index, self._decoded)
+            read = partial(self._read, partition)
+            index = self.indexes[partition] = PartitionIndex(partition, self.disk_index, self._decoded, read)
         return index
+
+    def _read(self, partition: int, session: str, location: RecordLocation) -> bytes:
+        assert self.read_record is not None
+        return self.read_record(partition, session, location)
 
     def known(self, partition: int) -> PartitionIndex | None:
         """Like `of`, but never start a rebuild: return None if the index is not loaded and has no valid data on disk."""
@@ -170,7 +175,7 @@ class IndexManager:
         clock = self._clock
         full_bytes = self._limits.index_recent_bytes_max - self._recent_bytes() + recent.size_bytes
         while True:
-            index.catch_up(recent.upto + 1, read_frame)
+            index.take_some(upto, read_frame, full_bytes - recent.size_bytes)
             if recent.upto >= upto or recent.size_bytes >= full_bytes or clock() >= deadline:
                 return
 
@@ -250,7 +255,9 @@ class IndexManager:
         """Do one step of an index segment merge, or delete some old rows. Return False if there is nothing to do."""
         try:
             if self._tidying is None:
-                self._tidying = self._segments.sweep() or self._segments.merge() or self._segments.shrink()
+                self._tidying = (
+                    self._segments.sweep() or self._segments.convert() or self._segments.merge() or self._segments.shrink()
+                )
             if self._tidying is None or not self._may_write():
                 return False
             if next(self._tidying, self) is self:

@@ -1,64 +1,41 @@
-"""Reads the table `keys` as bundles. Up to format 10, an index had a row there for each idempotency key.
+"""Reads the table `keys`. Up to format 10, an index had a row there for each idempotency key.
 
     keys  (segment, session, key, seq) -> stored_at_us, digest
 
-No row is added. Merges move the keys to `key_bundles`.
+No row is added. ``disk_keys`` moves the keys to `key_bundles`.
 """
 
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterator, Sequence
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
-from trilogue.actors.index.bundles import Bundle, DiskBundles
-from trilogue.actors.index.keys import key_name, key_value, split_key_name
-from trilogue.actors.index.rows import SLICE_ROWS, DiskIndexDamaged, crc_of, segments_in
-from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES, just_after
+from trilogue.actors.index.keys import key_hashes
+from trilogue.actors.index.rows import DiskIndexDamaged, crc_of
+from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES
 
-_BETWEEN: Final = (
-    "SELECT session, key, max(seq), stored_at_us, digest, crc FROM keys WHERE segment = ? AND (session, key) >= (?, ?)"
-    " AND (session, key) < (?, ?) GROUP BY session, key ORDER BY session, key LIMIT ?"
-)
+if TYPE_CHECKING:
+    from trilogue.actors.index.key_columns import KeyColumns
+
+TAKEN_ROWS = 1024
+_END: Final = "SELECT session FROM keys WHERE segment = ? ORDER BY session LIMIT 1 OFFSET ?"
+_UP_TO: Final = "FROM keys WHERE segment = ? AND session <= ?"
 
 
-class BundlesAndKeyRows(DiskBundles):
-    """The table `key_bundles`, together with the segments that have rows in `keys` instead."""
+def take_first(database: sqlite3.Connection, segment: int) -> tuple[KeyColumns, bool]:
+    """Delete all keys of the segment's first few sessions. Return them, and whether there may be more."""
+    from trilogue.actors.index.key_columns import of_lists
 
-    def __init__(self, database: sqlite3.Connection, table: str) -> None:
-        super().__init__(database, table)
-        self._in_rows = {*segments_in(database, "keys")}
-        self.segments |= self._in_rows
-
-    def find(self, segment: int, name: str) -> Any:
-        """See `DiskBundles`."""
-        if segment in self._in_rows:
-            return self._rows(segment, name, just_after(name)).get(name)
-        return super().find(segment, name)
-
-    def between(self, segment: int, low: str, high: str) -> Iterator[Bundle]:
-        """See `DiskBundles`."""
-        if segment not in self._in_rows:
-            yield from super().between(segment, low, high)
-            return
-        while bundle := self._rows(segment, low, high):
-            yield bundle
-            low = just_after(next(reversed(bundle)))
-
-    def end_of_slice(self, segments: Sequence[int], after: str) -> str | None:
-        """See `DiskBundles`."""
-        some = (self._rows(one, just_after(after), ABOVE_ALL_NAMES) for one in self._in_rows.intersection(segments))
-        ends = super().end_of_slice(segments, after), *(max(bundle, default=None) for bundle in some)
-        return min(filter(None, ends), default=None)
-
-    def _first_from(self, segment: int, name: str) -> Any:
-        return None if segment in self._in_rows else super()._first_from(segment, name)
-
-    def _rows(self, segment: int, low: str, high: str) -> Bundle:
-        bundle: Bundle = {}
-        arguments = segment, *split_key_name(low), *split_key_name(high), SLICE_ROWS
-        for session, key, *values, crc in self._database.execute(_BETWEEN, arguments).fetchall():
-            if crc_of(session, key, *values) != crc:
-                raise DiskIndexDamaged(f"a key of session {session!r} fails its CRC")
-            bundle[key_name(session, key)] = key_value(*values)
-        return bundle
+    end = database.execute(_END, (segment, TAKEN_ROWS)).fetchone()
+    bounds = segment, end[0] if end else ABOVE_ALL_NAMES
+    sessions, hashes, seqs, times_us = [], list[int](), [], []
+    for *row, crc in database.execute(f"SELECT session, key, seq, stored_at_us, digest, crc {_UP_TO}", bounds):
+        session, key, seq, stored_at_us, _ = row
+        if crc_of(*row) != crc:
+            raise DiskIndexDamaged(f"a key of session {session!r} fails its CRC")
+        sessions.append(session)
+        hashes += key_hashes(session, [key])
+        seqs.append(seq)
+        times_us.append(stored_at_us)
+    database.execute(f"DELETE {_UP_TO}", bounds)
+    return of_lists(sessions, hashes, seqs, times_us), end is not None

@@ -32,14 +32,14 @@ from trilogue.actors.index.decoded_runs import DecodedRuns
 from trilogue.actors.index.disk_index import DiskIndex, DiskIndexDamaged
 from trilogue.actors.index.entries import POSITION_BITS, EditEntry, IndexPart, RecordLocation
 from trilogue.actors.index.entries import ReadRecord as ReadRecord
-from trilogue.actors.index.keys import key_name, key_range, known_key, split_key_name
+from trilogue.actors.index.frame_batches import next_frames
 from trilogue.actors.index.recent import Recent, TrimOrEdit
 from trilogue.actors.index.recent_sessions import RecentSession
 from trilogue.actors.index.revised import maybe_revised
 from trilogue.actors.index.session_folds import SessionFolds
+from trilogue.actors.index.session_keys import SessionKeys
 from trilogue.actors.protocol.format.body_forms import FORM_REVISION_MAX, FORM_SENDER_ID, BodyForm, form_numbers
 from trilogue.actors.protocol.format.folds import SenderRange
-from trilogue.actors.protocol.format.idempotency_keys import KnownKey
 from trilogue.actors.protocol.format.records import (
     BODIES,
     EDIT,
@@ -82,9 +82,6 @@ PIECES_AT_LEAST = 64
 EDITS_AT_ONCE = 256
 SEQ_END = 1 << 62
 KEY_ITEM_BYTES = 64
-KEYS_WHOLE = 64
-"""If a session has at most this many idempotency keys, a STATES response lists all of them. The writer then knows that any
-unlisted key is new."""
 
 _RUN_SHAPES = (RUN, 8), (KEYED, 9), (RUN, 9), (KEYED, 10)  # (record kind, array length), without and with headers
 
@@ -98,14 +95,15 @@ MayContinue = Callable[[int], bool]
 class PartitionIndex:
     """Locates the messages of one partition's sessions."""
 
-    def __init__(self, partition: int, disk_index: DiskIndex, decoded: DecodedRuns | None = None) -> None:
+    def __init__(self, partition: int, disk_index: DiskIndex, decoded: DecodedRuns, read: ReadRecord) -> None:
         self.partition = partition
-        self._decoded = decoded or DecodedRuns()
+        self._decoded = decoded
         self._disk_index = disk_index
         newest = disk_index.newest(partition)
         self.recent = Recent(newest.upto, newest.last_stored_at_us, newest.watermarks, newest.jumps) if newest else Recent(0, 0)
         self.leaving: Recent | None = None  # The entries that are being flushed to disk.
         self.folds = SessionFolds(partition, disk_index.folds, lambda: filter(None, (self.leaving, self.recent)))
+        self.keys = SessionKeys(self, disk_index, read)
 
     @property
     def has_folds(self) -> bool:
@@ -142,9 +140,16 @@ class PartitionIndex:
 
     def catch_up(self, upto: int, read_frame: ReadFrame) -> None:
         """Index the frames up to `upto`, which must be committed."""
+        while self.recent.upto < upto:
+            self.take_some(upto, read_frame)
+
+    def take_some(self, upto: int, read_frame: ReadFrame, memory_bytes: float = inf) -> None:
+        """Like `catch_up`, but stop after one batch of frames, which takes about `memory_bytes` at most."""
         recent = self.recent
-        while recent.upto < upto:
-            recent.take(read_frame(recent.upto + 1), self.last_seq, self.trimmed)
+        frames, compacted = next_frames(recent.upto + 1, upto, read_frame, memory_bytes)
+        recent.take_all(frames, self.last_seq, self.trimmed)
+        if compacted is not None:
+            recent.take(compacted, self.last_seq, self.trimmed)
 
     def leave(self) -> Recent:
         """Start a flush: move `recent` to `leaving`, start a new `recent`, and return `leaving`."""
@@ -228,7 +233,9 @@ class PartitionIndex:
             if (first_seq := entry.first_seq) != last_seq + 1 and first_seq > self.trimmed(session):
                 raise DiskIndexDamaged(f"session {session!r} has a hole after seq {last_seq}")
             last_seq = entry.last_seq
-        state = [last_seq, last_n, whole, *self._keys(segments, memory, session, keys)]
+        # Most sessions have no keys, and a search costs one query per segment.
+        known, keys_whole = self.keys.look_up(session, segments, keys) if keys else ({}, False)
+        state = [last_seq, last_n, whole, {key: [*one[:3]] for key, one in known.items()}, keys_whole]
         properties = self._properties(segments, session)
         return [*state, properties] if properties.revision else state
 
@@ -243,50 +250,12 @@ class PartitionIndex:
             segments = revised  # The segment with the properties may have lost the session's entries.
         return found or self._disk_index.properties(self.partition, segments, session)
 
-    def _keys(
-        self, segments: list[int], memory: list[RecentSession], session: str, asked: list[str]
-    ) -> tuple[dict[str, list[Any]], bool]:
-        """Look up the idempotency keys `asked`. Return (the keys found, whether these are all of the session's keys).
-
-        A session with at most `KEYS_WHOLE` keys returns all of them. If `asked` is empty, nothing is searched, because most
-        sessions have no keys and a search costs one query per segment.
-        """
-        if not asked:
-            return {}, False
-        low, high = key_range(session)
-        found = self._all_keys(segments, memory, low, high)
-        if not (whole := found is not None):
-            names = [low + key for key in asked]
-            found = self._disk_index.keys(self.partition, segments, names)
-            for entry in memory:
-                found |= entry.keys(names)
-        return {name[len(low) :]: [*known_key(value)[:3]] for name, value in (found or {}).items()}, whole
-
-    def _all_keys(self, segments: list[int], memory: list[RecentSession], low: str, high: str) -> dict[str, bytes] | None:
-        """Return the values of a session's keys by their names, or None if there may be more than `KEYS_WHOLE`."""
-        names = [entry.key_names(KEYS_WHOLE + 1) for entry in memory]
-        if (room := KEYS_WHOLE - sum(map(len, names))) < 0:
-            return None
-        found = self._disk_index.keys_between(segments, low, high, room)
-        if len(found) > room:
-            return None
-        for entry, own in zip(memory, names, strict=True):
-            found |= entry.keys(own)
-        return found
-
     def _last_n(self, segments: list[int], memory: list[RecentSession], session: str, sender_id: str) -> int:
         folded = self.folds.last_n(session, sender_id)
         for entry in reversed(memory):
             if last_n := entry.last_n(sender_id):
                 return max(folded, last_n)
         return max(folded, self._disk_index.last_n(segments, session, sender_id))
-
-    def has_keys(self, session: str) -> bool:
-        """Return whether the index has an idempotency key of the session, which may have expired."""
-        disk_index = self._disk_index
-        segments = disk_index.segments_with(self.partition, session) if disk_index.key_bundles.segments else []
-        in_memory = any(entry.key_names(1) for entry in self._in_memory(session))
-        return in_memory or bool(disk_index.keys_between(segments, *key_range(session), 0))
 
     def unfolded_senders(self, session: str, count: int) -> set[str]:
         """Return the senders that have index entries in the session: all of them, or at least `count`."""
@@ -338,16 +307,6 @@ class PartitionIndex:
         names = [*islice((name for name, _ in groupby(merge(*sources))), count + 1)]
         return [names[:count], names[count] if len(names) > count else None]
 
-    def keys_after(self, after: tuple[str, str], count: int) -> list[tuple[str, str, KnownKey]]:
-        """Return the first `count` idempotency keys that follow this (session, key), each with its newest message."""
-        low = just_after(key_name(*after))
-        segments = [one.id for one in self._disk_index.segments if one.partition == self.partition]
-        found = self._disk_index.keys_between(segments, low, ABOVE_ALL_NAMES, count)
-        for recent in filter(None, (self.leaving, self.recent)):
-            keys = recent.sessions.known_keys
-            found |= {name: keys[name] for name in nsmallest(count, filter(low.__le__, keys))}
-        return [(*split_key_name(name), known_key(found[name])) for name in sorted(found)[:count]]
-
     def newest_part(self, session: str, segments: list[int] | None = None) -> IndexPart | None:
         """Return the session's last index entries, or None if it has none. Passing `segments` saves a search for them."""
         for entry in reversed(self._in_memory(session)):
@@ -367,7 +326,7 @@ class PartitionIndex:
         """
         disk_index = self._disk_index
         ends = {one: disk_index.last_seq([one], session) for one in disk_index.segments_with(self.partition, session)}
-        return lambda seq: self._locations_from(session, seq, [one for one, last_seq in ends.items() if last_seq >= seq])
+        return lambda seq: self.locations_from(session, seq, [one for one, last_seq in ends.items() if last_seq >= seq])
 
     # ------------------------------------------------------------------ runs
 
@@ -385,7 +344,7 @@ class PartitionIndex:
         if limit <= 0 or bytes_max <= 0:
             return found
         last_edited = self.last_edited(session)
-        for location in self._locations_from(session, next_seq):
+        for location in self.locations_from(session, next_seq):
             if location.frame_index <= floor:
                 return self.first_available(session)
             count = min(limit, location.first_seq + location.messages - next_seq)
@@ -415,7 +374,7 @@ class PartitionIndex:
         found: list[Run] = []
         sender_ids: dict[int, str] = {}  # By their CRC.
         upto, last_edited = after + limit, self.last_edited(session)
-        for location in self._locations_from(session, after + 1):
+        for location in self.locations_from(session, after + 1):
             if after >= upto or bytes_max <= 0:
                 break
             if location.sender not in sender_ids:
@@ -464,7 +423,7 @@ class PartitionIndex:
             heads = tuple(_heads_of(session, *shape) for shape in _RUN_SHAPES)
             gone = _heads_of(session, GONE, 8)
             last_edited = self.last_edited(session)
-            for location in self._locations_from(session, after + 1):
+            for location in self.locations_from(session, after + 1):
                 if location.first_seq <= after and not inside:
                     continue
                 if location.first_seq > last and not after < min(last, trimmed - 1):
@@ -491,7 +450,7 @@ class PartitionIndex:
                 size += len(record)
         return [b"".join(found), None]
 
-    def _locations_from(self, session: str, seq: int, segments: list[int] | None = None) -> Iterator[RecordLocation]:
+    def locations_from(self, session: str, seq: int, segments: list[int] | None = None) -> Iterator[RecordLocation]:
         """Yield the locations of the session's runs, starting with the run that has `seq`.
 
         A gap raises `DiskIndexDamaged`, unless it is trimmed.
@@ -506,6 +465,11 @@ class PartitionIndex:
                     raise DiskIndexDamaged(f"session {session!r} has a hole at seq {seq}")
                 yield location
                 seq = location.first_seq + location.messages
+
+    def folded_before(self, session: str) -> int:
+        """Return the seq below which a fold covers the session's records, or 0. The journal may have lost those."""
+        fold = self.folds.newest(session) if self.has_folds else None
+        return fold.before if fold is not None else 0
 
     def entries_from(self, session: str, seq: int) -> Iterator[RecordLocation]:
         """Yield the locations of the session's numbered records, including skips, from a few before the seq `seq` on."""
@@ -661,7 +625,7 @@ class PartitionIndex:
         """Return the locations of all bodies that an erased message has ever had, or nothing if it is not erased."""
         if not any(one.erases for one in self._in_force(session, seq, 1).values()):
             return ()
-        return chain([*islice(self._locations_from(session, seq), 1)], self.replacements(session, seq, seq + 1))
+        return chain([*islice(self.locations_from(session, seq), 1)], self.replacements(session, seq, seq + 1))
 
     # ------------------------------------------------------------------ deleted sessions
 
@@ -684,7 +648,7 @@ class PartitionIndex:
         """Yield each frame that held a body of the session's deleted messages. The index may change during iteration."""
         upto = self.deleted_upto(session)
         seq = 1
-        while seq <= upto and (locations := [*islice(self._locations_from(session, seq), EDITS_AT_ONCE)]):
+        while seq <= upto and (locations := [*islice(self.locations_from(session, seq), EDITS_AT_ONCE)]):
             yield from dict.fromkeys(one.frame_index for one in locations if one.first_seq <= upto)
             seq = locations[-1].first_seq + locations[-1].messages
         if upto:
@@ -812,7 +776,7 @@ class PartitionIndex:
         if no records remain.
         """
         found: list[tuple[int, int]] = []
-        locations = list(islice(self._locations_from(session, first), count))
+        locations = list(islice(self.locations_from(session, first), count))
         floor = self.watermarks.floor_of(session)
         for location in locations:
             first = location.first_seq + location.messages

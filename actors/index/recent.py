@@ -4,30 +4,29 @@
 2. A session's seqs have no gaps (G3). The module ``partition`` checks that there is also no gap between the on-disk index and
    this one. The exception is a log from which folding has removed records: all seqs before a gap then count as trimmed.
 3. `size_bytes` grows with each frame, up to `limits.index_recent_bytes_max`.
-4. A frame with many runs is indexed as columns (``bulk``). Any other frame is indexed record by record, with the same result.
+4. Frames that have many runs together are indexed as columns (``bulk``), and others record by record, with the same result.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from typing import Any, NamedTuple
 
-import msgpack
 from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.index.entries import EditEntry, FoldEntry
-from trilogue.actors.index.keys import key_name, key_value
+from trilogue.actors.index.frame_batches import FrameLayout
 from trilogue.actors.index.long_records import crc_of_lone_record, unpacker_for_index
 from trilogue.actors.index.recent_sessions import RecentSessions
 from trilogue.actors.protocol.format.compacted_frame import is_compacted, records_at
 from trilogue.actors.protocol.format.folds import FoldedNumbers
-from trilogue.actors.protocol.format.idempotency_keys import digest_of
 from trilogue.actors.protocol.format.records import (
     BODIES,
     KEYED,
+    KEYS,
     KIND,
     RUN,
     RUN_FIELDS,
@@ -45,13 +44,13 @@ from trilogue.actors.protocol.format.records import (
     TrimmedRun,
     Unnumbered,
     is_plain_run,
-    keys_of,
     unpack_record,
 )
 from trilogue.actors.protocol.format.spans import last_index_of
 from trilogue.actors.protocol.format.watermarks import NO_WATERMARKS, Rules, Watermarks
 from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.messages import Edit
+from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES
 from trilogue.actors.protocol.timing.log_clock import Times
 
 # Memory per indexed item, measured with tracemalloc on CPython 3.11, using names of 20 and 40 characters.
@@ -59,7 +58,7 @@ TRIM_BYTES = 200
 EDIT_BYTES = 400  # A session's properties are counted at this size too.
 
 BULK_RECORDS_MIN = 128
-"""From this many records on, the fixed cost of a frame's columns is less than what they save."""
+"""From this many records on, the fixed cost of columns is less than what they save."""
 PAST_WATERMARKS_MAX = 256
 INSERTED_NAMES_MAX = 256
 """Up to this many new names are inserted into the sorted list one by one, which is faster than sorting it again."""
@@ -161,34 +160,51 @@ class Recent:
                 insort(names, name)
         return map(names.__getitem__, range(bisect_left(names, low), bisect_left(names, high)))
 
-    def take(self, frame: bytes, last_seq_before: LastSeq, trimmed_before: TrimmedBefore) -> None:
-        """Index the next frame."""
-        at = records_at(frame)
-        if not (_has_many_records(frame, at) and self._take_columns(frame, trimmed_before)):
-            self._take_records(frame, at, last_seq_before, trimmed_before)
-        self.upto = last_index_of(frame, self.upto + 1)
-        self.frame_crc = int.from_bytes(frame[at - 4 : at], "little")
+    def names_with_keys(self, start: str) -> Iterator[str]:
+        """Yield the names of the sessions that have idempotency keys, in order, from `start` on."""
+        names = self.names_between(start, ABOVE_ALL_NAMES) if self.sessions.keyed else ()
+        return (name for name in names if self.sessions[name].key_seqs(1))
 
-    def _take_columns(self, frame: bytes, trimmed_before: TrimmedBefore) -> bool:
+    def take(self, frame: bytes, last_seq_before: LastSeq, trimmed_before: TrimmedBefore) -> None:
+        """Index the next frame, record by record."""
+        at = records_at(frame)
+        self._take_records(frame, at, last_seq_before, trimmed_before)
+        self._end_with(frame, last_index_of(frame, self.upto + 1))
+
+    def take_all(self, frames: Sequence[FrameLayout], last_seq_before: LastSeq, trimmed_before: TrimmedBefore) -> None:
+        """Index the next frames. None may be compacted."""
+        if sum(one.records for one in frames) < BULK_RECORDS_MIN or not self._take_columns(frames, trimmed_before):
+            for one in frames:
+                self.take(one.frame, last_seq_before, trimmed_before)
+
+    def _end_with(self, frame: bytes, index: int) -> None:
+        at = records_at(frame)
+        self.upto, self.frame_crc = index, int.from_bytes(frame[at - 4 : at], "little")
+
+    def _take_columns(self, frames: Sequence[FrameLayout], trimmed_before: TrimmedBefore) -> bool:
         """Index all runs at once. Return False, with nothing changed, if their entries depend on other records or on a gap."""
         from trilogue.actors.index import bulk, run_columns
 
-        if is_compacted(frame) or self.whole_from > self.upto:
+        if self.whole_from > (after := self.upto):
             return False
-        records = run_columns.FrameRecords(frame)
-        unnumbered = []
-        for start, size, crc in records.others():
-            record = unpack_record(msgpack.unpackb(frame[start : start + size]))
-            if not isinstance(record, Unnumbered) or isinstance(record, Inherited | Omitted):
-                return False
-            unnumbered.append((record, (start, size, crc)))
-        if (runs := records.runs()) is None:
+        try:
+            records = run_columns.FrameRecords(frames, after + 1)
+            unnumbered = []
+            for item, frame_index, start, size, crc in records.others():
+                record = unpack_record(item)
+                if not isinstance(record, Unnumbered) or isinstance(record, Inherited | Omitted):
+                    return False
+                unnumbered.append((record, frame_index, (start, size, crc)))
+            runs = records.runs()
+        except ValueError:
             return False
-        if not bulk.add_runs(self.sessions, runs, frame, self.upto + 1, is_first=self._is_first):
+        if not bulk.add_runs(self.sessions, runs, is_first=self._is_first):
             return False
         self.last_stored_at_us = max(self.last_stored_at_us, int(runs.stored_at_us.max()))
-        for record, where in unnumbered:
+        for record, frame_index, where in unnumbered:
+            self.upto = frame_index - 1
             self._other_bytes += self._take_unnumbered(record, where, trimmed_before)
+        self._end_with(frames[-1].frame, after + len(frames))
         return True
 
     def _take_records(self, frame: bytes, at: int, last_seq_before: LastSeq, trimmed_before: TrimmedBefore) -> None:
@@ -240,7 +256,7 @@ class Recent:
                 self._after_gap(session, sender, first_seq)
             sessions.add(number, sender, first_n, messages, stored_at_us, frame_index, start, end - start, crc)
             if item[KIND] != RUN or compacted:
-                self._take_keys_and_erasures(number, record or Run(*item), item, compacted=compacted)
+                self._take_keys_and_erasures(record or Run(*item), item, compacted=compacted)
 
     def _after_gap(self, session: str, sender: int, first_seq: int) -> None:
         """Begin a session again after removed records (rule 2). The fold that covers them also covers its earlier entries."""
@@ -262,14 +278,14 @@ class Recent:
         self.folds.setdefault(fold.session, []).append(entry)
         return self._raise_trim(fold.session, fold.before) + EDIT_BYTES + TRIM_BYTES * len(senders)
 
-    def _take_keys_and_erasures(self, number: int, record: Record, item: list[Any], *, compacted: bool) -> None:
-        """Index a record's idempotency keys, and mark its bodiless messages as erased. `number` is that of its session."""
-        if isinstance(record, TrimmedRun) or (isinstance(record, Run) and item[KIND] == KEYED):
-            session, first_seq, stored_at_us = record.session, record.first_seq, record.stored_at_us
-            keys = _keyed(record, item)
-            self.sessions.add_keys(
-                number, [(key_name(session, key), key_value(first_seq + k, stored_at_us, digest)) for k, key, digest in keys]
-            )
+    def _take_keys_and_erasures(self, record: Record, item: list[Any], *, compacted: bool) -> None:
+        """Index a record's idempotency keys, and mark its bodiless messages as erased."""
+        if isinstance(record, TrimmedRun):
+            if keys := {record.first_seq + k: key for k, key, _ in record.keyed}:
+                self.sessions.add_keys(record.session, keys, record.stored_at_us)
+        elif isinstance(record, Run) and item[KIND] == KEYED:
+            keys = {seq: key for seq, key in enumerate(item[KEYS], record.first_seq) if key is not None}
+            self.sessions.add_keys(record.session, keys, record.stored_at_us)
         if compacted and isinstance(record, Run) and str in map(type, item[BODIES]):
             seqs = [seq for seq, body in enumerate(item[BODIES], record.first_seq) if type(body) is str]
             self._other_bytes += sum(self._take_edit(record.session, EditEntry(seq, 1, -seq, self.upto + 1)) for seq in seqs)
@@ -331,24 +347,7 @@ class Recent:
         return self._raise_trim(session, before)
 
 
-def _has_many_records(frame: bytes, at: int) -> bool:
-    """Return whether the msgpack array at this offset has at least `BULK_RECORDS_MIN` items."""
-    first = frame[at]
-    return (
-        first & 0xF if first < 0xA0 else int.from_bytes(frame[at + 1 : at + (3 if first == 0xDC else 5)])
-    ) >= BULK_RECORDS_MIN
-
-
 def _without_headers(item: Any) -> Run | None:
     """Convert a RUN with headers, which the index does not need. Return None for any other record."""
     is_headed = type(item) is list and len(item) == RUN_FIELDS + 1 and is_plain_run(run := item[:RUN_FIELDS])
     return tuple.__new__(Run, run) if is_headed else None
-
-
-def _keyed(record: Record, item: list[Any]) -> Iterator[tuple[int, str, bytes]]:
-    if isinstance(record, TrimmedRun):
-        yield from map(tuple, record.keyed)
-    elif isinstance(record, Run):
-        for k, (key, body) in enumerate(zip(keys_of(item), record.bodies, strict=True)):
-            if key is not None:
-                yield k, key, digest_of(body)

@@ -10,21 +10,22 @@
 
 from __future__ import annotations
 
-import sys
 from array import array
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
+from trilogue.actors.index.chains import NONE, Chains
 from trilogue.actors.index.entries import ENTRY_BYTES, IndexPart, RecordLocation, pack_entry, sender_crc, seq_at, unpack_entry
+from trilogue.actors.index.keys import key_hashes
+from trilogue.actors.index.recent_keys import KEY_BYTES, RecentKeys
 
 # Memory per item, without its name, measured with tracemalloc on CPython 3.11.
 SESSION_BYTES: Final = 160
 SENDER_BYTES: Final = 130
 RECORD_BYTES: Final = ENTRY_BYTES + 16
 PAIR_BYTES: Final = 130
-KEY_BYTES: Final = 170
 COLLECTED_BYTES: Final = 400
 COLLECTED_ENTRY_BYTES: Final = ENTRY_BYTES + 16
 
@@ -33,38 +34,10 @@ GROWTH: Final = 4
 """A query collects `FIRST_ENTRIES` entries, and then this many times as many, until it has enough."""
 KEPT_ENTRIES_MIN = 16
 """Fewer entries are collected again for each query."""
-NONE: Final = -1
 SENDER_BITS: Final = 32
 """A pair's code has the session's number above this many bits, and the sender's below."""
 _FIRST_N_FIELD: Final = RecordLocation._fields.index("first_n")
 _FRAME_FIELD: Final = RecordLocation._fields.index("frame_index")
-
-
-class Chains:
-    """Links each item of a column to the previous item of the same session."""
-
-    __slots__ = ("newest", "previous")
-
-    def __init__(self) -> None:
-        self.newest = array("i")  # For each session, or `NONE`.
-        self.previous = array("i")  # For each item, or `NONE`.
-
-    def append(self, session: int) -> None:
-        """Link the column's next item."""
-        self.previous.append(self.newest[session])
-        self.newest[session] = len(self.previous) - 1
-
-    def last(self, session: int, count: int = sys.maxsize, after: int = NONE) -> list[int]:
-        """Return the session's last `count` items that follow the item `after`, in order."""
-        found = []
-        item, previous = self.newest[session], self.previous
-        for _ in range(count):
-            if item <= after:
-                break
-            found.append(item)
-            item = previous[item]
-        found.reverse()
-        return found
 
 
 class _Collected:
@@ -105,10 +78,7 @@ class RecentSessions(Mapping[str, "RecentSession"]):
         self.owners = array("i")  # A session's number, or `NONE` if the entry is dropped.
         self.senders = array("i")
         self.entry_chains = Chains()
-        # For each idempotency key, in the form of ``keys``:
-        self.known_keys: dict[str, bytes] = {}
-        self.key_names: list[str] = []
-        self.key_chains = Chains()
+        self.keyed = RecentKeys()
         self.collected: dict[int, _Collected] = {}
 
     def __len__(self) -> int:
@@ -151,7 +121,6 @@ class RecentSessions(Mapping[str, "RecentSession"]):
         self.last_ns.append(0)
         self.entry_chains.newest.append(NONE)
         self.pair_chains.newest.append(NONE)
-        self.key_chains.newest.append(NONE)
         self.size_bytes += SESSION_BYTES + len(name)
         return number
 
@@ -194,13 +163,14 @@ class RecentSessions(Mapping[str, "RecentSession"]):
         self.entries += pack_entry(last_seq + 1, first_n, frame, at, size, crc, self.sender_crcs[sender])
         self.size_bytes += RECORD_BYTES
 
-    def add_keys(self, number: int, keys: Iterable[tuple[str, bytes]]) -> None:
-        """Append idempotency keys of the session, each as its name and its value."""
-        for name, value in keys:
-            self.key_chains.append(number)
-            self.key_names.append(name)
-            self.known_keys[name] = value
-            self.size_bytes += KEY_BYTES + len(name)
+    def add_keys(self, name: str, keys: Mapping[int, str], stored_at_us: int) -> None:
+        """Append the idempotency keys of one record, which are given by their seqs."""
+        keyed = self.keyed
+        keyed.owners.extend([self.numbers[name]] * len(keys))
+        keyed.hashes.extend(key_hashes(name, keys.values()))
+        keyed.seqs.extend(keys)
+        keyed.times_us.extend([stored_at_us] * len(keys))
+        self.size_bytes += KEY_BYTES * len(keys)
 
 
 class RecentSession:
@@ -282,14 +252,13 @@ class RecentSession:
         end = bisect_left(positions, last_n + 1, key=lambda k: part.place(k).first_n)
         return (location for location in map(part.place, positions[start:end]) if location.last_n >= first_n)
 
-    def key_names(self, count: int) -> list[str]:
-        """Return the names of the session's last `count` idempotency keys. A key that was used again is listed again."""
-        return [*map(self._all.key_names.__getitem__, self._all.key_chains.last(self._number, count))]
+    def key_seqs(self, count: int) -> list[int]:
+        """Return the seqs of the session's last `count` idempotency keys."""
+        return self._all.keyed.seqs_of(self._number, len(self._all), count)
 
-    def keys(self, names: Iterable[str]) -> dict[str, bytes]:
-        """Return the values of those of these idempotency keys that are in the same index."""
-        known = self._all.known_keys
-        return {name: known[name] for name in filter(known.__contains__, names)}
+    def key_matches(self, hashes: Iterable[int]) -> Iterator[tuple[int, int]]:
+        """Yield the hash and the seq of each idempotency key that has one of these hashes."""
+        return self._all.keyed.matches(self._number, hashes)
 
     def _fields(self, row: int) -> tuple[int, ...]:
         return unpack_entry(self._all.entries, row * ENTRY_BYTES)

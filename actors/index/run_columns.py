@@ -1,31 +1,31 @@
-"""Reads the numbers and names of all runs in a frame as columns. Pure. The bodies are not decoded.
+"""Reads the numbers and names of all runs in some frames as columns. Pure. The bodies are not decoded.
 
-msgpack only finds where each record begins. numpy then reads one field of all runs at a time. This module loads numpy, so it is
+msgspec only finds where each record begins. numpy then reads one field of all runs at a time. This module loads numpy, so it is
 imported only when it is needed.
 """
 
 from __future__ import annotations
 
-from io import BytesIO
+from collections.abc import Sequence
+from itertools import chain
 from typing import Any, Final, NamedTuple
 
 import msgpack
+import msgspec
 import numpy as np
 from numpy.typing import NDArray
 from zlib_ng.zlib_ng import crc32
 
-from trilogue.actors.protocol.format.compacted_frame import payload_of_records, records_at
+from trilogue.actors.index.frame_batches import FrameLayout
 from trilogue.actors.protocol.format.records import KEYED, RUN, RUN_FIELDS
 
 Column = NDArray[Any]
 
 _SHORT_ARRAY: Final = 0x90
-_RUN_STARTS: Final = [
-    (_SHORT_ARRAY | fields + has_headers) << 8 | kind
-    for kind, fields in ((RUN, RUN_FIELDS), (KEYED, RUN_FIELDS + 1))
-    for has_headers in (0, 1)
-]
-"""The first two bytes of each shape of run."""
+_SHAPES: Final = np.zeros(1 << 16, np.uint8)
+"""For the first two bytes of a record, its kind if it is a run, and otherwise 0."""
+for _kind, _fields in (RUN, RUN_FIELDS), (KEYED, RUN_FIELDS + 1):
+    _SHAPES[[(_SHORT_ARRAY | _fields + has_headers) << 8 | _kind for has_headers in (0, 1)]] = _kind
 
 
 class _Type(NamedTuple):
@@ -49,9 +49,29 @@ _STRING: Final = _Type.of(range(0xA0, 0xC0), {0xD9: 1, 0xDA: 2})
 _ARRAY: Final = _Type.of(range(_SHORT_ARRAY, 0xA0), {0xDC: 2, 0xDD: 4})
 
 
-class RunColumns(NamedTuple):
-    """The runs of one frame, in log order. Offsets count from the start of the frame."""
+class _KeyedRun(msgspec.Struct, array_like=True, gc=False):
+    """The start of a KEYED record. Only its keys are decoded."""
 
+    kind: int
+    session: msgspec.Raw
+    sender_id: msgspec.Raw
+    first_n: int
+    first_seq: int
+    stored_at_us: int
+    sent_at_us: msgspec.Raw
+    bodies: msgspec.Raw
+    keys: list[str | None]
+
+
+_split: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+_decode_keyed: Final = msgspec.msgpack.Decoder(_KeyedRun).decode
+_WORD_BYTES: Final = 8
+
+
+class RunColumns(NamedTuple):
+    """The runs of some frames, in log order. Offsets count from the start of the run's frame."""
+
+    frame_indexes: Column
     offsets: Column
     sizes: Column
     crcs: Column
@@ -61,60 +81,70 @@ class RunColumns(NamedTuple):
     first_seqs: Column
     stored_at_us: Column
     messages: Column
-    is_keyed: Column
+    keyed: Column  # The positions of the runs that have keys.
+    keys: list[str | None]  # One for each message of those runs.
 
 
 class FrameRecords:
-    """The places of the records in an intact frame."""
+    """The places of the records in consecutive, intact frames. Raises `ValueError` if they cannot be told apart."""
 
-    def __init__(self, frame: bytes) -> None:
-        self._frame = frame
-        self._bytes = np.frombuffer(frame, np.uint8)
-        self._words = np.ndarray(len(frame) - 7, ">u8", frame, strides=(1,))  # One begins at each byte.
-        unpacker = msgpack.Unpacker(max_buffer_size=len(frame), read_size=len(frame))
-        unpacker.feed(payload_of_records(frame))
-        skip, tell = unpacker.skip, unpacker.tell
-        count = unpacker.read_array_header()
-        bounds = np.fromiter([tell(), *[skip() or tell() for _ in range(count)]], np.int64, count + 1) + records_at(frame)
-        self._offsets, self._sizes = bounds[:-1], np.diff(bounds)
-        self._kinds = self._bytes.take(self._offsets + 1, mode="clip")
-        starts = self._bytes[self._offsets].astype(np.int64) << 8 | self._kinds
-        self._is_run = np.logical_or.reduce([starts == start for start in _RUN_STARTS])
-        stream = BytesIO(frame)
-        stream.seek(int(bounds[0]))
-        self._crcs = np.fromiter(map(crc32, map(stream.read, self._sizes.tolist())), np.uint32, count)
+    def __init__(self, frames: Sequence[FrameLayout], first_index: int) -> None:
+        packed, counts, starts, ends = zip(*frames, strict=True)
+        count = sum(counts)
+        views = [memoryview(frame)[start:end] for frame, start, end in zip(packed, starts, ends, strict=True)]
+        # The records form one array. Its padding lets a word end at each of their bytes.
+        self._joined = joined = b"".join([bytes(_WORD_BYTES - 5), b"\xdd", count.to_bytes(4), *views])
+        self._bytes = np.frombuffer(joined, np.uint8)
+        self._words = np.ndarray(len(joined) - _WORD_BYTES + 1, ">u8", joined, strides=(1,))  # One begins at each byte.
+        self._records = _split(memoryview(joined)[_WORD_BYTES - 5 :])
+        self._sizes = np.fromiter(map(len, self._records), np.int64, count)
+        self._crcs = np.fromiter(map(crc32, self._records), np.uint32, count)
+        self._starts = self._sizes.cumsum() - self._sizes + _WORD_BYTES
+        shifts = np.array(ends) - np.cumsum([*map(len, views)]) - _WORD_BYTES
+        self._offsets = self._starts + shifts.repeat(counts)
+        self._frame_indexes = np.arange(first_index, first_index + len(frames)).repeat(counts)
+        self._shapes = _SHAPES[self._bytes[self._starts].astype(np.intp) << 8 | self._bytes.take(self._starts + 1, mode="clip")]
 
-    def others(self) -> list[tuple[int, int, int]]:
-        """Return the offset, the size and the CRC of each record that is not a run."""
-        chosen = np.flatnonzero(~self._is_run)
-        return [*zip(*(column[chosen].tolist() for column in (self._offsets, self._sizes, self._crcs)), strict=True)]
+    def others(self) -> list[tuple[Any, int, int, int, int]]:
+        """Return each record that is not a run as an array, with its frame, its offset, its size and its CRC."""
+        if not len(chosen := np.flatnonzero(self._shapes == 0)):
+            return []
+        items = msgpack.unpackb(b"".join([b"\xdd", len(chosen).to_bytes(4), *map(self._records.__getitem__, chosen.tolist())]))
+        places = (column[chosen].tolist() for column in (self._frame_indexes, self._offsets, self._sizes, self._crcs))
+        return [*zip(items, *places, strict=True)]
 
-    def runs(self) -> RunColumns | None:
-        """Return the runs. Return None if there is none, or if one has a field that no writer packs like that."""
-        chosen = np.flatnonzero(self._is_run)
-        offsets = self._offsets[chosen]
+    def runs(self) -> RunColumns:
+        """Return the runs. Raises `ValueError` if there is none, or if one has a field that no writer packs like that."""
+        chosen = np.flatnonzero(self._shapes)
         try:
-            sessions, at = self._strings(offsets + 2)
+            sessions, at = self._strings(self._starts[chosen] + 2)
             sender_ids, at = self._strings(at)
             first_ns, at = self._values(_NUMBER, at)
             first_seqs, at = self._values(_NUMBER, at)
             stored_at_us, at = self._values(_NUMBER, at)
             messages, _ = self._values(_ARRAY, at)
-        except IndexError, ValueError:
-            return None
+        except IndexError:
+            raise ValueError("a run is cut off") from None
         if not (first_ns.all() and first_seqs.all() and messages.all()):
-            return None
+            raise ValueError("a run has no numbers")
+        keys: list[list[str | None]] = []
+        if len(keyed := np.flatnonzero(self._shapes[chosen] == KEYED)):
+            keys = [run.keys for run in map(_decode_keyed, map(self._records.__getitem__, chosen[keyed].tolist()))]
+            if [*map(len, keys)] != messages[keyed].tolist():
+                raise ValueError("a run has not one key for each message")
         return RunColumns(
-            offsets,
-            self._sizes[chosen],
-            self._crcs[chosen],
-            sessions * (len(offsets) // len(sessions)),
-            sender_ids,
-            first_ns,
-            first_seqs,
-            stored_at_us,
-            messages,
-            self._kinds[chosen] == KEYED,
+            frame_indexes=self._frame_indexes[chosen],
+            offsets=self._offsets[chosen],
+            sizes=self._sizes[chosen],
+            crcs=self._crcs[chosen],
+            sessions=sessions * (len(chosen) // len(sessions)),
+            sender_ids=sender_ids,
+            first_ns=first_ns,
+            first_seqs=first_seqs,
+            stored_at_us=stored_at_us,
+            messages=messages,
+            keyed=keyed,
+            keys=[*chain.from_iterable(keys)],
         )
 
     def _values(self, kind: _Type, at: Column) -> tuple[Column, Column]:
@@ -131,8 +161,8 @@ class FrameRecords:
         end += lengths.astype(np.int64)
         sizes = end - at
         width = int(sizes.max())
-        frame = self._frame if at[-1] + width <= len(self._frame) else self._frame + bytes(width)
-        windows = np.ndarray(len(frame) - width + 1, f"V{width}", frame, strides=(1,))[at]
+        joined = self._joined if at[-1] + width <= len(self._joined) else self._joined + bytes(width)
+        windows = np.ndarray(len(joined) - width + 1, f"V{width}", joined, strides=(1,))[at]
         if sizes.min() < width:
             is_own = np.arange(width, dtype=np.int32) < sizes.astype(np.int32)[:, None]
             packed = windows.view(np.uint8)[is_own.ravel()].tobytes()

@@ -76,7 +76,9 @@ class Log:
 
     def keeper(self, directory: Path | None = None, mark: str = "mark") -> IndexManager:
         """Return an `IndexManager` for a store that holds this log."""
-        return IndexManager(directory, mark, self.crc_at, SMALL)
+        keeper = IndexManager(directory, mark, self.crc_at, SMALL)
+        keeper.read_record = lambda _, session, place: self.read(session, place)
+        return keeper
 
     def frame(self, index: int) -> bytes:
         """The frame at `index`."""

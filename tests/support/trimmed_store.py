@@ -54,6 +54,7 @@ class Store:
             self.held.places[0] = FramePositions()
         mark = f"{identity.store} {identity.log_id}"
         self.indexes = IndexManager(directory, mark, self.held.crc_at, SMALL)
+        self.indexes.read_record = lambda _, session, place: self.read(session, place)
         self.compactor = Compactor(self.journal, self.held, self.indexes, SMALL, lambda number: None, self.found_bad)
         self.catch_up()
 

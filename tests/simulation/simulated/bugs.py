@@ -353,7 +353,7 @@ def _nothing_vouched(self: Any, event: Any, join: Any = StoreState._join) -> lis
     return effects
 
 
-def _index_what_is_there(self: Any, upto: int, read_frame: Any) -> None:
+def _index_what_is_there(self: Any, upto: int, read_frame: Any, *_: Any) -> None:
     recent = self.recent
     while recent.upto < upto:
         try:
@@ -794,7 +794,7 @@ LOG_MODEL: dict[str, Bug] = {
         [
             (LogWriter, "whole", property(lambda self: list(self.connected))),
             (StoreProcess, "is_whole", lambda self, upto: True),
-            (PartitionIndex, "catch_up", _index_what_is_there),
+            (PartitionIndex, "take_some", _index_what_is_there),
         ],
         "changes",
         100,

@@ -344,6 +344,7 @@ class StoreProcess(Process):
         if asked and self.world.rng.random() < 0.3:
             indexes = IndexManager(None, "", self._crc_at, self.limits)
             indexes.advance(PARTITION, upto, self._frame, FOR_EVER)
+        indexes.read_record = lambda _, session, place: self._record(session, place)
         bytes_max = self.world.rng.choice((1, 300))
         answer = indexes.of(PARTITION).states(asked, self.limits.senders_answered_max, bytes_max)
         last_stored_at_us, covered, states, jumps = answer

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from trilogue.actors.index import bulk, bundles, disk_writer, old_keys, recent_sessions
+from trilogue.actors.index import bulk, bundles, disk_writer, key_columns, old_keys, recent_keys, recent_sessions
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -21,7 +21,9 @@ def small_segments() -> Iterator[None]:
             (disk_writer, "PART_ENTRIES", 2),
             (disk_writer, "SLICE_ROWS", 2),
             (disk_writer, "SORTED_AT_ONCE", 8),
-            (old_keys, "SLICE_ROWS", 3),
+            (key_columns, "SLICE_KEYS", 7),
+            (old_keys, "TAKEN_ROWS", 3),
+            (recent_keys, "BULK_LINKS_MIN", 10),
             (recent_sessions, "FIRST_ENTRIES", 2),
             (recent_sessions, "KEPT_ENTRIES_MIN", 3),
         ):

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from indexed_log import FOR_EVER, SENDERS, SESSIONS, SMALL, Log
-from trilogue.actors.index import partition
+from trilogue.actors.index import session_keys
 from trilogue.actors.index.disk_index import DiskIndexDamaged
 from trilogue.actors.index.partition import PartitionIndex
 from trilogue.actors.protocol.format.records import FLOOR, RUN, TRIM, LowWatermark, Run, TrimRecord, messages_of
@@ -178,11 +178,11 @@ def test_an_idempotency_key_maps_to_its_newest_message(log: Log, cuts: list[tupl
     """For a session with few keys, the response may list all keys instead of only the requested ones."""
     index, known = index_of(log, cuts), log.keys[session]
     wanted = ["k3", "k6", "often", "never"]
-    before, partition.KEYS_WHOLE = partition.KEYS_WHOLE, few
+    before, session_keys.KEYS_WHOLE = session_keys.KEYS_WHOLE, few
     try:
         [[*_, keys, whole]] = index.states([SessionStateQuery(session, [], wanted)], 64, LOTS)[2]
     finally:
-        partition.KEYS_WHOLE = before
+        session_keys.KEYS_WHOLE = before
     told = {key: tuple(value) for key, value in keys.items()}
     assert told == (known if whole else {key: known[key] for key in wanted if key in known})
     assert whole or few < 64

@@ -7,6 +7,7 @@ import contextlib
 import cProfile
 import gc
 import hashlib
+import itertools
 import random
 import sqlite3
 import zlib
@@ -19,7 +20,7 @@ from trilogue.actors.index import bulk, bundles, disk_writer, recent
 from trilogue.actors.index.disk_index import FILE, DiskIndexDamaged
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.index.rows import crc_of
-from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.errors import Corrupt, ProtocolError
 from trilogue.actors.protocol.format.records import KEYED, RUN, SKIP, TRIM
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
@@ -89,11 +90,12 @@ class Traffic(Log):
     def check(self, index):
         assert [name for name, _ in index.names_between("", "\U0010ffff")] == sorted(self.next_n)
         assert index.trimmed("trimmed") == self.trims.get("trimmed", 0)
-        keys = sorted((session, key, fields) for session, own in self.known.items() for key, fields in own.items())
-        paged = []
-        while page := index.keys_after(paged[-1][:2] if paged else ("", ""), 25):
-            paged += [(session, key, [*known[:3]]) for session, key, known in page]
-        assert paged == keys
+        listed, place = {}, ("", 0)
+        while page := [*itertools.islice(index.keys.after(*place), 9)]:
+            listed |= {(session, key): [*known[:3]] for session, _, keys in page for key, known in keys.items()}
+            assert place < page[0][:2]
+            place = page[-1][:2]
+        assert listed == {(session, key): fields for session, own in self.known.items() for key, fields in own.items()}
         for session in self.next_n:
             self._check_state(index, session)
             assert [tuple(run) for run in index.runs(session, 0, LOTS, LOTS, self.read)] == self.runs[session]
@@ -114,7 +116,7 @@ class Traffic(Log):
             listed = {one: n for one, n in last_ns.items() if whole or one in self.senders[:2]}
             assert state[:3] == [self.heads[session], listed, whole]
             assert state[3] == {key: fields for key, fields in known.items() if state[4] or key in asked}
-        assert index.has_keys(session) == bool(known)
+        assert index.keys.exist(session) == bool(known)
 
 
 @pytest.mark.guarantee("G3", "G5")
@@ -136,6 +138,26 @@ def test_answers_match_the_records_in_memory_on_disk_after_merges_and_after_rest
             keeper = log.keeper(tmp_path)
     log.check(log.index(keeper))
     keeper.close()
+
+
+def test_small_frames_are_indexed_together_up_to_one_that_cannot_be_read():
+    log = Log([])
+    for seq in range(1, 401):
+        log.append([*frame_of_runs([("s", "ann")], seq), *[[TRIM, "s", seq, NOW_US]] * (seq % 100 == 0)])
+
+    def frame(index):
+        if index == 351:
+            raise Corrupt("a bad sector")
+        return log.frame(index)
+
+    keeper = log.keeper()
+    with cProfile.Profile() as profile, pytest.raises(Corrupt):
+        keeper.of(0).catch_up(len(log.frames), frame)
+    assert "RecentSessions.add" not in {getattr(one.code, "co_qualname", "") for one in profile.getstats()}
+    index = keeper.of(0)
+    assert (index.upto, index.recent.frame_crc, index.last_seq("s")) == (350, log.crc_at(0, 350), 349)
+    assert [change[:1] + change[2:] for change in index.take_changes()] == [(101, 1, 100), (201, 100, 200), (301, 200, 300)]
+    assert [run.first_seq for run in index.runs("s", 299, LOTS, LOTS, log.read)] == [*range(300, 350)]
 
 
 @pytest.mark.parametrize("seed", range(12))

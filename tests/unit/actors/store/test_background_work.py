@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from trilogue.actors.index import frame_batches
 from trilogue.actors.journal.control_records import Position
 from trilogue.actors.protocol.format.records import FLOOR
 from trilogue.actors.protocol.format.wire_messages import MessageType
@@ -59,6 +60,7 @@ def test_closed_segments_are_summarised_even_while_the_index_is_behind(tmp_path:
     store = Store(tmp_path)
     for k in range(200):
         store.append(run("s", 4 * k + 1))
+    monkeypatch.setattr(frame_batches, "BATCH_BYTES", 1)  # So each frame takes a tick of the clock.
     ticks = count()
     monkeypatch.setattr(reader_module, "monotonic", lambda: next(ticks) * SLICE_S / 8)
     monkeypatch.setattr(store.indexes, "_clock", reader_module.monotonic)

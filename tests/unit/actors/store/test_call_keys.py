@@ -40,7 +40,8 @@ def store(tmp_path):
 
 
 def check_keys(store):
-    _, _, [[_, _, _, keys, *_]], _ = store.indexes.of(0).states([(ACTOR, [], ["1"])], 10, 1 << 20)
+    asked = [str(seq) for seq in range(1, CALLS + 1)]
+    _, _, [[_, _, _, keys, *_]], _ = store.indexes.of(0).states([(ACTOR, [], asked)], 10, 1 << 20)
     assert sorted(map(int, keys)) == [*range(FINISHED + 1, CALLS + 1)]
 
 

@@ -424,7 +424,7 @@ class SyncClient:
         """Return the age in seconds of the oldest matching message after a cursor, or 0. See `Client.lag_s`."""
         return self._call(lambda: self._client.lag_s(pattern, cursor))
 
-    def sync(self, cursors: Mapping[str, int]) -> Iterator[Message]:
+    def sync(self, cursors: Mapping[str, int]) -> _Messages:
         """Return a blocking iterator over the missed messages of several sessions. See `Client.sync`."""
 
         async def sync() -> MissedMessages:
@@ -735,6 +735,16 @@ class _Messages(Iterator[Message]):
         del taken[0]  # A signal handler can raise right after a call such as `popleft()`, which would lose the message.
         return message
 
+    def batch(self, messages_max: int = WINDOW_MESSAGES) -> list[Message]:
+        """Wait for a message, then return up to `messages_max` buffered ones. Raises `StopIteration` at the end."""
+        messages_max = check_count("messages_max", messages_max, 1, SEQ_MAX)
+        taken = self._taken
+        while not taken or self._pid != ownership.pid:
+            if not self._client._call(self._fill):
+                raise StopIteration
+        messages, self._taken = [*islice(taken, messages_max)], deque(islice(taken, messages_max, None))
+        return messages
+
     def close(self) -> None:
         """Stop the iteration. Idempotent. Does nothing in a forked child, because the parent owns the iterator."""
 
@@ -772,16 +782,6 @@ class SyncSubscription(_Messages):
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         self.close()
-
-    def batch(self, messages_max: int = WINDOW_MESSAGES) -> list[Message]:
-        """See `Subscription.batch`. Raises `StopIteration` after `close`."""
-        messages_max = check_count("messages_max", messages_max, 1, SEQ_MAX)
-        taken = self._taken
-        while not taken or self._pid != ownership.pid:
-            if not self._client._call(self._fill):
-                raise StopIteration
-        messages, self._taken = [*islice(taken, messages_max)], deque(islice(taken, messages_max, None))
-        return messages
 
     def confirm(self, message: Message | HistoryTrimmed) -> None:
         """Confirm a message and wait until the cursor is on disk.

@@ -413,8 +413,8 @@ class MessageType(IntEnum):
     MOVER = 161
     # [id, [`Copy` …]] -> None: a target's SessionActor stores these in order (``copies``)
     COPY = 162
-    # [id, partition, upto, session, key, now_us] -> [[[session, key, seq, stored_at_us, digest] …], [session, key] or None]: a
-    # store lists the valid idempotency keys after this one, and where to continue. Only a trimmed message has its digest
+    # [id, partition, upto, session, at, now_us] -> [[[session, key, seq, stored_at_us, digest] …], [session, at] or None]: a
+    # store lists the valid idempotency keys after this place, and where to continue. Only a trimmed message has its digest
     KEYS = 163
 
     # ---------------------------------------------------------------- a command to the Supervisor

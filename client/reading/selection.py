@@ -55,8 +55,8 @@ def has_wildcards(text: str) -> bool:
 
 def check_texts(sessions: object) -> list[str]:
     """Return one name or pattern, or the distinct ones of several, as a list. Raises `InvalidSession` or `UsageError`."""
-    is_several = isinstance(sessions, Iterable) and not isinstance(sessions, str | bytes)
-    texts = [*dict.fromkeys(map(check_session, sessions if is_several else [sessions]))]  # type: ignore[arg-type]
+    given = sessions if isinstance(sessions, Iterable) and not isinstance(sessions, str | bytes) else [sessions]
+    texts = [*dict.fromkeys(map(check_session, given))]
     if not texts:
         raise UsageError("an empty list selects no session: give at least one name or pattern")
     return texts

@@ -180,7 +180,9 @@ class HandlerCall(CallServices):
             self._release()
         else:
             awaited = None if self._requests is None else self._requests.awaited
-            left = awaited and (awaited.take_acted_on(has_returned=True) or (), awaited.journal_end(self._room_bytes()))
+            left = None
+            if awaited is not None:
+                left = awaited.take_acted_on(has_returned=True) or (), awaited.journal_end(self._room_bytes())
             self._release()
             machine.end()
             self.outcome = self._result()

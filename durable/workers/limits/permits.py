@@ -156,7 +156,7 @@ class Permits:
         handler, cursor = effect.handled.handler, effect.commit.cursor
         if (runner := handler.runner) is None:
             capped = self._by_pattern.get(handler.pattern)
-            return effect, capped and Permit(capped, party.path, self._note_change)
+            return effect, None if capped is None else Permit(capped, party.path, self._note_change)
         if runner.concurrency is None:
             return effect, None
         if effect.timer:

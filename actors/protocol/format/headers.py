@@ -17,6 +17,7 @@ from itertools import chain
 from typing import Any, Final
 
 import msgpack
+import msgspec
 
 from trilogue.actors.protocol.errors import InvalidHeaders, ProtocolError
 from trilogue.actors.protocol.format.idempotency_keys import digest_of
@@ -32,7 +33,7 @@ CLIENT_HEADER: Final = "trilogue-id"
 _LONG_MAP: Final = b"\xdf"
 _DIGEST_MARK: Final = b"\0"  # No packed map begins with it.
 _TRACE_CONTEXT: Final = frozenset({"traceparent", "tracestate"})
-_pack_checked: Final = msgpack.Packer(autoreset=True).pack
+_pack_checked: Final = msgspec.msgpack.Encoder(enc_hook=str.__str__).encode  # Texts may have a subclass of `str`.
 
 Headers = Mapping[str, str]
 BatchHeaders = Headers | Sequence[Headers | None] | None

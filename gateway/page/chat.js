@@ -4,8 +4,9 @@
 import { me } from "./account.js"
 import { client, messages as storedMessages, serial, tolerate } from "./database.js"
 import { $, say } from "./dom.js"
-import { holdsReceipts, receiptsOf, seenByOthers, sendReceipt, unsentMessages } from "./receipts.js"
-import { announce, showActivity, showMessages } from "./view.js"
+import { noteJoined, wantsToJoin } from "./places.js"
+import { markShown, noteShown, seenByOthers, unsentMessages } from "./receipts.js"
+import { announce, lastSeqInView, showActivity, showMessages } from "./view.js"
 
 /**
  * @typedef {{ room: Room | null, from: number, to: number, messages: Message[], outbox: Entry[], isWhole: boolean }} Shown
@@ -24,7 +25,6 @@ const PAGE_MESSAGES = 50
 const SHOWN_MAX_MESSAGES = 200
 const LOAD_AHEAD_PX = 400
 const AT_END_PX = 40
-const RECEIPT_EVERY_MS = 1000
 
 const drafts = new Map()
 const below = () => $("scroller").scrollHeight - $("scroller").scrollTop - $("scroller").clientHeight
@@ -36,6 +36,7 @@ export let chat = null
 export function openChat(name) {
   if (name && name === chat?.name) return
   if (chat) {
+    markShown()
     drafts.set(chat.name, $("text").value)
     client.typing(chat.name, false)
     client.presence(chat.name, false)
@@ -55,17 +56,25 @@ export function openChat(name) {
 }
 
 /**
- * Joins a session that was opened by its name. Until the first list of rooms has arrived, it may be one of them.
+ * Joins a session that the member has asked for. Until the first list of rooms has arrived, it may be one of them.
  * @param {Chat} open
  */
 async function joinIfNeeded(open) {
   if (open.membership === "member" || client.state === "connecting") return
   const room = await client.room(open.name)
-  if (room && !room.joining) open.membership = "member"
+  if (room && !room.joining) noteJoined(open.name)
+  if (room ? !room.joining : open.membership === "unknown" && !wantsToJoin(open.name)) open.membership = "member"
   if (room || open.membership !== "unknown") return
   open.membership = "joining"
   await client.join(open.name)
   client.create(open.name).catch(tolerate)  // If this fails, the first message creates the session.
+}
+
+/** Joins the open session if the member has left it, as in another tab, because she would not see what she sends there. */
+export async function rejoin() {
+  if (!chat || await client.room(chat.name)) return
+  chat.membership = "joining"
+  await client.join(chat.name)
 }
 
 /**
@@ -80,7 +89,10 @@ async function readShown(open) {
   if (open.end !== null && (open.end < firstSeq || open.end > lastSeq)) open.end = null
   const to = open.end ?? lastSeq
   const from = Math.max(firstSeq, to - open.count + 1)
-  const messages = await storedMessages(open.name, from, to)
+  // The storage drops old messages to stay small, and fetches them again. Meanwhile those on the screen must not vanish.
+  const onScreen = open.shown?.messages.filter(({ seq }) => from <= seq && seq <= to) ?? []
+  const all = new Map([...onScreen, ...await storedMessages(open.name, from, to)].map(one => [one.seq, one]))
+  const messages = [...all.values()].sort((a, b) => a.seq - b.seq)
   const ids = new Set(messages.filter(({ sender }) => sender === me).map(({ id, value }) => id ?? value?.id))
   const outbox = to === lastSeq ? entries.filter(({ id }) => !ids.has(id)) : []
   return { room, from, to, messages, outbox, isWhole: messages.length > to - from }
@@ -92,7 +104,8 @@ export const render = serial(async () => {
   await joinIfNeeded(open).catch(error => complain(error.message))
   const shown = await readShown(open)
   const { room, messages } = shown
-  const seen = messages.some(({ sender }) => sender === me) ? await seenByOthers(open.name) : 0
+  const own = messages.filter(({ sender }) => sender === me)
+  const seen = own.length ? await seenByOthers(open.name, own) : 0
   if (open !== chat) return
   noteScrolling()
   open.shown = shown
@@ -105,23 +118,21 @@ export const render = serial(async () => {
   if (room && messages.length) open.newAfter ??= room.position || room.lastSeq - 1
   if (open.end === null) announce(messages.filter(({ seq, sender, edit }) => sender !== me && seq > (open.newAfter ?? 0) && !edit))
   loadMore()
-  if (room && isReading() && shown.to > room.position) markRead()
+  markRead()
 })
 
 /** Whether the member is looking at the newest messages of the open session. */
 export const isReading = () => chat?.end === null && Boolean(chat.shown?.isWhole) && !document.hidden
 
-const markRead = serial(async () => {
-  if (!chat?.shown || !isReading()) return
-  const { name, shown: { to, messages } } = chat
-  const room = await client.room(name)
-  if (!room || to <= room.position) return
-  const theirs = [...messages].reverse().find(({ sender }) => sender !== me)
-  if (theirs && theirs.seq > room.position) await sendReceipt(name, theirs.seq)
-  await client.read(name, to)
-  const side = await client.room(receiptsOf(name))
-  if (side && holdsReceipts(side)) await client.read(side.name)  // Then the gateway need not look at these receipts again.
-}, RECEIPT_EVERY_MS)
+/** Counts the messages as read up to the last one in view. */
+export function markRead() {
+  if (!chat?.shown?.room || document.hidden) return
+  const { name, shown: { room, to, messages } } = chat
+  if (to <= room.position) return
+  const upto = isReading() ? to : lastSeqInView()
+  const theirs = messages.filter(({ seq, sender }) => sender !== me && seq <= upto).at(-1)
+  if (upto > room.position) noteShown(name, upto, theirs?.seq ?? 0)
+}
 
 /**
  * @param {Chat} open
@@ -196,8 +207,8 @@ export function complain(problem) {
   say("problem", problem)
 }
 
-/** Tries the open session again, which a new token may allow. */
+/** Tries the open session again, for a new token or another server. */
 export function startOver() {
-  if (chat) Object.assign(chat, { membership: "unknown", problem: "" })
+  if (chat) Object.assign(chat, { membership: "unknown", problem: "", shown: null })
   render()
 }

@@ -6,7 +6,7 @@ import { connect, TrilogueError } from "./trilogue.js"
 /** @type {import("./trilogue.js").Client} */
 export let client
 
-const url = new URL(".", import.meta.url)
+export const url = new URL(".", import.meta.url)
 
 export async function open() {
   client = await connect({ url, member: me, getToken: savedToken })
@@ -41,6 +41,18 @@ export const messages = async (name, from, to) =>
  */
 export function tolerate(error) {
   if (!(error instanceof TrilogueError)) reportError(error)
+}
+
+/**
+ * Runs `work` once, when the client next gets online.
+ * @param {() => void} work
+ */
+export function onceOnline(work) {
+  const stop = client.on("state", state => {
+    if (state !== "online") return
+    stop()
+    work()
+  })
 }
 
 /**

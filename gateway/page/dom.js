@@ -1,8 +1,9 @@
 // Small tools for the page's elements. Text from other members is only ever inserted as text nodes.
 
 /**
- * @typedef {{ "sign-in": HTMLDialogElement, edit: HTMLDialogElement, join: HTMLFormElement, "join-name": HTMLInputElement,
- *   "sign-in-text": HTMLInputElement, text: HTMLTextAreaElement, "edit-text": HTMLTextAreaElement }} Controls
+ * @typedef {{ "sign-in": HTMLDialogElement, edit: HTMLDialogElement, question: HTMLDialogElement, join: HTMLFormElement,
+ *   "join-name": HTMLInputElement, "sign-in-text": HTMLInputElement, text: HTMLTextAreaElement,
+ *   "edit-text": HTMLTextAreaElement }} Controls
  * @typedef {Node | string | false | 0 | null | undefined} Child
  */
 
@@ -35,6 +36,22 @@ export function onSubmit(id, work) {
     event.preventDefault()
     work()
   }
+}
+
+/**
+ * Asks before a step that cannot be undone, and resolves to whether the member has chosen `action`.
+ * @param {string} title @param {string} text @param {string} action
+ * @returns {Promise<boolean>}
+ */
+export function confirmed(title, text, action) {
+  say("question-title", title)
+  say("question-text", text)
+  say("question-yes", action)
+  $("question-yes").onclick = () => $("question").close("yes")
+  $("question-no").onclick = () => $("question").close()
+  $("question").returnValue = ""
+  $("question").showModal()
+  return new Promise(resolve => $("question").onclose = () => resolve($("question").returnValue === "yes"))
 }
 
 /**

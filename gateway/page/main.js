@@ -1,11 +1,16 @@
 // Starts the page, and connects its controls to the client: the list of sessions, writing and editing.
 
 /** @import { Message } from "./trilogue.js" */
-import { account, askForToken, isOwners, me, renewIfNeeded, savedToken, signOut, takeToken } from "./account.js"
-import { chat, complain, goToNewest, isReading, keepAtEnd, loadMore, noteScrolling, openChat, render, startOver } from "./chat.js"
-import { client, open, serial, tolerate } from "./database.js"
-import { $, fragment, linkTo, onSubmit, say } from "./dom.js"
-import { holdsReceipts, isForReceipts, leaveReceipts, receiptsOf, unsentMessages } from "./receipts.js"
+import { account, askForToken, isOwners, me, renewIfNeeded, savedToken, takeToken } from "./account.js"
+import {
+  chat, complain, goToNewest, isReading, keepAtEnd, loadMore, markRead, noteScrolling, openChat, rejoin, render, startOver,
+} from "./chat.js"
+import { client, onceOnline, open, serial, tolerate } from "./database.js"
+import { $, confirmed, onSubmit, say } from "./dom.js"
+import { askAndSignOut, eraseSignedOut, leaveIfSignedOut } from "./leaving.js"
+import { currentName, forgetPlace, goTo, linkedName } from "./places.js"
+import { holdsReceipts, isForReceipts, leaveReceipts, markShown, receiptsOf, resetReceipts, unsentMessages } from "./receipts.js"
+import { checkName } from "./trilogue/arguments.js"
 import { showActivity, showSessions, suggest, textOf } from "./view.js"
 
 const SUGGESTED_MAX_SESSIONS = 40
@@ -35,26 +40,73 @@ const findSessions = serial(async () => {
   suggest(sessions.filter(({ session }) => !isForReceipts(session)))
 })
 
-function followLink() {
-  openChat(fragment().get("session"))
+/** @param {string | null} name @param {{ joins?: boolean }} [options] */
+function show(name, options) {
+  let problem = ""
+  try {
+    if (name !== null) checkName(name, "A session's name")
+  } catch (error) {
+    problem = `${/** @type {Error} */ (error).message}.`
+  }
+  say("join-problem", problem)
+  goTo(problem ? null : name, options)
+  const wasOpen = chat?.name === name
+  followHistory()
+  if (wasOpen && options?.joins) startOver()
+  return !problem
+}
+
+function followHistory() {
+  leaveIfSignedOut()  // The browser may have cleared its storage.
+  openChat(currentName())
   renderSessions()
+}
+
+function followAddress() {
+  const name = linkedName()
+  if (name === null) followHistory()
+  else show(name || null, { joins: true })
+}
+
+/**
+ * Follows a link without putting it into the address, unless it is for another tab.
+ * @param {MouseEvent} event
+ */
+function onLinkClick(event) {
+  const link = /** @type {Element} */ (event.target).closest("a")
+  if (!link || event.ctrlKey || event.metaKey || event.shiftKey || event.altKey) return
+  event.preventDefault()
+  show(new URLSearchParams(link.hash.slice(1)).get("session"))
+}
+
+function join() {
+  const name = $("join-name").value.trim()
+  if (!name) say("join-problem", "Type the name of a session.")
+  else if (show(name, { joins: true })) $("join").reset()
 }
 
 async function leave() {
   if (!chat) return
   const { name } = chat
   try {
+    await markShown()  // Afterwards, a read position would join the session again.
     await client.leave(name)
-    location.hash = ""
+    if (chat?.name === name) show(null)
+    forgetPlace(name)
     await leaveReceipts(name)
   } catch (error) {
-    complain(/** @type {Error} */ (error).message)
+    showFailure(/** @type {Error} */ (error))
   }
 }
 
-async function leavePage() {
-  signOut()
-  await client.close({ forget: true }).finally(() => location.reload())
+/**
+ * Shows why a request has failed. A lost connection is no longer mentioned once it is back.
+ * @param {Error & { type?: string }} error @param {"problem" | "edit-problem"} id
+ */
+function showFailure({ message, type }, id = "problem", isOverOnceOnline = type === "offline") {
+  const tell = (/** @type {string} */ text) => id === "problem" ? complain(text) : say(id, text)
+  tell(message)
+  if (isOverOnceOnline) onceOnline(() => $(id).textContent === message && tell(""))
 }
 
 // Writing
@@ -69,6 +121,7 @@ async function write() {
     // A message that waits must not bring back a session that is deleted meanwhile.
     const saved = client.send(chat.name, { text }, { create: !room || room.firstSeq > room.lastSeq })
     goToNewest()
+    rejoin().catch(tolerate)
     await saved
   } catch (error) {
     $("text").value = text + $("text").value
@@ -81,9 +134,15 @@ function edit(message) {
   const { room, seq, value } = message
   const otherFields = typeof value?.text === "string" ? value : {}
   const finish = (/** @type {Promise<void>} */ request) =>
-    request.then(() => $("edit").close(), error => say("edit-problem", error.message))
-  onSubmit("edit", () => finish(client.edit(room, seq, { ...otherFields, text: $("edit-text").value })))
-  $("erase").onclick = () => finish(client.erase(room, seq))
+    request.then(() => $("edit").close(), error => showFailure(error, "edit-problem"))
+  onSubmit("edit", () => {
+    const text = $("edit-text").value.trim()
+    if (text) finish(client.edit(room, seq, { ...otherFields, text }))
+    else say("edit-problem", "A message needs some text. To remove it, choose Erase for all.")
+  })
+  $("erase").onclick = async () => {
+    if (await confirmed("Erase this message?", "Nobody can read it afterwards.", "Erase")) await finish(client.erase(room, seq))
+  }
   $("edit-cancel").onclick = () => $("edit").close()
   $("edit-text").value = textOf(message)
   say("edit-problem", "")
@@ -107,7 +166,7 @@ function onMessageClick({ target }) {
   if (message) edit(message)
   if (!entry) return
   const done = target.value === "discard" ? client.discard(entry.id) : tryAgain(entry)
-  done.catch(error => complain(error.message))
+  done.catch(showFailure)
   $("text").focus()
 }
 
@@ -148,15 +207,9 @@ function showState() {
  * Shows a failure in the background. One that concerns no room is over once the client is online again.
  * @param {Error & { room?: string, status?: number }} error
  */
-function showError({ message, room, status }) {
-  if (status === 401 || (room !== undefined && room !== chat?.name)) return
-  complain(message)
-  if (room !== undefined) return
-  const stop = client.on("state", state => {
-    if (state !== "online") return
-    if (chat?.problem === message) complain("")
-    stop()
-  })
+function showError(error) {
+  const { room, status } = error
+  if (status !== 401 && (room === undefined || room === chat?.name)) showFailure(error, "problem", room === undefined)
 }
 
 function listenToClient() {
@@ -166,21 +219,24 @@ function listenToClient() {
     if (chat && (rooms.includes(chat.name) || rooms.includes(receiptsOf(chat.name)))) render()
   })
   client.on("activity", ({ room }) => room === chat?.name && showActivity(client.activity(room)))
-  client.on("reset", startOver)
+  client.on("reset", () => {
+    resetReceipts()
+    if (chat?.shown?.room) goTo(chat.name, { joins: true })  // The server may have lost the join.
+    startOver()
+  })
   client.on("error", showError)
   account.addEventListener("token", startOver)
-  account.addEventListener("signout", leavePage)
+  account.addEventListener("signout", leaveIfSignedOut)
+  addEventListener("pageshow", leaveIfSignedOut)  // A page that the browser has kept for Back gets no other event.
 }
 
 function listenToControls() {
   onSubmit("write", write)
-  onSubmit("join", () => {
-    location.hash = linkTo($("join-name").value.trim())
-    $("join").reset()
-  })
+  onSubmit("join", join)
+  $("sessions").onclick = $("back").onclick = onLinkClick
   $("join-name").onfocus = $("join-name").oninput = findSessions
   $("leave").onclick = leave
-  $("sign-out").onclick = leavePage
+  $("sign-out").onclick = serial(askAndSignOut)
   $("newest").onclick = goToNewest
   $("messages").onclick = onMessageClick
   $("text").onkeydown = $("edit-text").onkeydown = onTextKey
@@ -188,9 +244,12 @@ function listenToControls() {
   $("scroller").onkeydown = onMessageKey
   $("scroller").addEventListener("scroll", noteScrolling)
   $("scroller").addEventListener("scroll", loadMore)
+  $("scroller").addEventListener("scroll", markRead)
   new ResizeObserver(keepAtEnd).observe($("scroller"))
   document.addEventListener("visibilitychange", render)
-  addEventListener("hashchange", () => takeToken().then(followLink))
+  document.addEventListener("visibilitychange", markShown)
+  addEventListener("hashchange", () => takeToken().then(followAddress))
+  addEventListener("popstate", () => linkedName() === null && followHistory())
 }
 
 function start() {
@@ -198,9 +257,10 @@ function start() {
   listenToClient()
   listenToControls()
   showState()
-  followLink()
+  followAddress()
 }
 
+await eraseSignedOut()
 await takeToken()  // This may reload the page, and WebKit would then never finish installing the worker.
 navigator.serviceWorker?.register("sw.js").then(worker => worker.active?.postMessage("refresh"), () => {})
 if (me) await open().then(start, error => say("connection", `This browser cannot save messages. ${error.message}`))

@@ -1,7 +1,10 @@
 // Caches the files of the page and of the client library, so that the page opens offline. A new version appears on the second visit.
 
 const worker = /** @type {ServiceWorkerGlobalScope} */ (/** @type {unknown} */ (self))
-const FILES = ["./", "style.css", "icon.svg", "main.js", "account.js", "chat.js", "database.js", "dom.js", "receipts.js", "view.js"]
+const FILES = [
+  "./", "style.css", "icon.svg", "main.js", "account.js", "chat.js", "database.js", "dom.js", "leaving.js", "places.js",
+  "receipts.js", "view.js",
+]
 const CACHE = `trilogue ${worker.registration.scope}`
 // A browser has six connections to a host. Without a deadline, a download over silent ones would keep them from the client.
 const DOWNLOAD_MAX_MS = 15_000

@@ -76,7 +76,7 @@ export function showSessions(rooms, outbox, open) {
   }))
   const total = rooms.reduce((sum, room) => sum + room.unread, 0)
   const more = rooms.some(room => room.unreadCapped) ? "+" : ""
-  document.title = `${total ? `(${total}${more}) ` : ""}${open ? `${open} · ` : ""}trilogue`
+  document.title = `${total ? `(${total}${more}) ` : ""}trilogue`  // The history keeps titles, so this names no session.
 }
 
 /** @param {{ session: string, at: number | null }[]} sessions */
@@ -149,6 +149,13 @@ export function showMessages(messages, outbox, seen) {
   const was = anchor ? bottom(anchor) : 0
   drawMessages(rows)
   if (anchor?.isConnected && bottom(anchor) !== was) $("scroller").scrollTop += bottom(anchor) - was
+}
+
+/** Returns the seq of the last message that begins above the lower edge of the view, or 0. */
+export function lastSeqInView() {
+  const edge = $("scroller").getBoundingClientRect().bottom
+  const stored = [...$("messages").querySelectorAll("li:is(.stored, .read)")].reverse()
+  return Number(stored.find(item => item.getBoundingClientRect().top < edge)?.getAttribute("data-key") ?? 0)
 }
 
 /** @type {(rows: { key: number, text: string }[]) => void} */

@@ -32,6 +32,7 @@ ALL_IN_INDEXED_DB = """async () => {
   for (const { name } of await indexedDB.databases()) {
     const db = await result(indexedDB.open(name))
     for (const store of db.objectStoreNames) all.push(await result(db.transaction(store).objectStore(store).getAll()))
+    db.close()
   }
   return JSON.stringify(all)
 }"""
@@ -175,6 +176,21 @@ def shows(page: Page, texts: list[str], states: list[str] | None = None) -> None
 
 def press(page: Page, button: str) -> None:
     page.get_by_role("button", name=button).last.click()
+
+
+def sign_in(page: Page, token: str) -> None:
+    page.get_by_label("Paste your token").fill(token)
+    press(page, "Continue")
+
+
+def join(page: Page, name: str) -> None:
+    page.get_by_label("Session to join").fill(name)
+    press(page, "Join")
+
+
+def erase(page: Page) -> None:
+    press(page, "Erase for all")
+    page.get_by_role("alertdialog").get_by_role("button", name="Erase").click()
 
 
 # ---------------------------------------------------------------------- a bad network
@@ -490,32 +506,185 @@ def test_messages_wait_for_a_new_token_when_the_old_one_has_expired(device: Devi
     page.evaluate(expire, token_of(device.member, valid_s=-1))
     page.reload()
     device.go_online()
-    page.get_by_label("Paste your token").fill(token_of(device.member))
-    press(page, "Continue")
+    sign_in(page, token_of(device.member))
     shows(page, ["patient"], ["stored"])
     assert room.texts() == ["patient"]
 
 
-def test_a_member_sees_no_data_of_the_previous_member_who_used_the_browser(device: Device, room: Room) -> None:
-    write(page := device.signed_in(write=[]), "private")
-    shows(page, ["private"], ["not sent"])
-    with page.expect_event("load"):
-        press(page, "Sign out")
-    page.get_by_label("Paste your token").fill(token_of("somebody else"))
-    press(page, "Continue")
+def test_a_message_sent_after_a_leave_in_another_tab_is_shown(device: Device, room: Room) -> None:
+    tabs = [device.signed_in(), device.tab()]
+    expect(tabs[1].locator("#top")).not_to_be_empty()
+    press(tabs[0], "Leave")
+    expect(tabs[1].locator("#problem")).to_have_text("You are no longer in this session.")
+    write(tabs[1], "back again")
+    shows(tabs[1], ["back again"], ["stored"])
+    expect(tabs[1].locator("#problem")).to_be_empty()
+
+
+def test_going_back_after_a_leave_does_not_join_again(device: Device, room: Room) -> None:
+    room.post("before")
+    shows(page := device.signed_in(), ["before"])
+    press(page, "Leave")
+    expect(page.locator("#sessions li")).to_have_count(0)
+    expect(page.locator("#chat")).to_be_hidden()
+    page.go_back()
+    join(page, other := f"other {room.name}")
+    write(page, "elsewhere")
+    shows(page, ["elsewhere"], ["stored"])
+    expect(page.locator("#sessions .name")).to_have_text([other])
+
+
+@pytest.mark.parametrize("name", ["..", ".", "  "])
+def test_an_impossible_name_is_refused_and_the_page_goes_on(device: Device, room: Room, name: str) -> None:
+    join(page := device.signed_in(), name)
+    expect(page.get_by_role("navigation").get_by_role("alert")).to_contain_text("name")
+    page.goto(device.address(session=name.strip() or ".."))
+    page.get_by_role("link", name=room.name).click()
+    write(page, "still works")
+    shows(page, ["still works"], ["stored"])
+
+
+def test_a_session_of_plain_text_says_why_it_refuses_a_message(device: Device, gateway: LocalGateway) -> None:
+    with gateway.http(token_of("operator")) as http:
+        http.put("stream/plain", headers={"content-type": "text/plain"}).raise_for_status()
+    join(page := device.signed_in(), "plain")
+    write(page, "hello")
+    expect(page.locator(".why")).to_contain_text("takes only messages with the Content-Type text/plain")
+
+
+def test_an_edit_needs_text_and_an_erasure_needs_consent(device: Device, room: Room) -> None:
+    write(page := device.signed_in(), "keep me")
+    press(page, "Edit or erase")
+    page.get_by_label("New text").fill("  ")
+    press(page, "Save")
+    expect(page.locator("#edit-problem")).to_contain_text("needs some text")
+    press(page, "Erase for all")
+    page.get_by_role("alertdialog").get_by_role("button", name="Cancel").click()
+    assert room.texts() == ["keep me"]
+    erase(page)
+    shows(page, ["This message was erased."])
+
+
+def test_a_lost_connection_is_mentioned_only_while_it_lasts(device: Device, room: Room) -> None:
+    write(page := device.signed_in(), "one")
+    shows(page, ["one"], ["stored"])
+    device.go_offline()
+    expect(page.get_by_role("status")).to_contain_text("No connection")
+    press(page, "Leave")
+    press(page, "Edit or erase")
+    press(page, "Save")
+    for problem in (problems := [page.locator("#problem"), page.locator("#edit-problem")]):
+        expect(problem).to_contain_text("no connection")
+    device.go_online()
+    for problem in problems:
+        expect(problem).to_be_empty()
+
+
+def test_the_sign_in_tells_a_wrong_token_from_a_lost_connection(device: Device) -> None:
+    sign_in(page := device.tab(), "令牌")
+    expect(page.locator("#sign-in-problem")).to_contain_text("not a token")
+    page.wait_for_function("() => navigator.serviceWorker.controller")
+    device.go_offline()
+    sign_in(page, token_of(device.member))
+    expect(page.locator("#sign-in-problem")).to_contain_text("no connection")
+    device.go_online()
+    expect(page.locator("#me")).to_have_text(device.member)
+
+
+# ---------------------------------------------------------------------- signing out
+
+
+def traces_in(page: Page, *words: str) -> list[str]:
+    """Return those of the words that a tab has in its storages, its history or its document, also if they are encoded."""
+    entries = page.context.new_cdp_session(page).send("Page.getNavigationHistory")["entries"]
+    storages = page.evaluate("async () => JSON.stringify([localStorage, sessionStorage, await indexedDB.databases()])")
+    places = [storages, page.evaluate(ALL_IN_INDEXED_DB), page.content(), *(one["url"] + one["title"] for one in entries)]
+    return [word for word in words if any(word in place for place in places)]
+
+
+def test_the_next_member_finds_nothing_of_the_last_one(
+    new_device: Callable[..., Device], room: Room, client: SyncClient
+) -> None:
+    """On a phone, the list is a further entry in the history."""
+    device = new_device(viewport={"width": 390, "height": 780})
+    write(page := device.signed_in(), "private")
+    shows(page, ["private"], ["stored"])
+    for link in ("All sessions", room.name, "All sessions"):
+        page.get_by_role("link", name=link).click()
+    page.go_back()
+    page.reload()
+    shows(page, ["private"])
+    page.go_forward()
+    press(page, "Sign out")
+    expect(page.get_by_label("Paste your token")).to_be_visible()
+    assert traces_in(page, room.name[-8:], device.member[-8:], "private") == []
+    sign_in(page, token_of(other := f"next {device.member}"))
+    expect(page.get_by_role("status")).to_have_text("Connected")
+    page.go_back()
+    join(page, own := f"own {room.name}")
     write(page, "hello")
     shows(page, ["hello"], ["stored"])
+    assert room.name not in numbers_of(client.unread_counts(other, read=[Prefix("")]))
+    expect(page.locator("#sessions .name")).to_have_text([own])
 
 
 def test_signing_out_ends_all_tabs_and_deletes_the_received_messages(device: Device, room: Room) -> None:
+    """That includes a tab that shows another page at that moment."""
     room.post("confidential")
-    tabs = [device.signed_in(), device.tab()]
-    shows(tabs[1], ["confidential"])
+    tabs = [device.signed_in(), device.tab(), device.tab()]
+    for tab in tabs:
+        shows(tab, ["confidential"])
+    tabs[2].goto("about:blank")
     press(tabs[1], "Sign out")
+    expect(tabs[1].get_by_label("Paste your token")).to_be_visible()
+    tabs[2].go_back()
     for tab in tabs:
         expect(tab.get_by_label("Paste your token")).to_be_visible()
-    assert "confidential" not in tabs[0].evaluate(ALL_IN_INDEXED_DB)
+    assert [traces_in(tab, room.name[-8:], device.member[-8:], "confidential") for tab in tabs] == [[]] * 3
     assert tabs[0].evaluate("localStorage.length") == 0
+
+
+def test_a_sign_out_does_not_turn_the_tab_into_another_member(device: Device) -> None:
+    page = device.signed_in()
+    expect((other := device.tab(token=token_of("second"))).locator("#me")).to_have_text("second")
+    other.close()
+    with page.expect_event("load"):
+        press(page, "Sign out")
+    expect(page.get_by_label("Paste your token")).to_be_visible()
+    page.reload()
+    expect(page.get_by_label("Paste your token")).to_be_visible()
+
+
+def test_a_sign_out_asks_about_unsent_messages_and_then_deletes_them(device: Device, room: Room) -> None:
+    page = device.signed_in()
+    device.go_offline()
+    write(page, "unsent", "also unsent")
+    shows(page, ["unsent", "also unsent"], ["waiting"] * 2)
+    press(page, "Sign out")
+    expect(page.get_by_role("alertdialog")).to_contain_text("2 messages are not sent")
+    page.keyboard.press("Escape")
+    page.reload()
+    shows(page, ["unsent", "also unsent"], ["waiting"] * 2)
+    press(page, "Sign out")
+    press(page, "Discard and sign out")
+    expect(page.get_by_label("Paste your token")).to_be_visible()
+    assert traces_in(page, room.name[-8:], device.member[-8:], "also unsent") == []
+
+
+def test_a_sign_out_elsewhere_is_completed_at_the_next_visit_and_spares_unsent_messages(device: Device, room: Room) -> None:
+    """The console only removes the token, and asks nothing."""
+    room.post("confidential")
+    shows(page := device.signed_in(), ["confidential"])
+    device.go_offline()
+    write(page, "unsent")
+    shows(page, ["confidential", "unsent"], ["waiting"])
+    page.evaluate("Object.keys(localStorage).filter(key => key.includes('token')).forEach(key => delete localStorage[key])")
+    page.reload()
+    expect(page.get_by_label("Paste your token")).to_be_visible()
+    assert traces_in(page, "confidential") == []
+    device.go_online()
+    sign_in(page, token_of(device.member))
+    eventually(lambda: page.wait_for_timeout(1) or room.texts() == ["confidential", "unsent"], DEADLINE_S, "it is sent")
 
 
 # ---------------------------------------------------------------------- reading
@@ -565,6 +734,80 @@ def test_sender_sees_its_messages_marked_as_read_once_the_recipient_has_opened_t
     assert numbers_of(client.unread_counts(phone.member, read=[Prefix("")])) == {}
 
 
+@pytest.mark.parametrize("way_out", ["another session", "closing the tab", "Leave", "Sign out"])
+def test_messages_that_were_shown_for_a_moment_count_as_read(
+    device: Device, room: Room, client: SyncClient, way_out: str
+) -> None:
+    """The page's timers stand still, so that no pause between two marks can end."""
+    device.context.clock.install()
+    page, position = device.signed_in(), """async name => (await (await import("./database.js")).client.room(name)).position"""
+    expect(page.get_by_role("status")).to_have_text("Connected")
+    page.clock.pause_at(page.evaluate("Date.now()") / 1000 + 3)
+    for count in (1, 2):
+        room.post(str(count))
+        shows(page, ["1", "2"][:count])
+    if way_out == "closing the tab":
+        eventually(lambda: page.evaluate(position, room.name) == 2, DEADLINE_S, "the position is saved")
+        page.close()
+        page = device.tab(session="")
+    elif way_out == "another session":
+        join(page, f"other {room.name}")
+    else:
+        press(page, way_out)
+    page.clock.resume()
+
+    def is_read() -> bool:
+        page.wait_for_timeout(1)
+        receipts = [json.loads(one.body)["seen"] for one in client.history(f"{room.name}/seen")]
+        return 2 in receipts and not numbers_of(client.unread_counts(device.member, read=[Prefix("")])).get(room.name)
+
+    eventually(is_read, DEADLINE_S, "both are read")
+
+
+def test_messages_that_are_scrolled_into_view_count_as_read(device: Device, room: Room) -> None:
+    room.post(*map(str, range(1, 51)))
+    shows(page := device.signed_in(), [*map(str, range(1, 51))])
+    (scroller := page.get_by_role("region", name="Messages")).evaluate("scroller => scroller.scrollTop = 500")
+    expect(page.get_by_role("button", name="Go to the newest")).to_be_visible()
+    room.post(*map(str, range(51, 151)))
+    expect(link := page.get_by_role("link", name=room.name)).to_contain_text("100 unread")
+    scroller.evaluate("scroller => scroller.scrollTop = 10 ** 6")
+    page.get_by_text("70", exact=True).evaluate("text => text.scrollIntoView({ block: 'end' })")
+    expect(link).to_contain_text("80 unread")
+
+
+def test_read_does_not_go_back_behind_later_receipts(device: Device, room: Room, client: SyncClient) -> None:
+    """The later ones are the author's own, and those of a member who is behind."""
+    write(page := device.signed_in(), "one", "two")
+    shows(page, ["one", "two"], ["stored"] * 2)
+    client.send(f"{room.name}/seen", b'{"seen": 2}', sender="carol")
+    shows(page, ["one", "two"], ["read"] * 2)
+    for sender in [device.member] * 60 + ["dave"] * 60:
+        client.post(f"{room.name}/seen", b'{"seen": 1}', sender=sender)
+    client.flush()
+    last_seq = """async name => (await (await import("./database.js")).client.room(name)).lastSeq"""
+    eventually(lambda: page.evaluate(last_seq, f"{room.name}/seen") == 121, DEADLINE_S, "the receipts arrive")
+    room.post("three")
+    shows(page, ["one", "two", "three"], ["read"] * 2)
+    page.reload()
+    shows(page, ["one", "two", "three"], ["read"] * 2)
+
+
+def test_the_view_stays_while_the_storage_drops_the_messages_in_it(device: Device, room: Room) -> None:
+    room.post(*map(str, range(1, 701)))
+    page = device.signed_in()
+    (read := page.get_by_text("660", exact=True)).evaluate("text => text.scrollIntoView({ block: 'center' })")
+    expect(page.locator("#messages .text").first).to_have_text("601")
+    top = read.evaluate("text => (window.kept = text).getBoundingClientRect().top")
+    room.post(*map(str, range(701, 2011)))
+    expect(page.locator("#sessions .preview")).to_have_text("carol: 2010")
+    is_back = (
+        """async name => (await (await import("./database.js")).client.messages(name, { before: 701, limit: 100 })).length"""
+    )
+    assert page.evaluate(is_back, room.name) == 100
+    assert page.evaluate("kept.isConnected && kept.getBoundingClientRect().top") == pytest.approx(top, abs=1)
+
+
 @pytest.mark.long
 def test_edits_reach_online_members_and_members_who_were_offline(new_device: Callable[..., Device], room: Room) -> None:
     devices = [new_device() for _ in range(3)]
@@ -575,7 +818,7 @@ def test_edits_reach_online_members_and_members_who_were_offline(new_device: Cal
         assert "my password" in page.evaluate(ALL_IN_INDEXED_DB)
     devices[2].go_offline()
     press(sender, "Edit or erase")
-    press(sender, "Erase for all")
+    erase(sender)
     shows(sender, ["tae?", "This message was erased."])
     press(sender, "Edit or erase")
     sender.get_by_label("New text").fill("tea?")

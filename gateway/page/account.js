@@ -74,7 +74,7 @@ async function signIn(text, wanted, isRetry = false) {
   try {
     let token = new URLSearchParams(text.split("#")[1]).get("token") ?? text
     // `fetch` would refuse such a header in the same way as it reports a lost connection.
-    if (!/^[!-~]+$/.test(token)) throw new Error("This is not a token, which has no spaces and only ASCII characters.")
+    if (!/^[!-~]+$/.test(token)) throw new Error("This is not a token. A token has only ASCII characters, and no spaces.")
     if (claimsOf(token).sub === OWNER) wanted ||= me  // A new link keeps the member, whose messages may be waiting.
     if (wanted && isOwners(token)) token = await tokenFor(wanted, token)
     const { name } = await ask("GET", "v1/me", token)

@@ -265,6 +265,7 @@ await takeToken()  // This may reload the page, and WebKit would then never fini
 navigator.serviceWorker?.register("sw.js").then(worker => worker.active?.postMessage("refresh"), () => {})
 if (me) await open().then(start, error => say("connection", `This browser cannot save messages. ${error.message}`))
 else {
+  say("connection", CONNECTION_WORDS.closed)
   addEventListener("hashchange", takeToken)
   askForToken()
 }

@@ -176,7 +176,8 @@ class Connection(asyncio.BufferedProtocol):
         """Send a wire frame that `pack` has serialized."""
         self._writer.write(packed)
 
-    def _send_soon(self, packed: bytes) -> None:
+    def send_soon(self, packed: bytes) -> None:
+        """Like `send_packed`, in one write with the others of this loop iteration."""
         if not self._writer.batch:
             self._loop.call_soon(self._writer.flush)
         self._writer.add_to_batch(packed)
@@ -188,7 +189,7 @@ class Connection(asyncio.BufferedProtocol):
 
     def reply_owed(self, request_id: int, value: Any) -> None:
         """Send a response that `owes` has counted. It shares one write with those that the same event completes."""
-        send = self._send_soon if self._reader.owed > 1 else self._writer.write
+        send = self.send_soon if self._reader.owed > 1 else self._writer.write
         send(pack_large([REPLY, request_id, 0, value]))
 
     def reply_packed(self, request_id: int, *parts: bytes) -> None:
@@ -249,7 +250,7 @@ class Connection(asyncio.BufferedProtocol):
         if urgent or requests.is_alone:
             self._writer.write(packed)
         else:
-            self._send_soon(packed)
+            self.send_soon(packed)
         return request_id, future
 
     def _on_reply(self, message: list[Any]) -> None:

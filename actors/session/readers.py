@@ -240,7 +240,7 @@ class Readers:
             else:
                 connection.send([MessageType.CHANGED, number, session])
 
-    def _run(self, effects: Iterable[Effect]) -> None:
+    def _run(self, effects: Iterable[Effect], *, is_one_of_many: bool = False) -> None:
         packed = b""
         packed_runs = None  # the runs that `packed` holds, if other readers can share it (rule 3)
         for effect in effects:
@@ -250,7 +250,8 @@ class Readers:
                 if effect.runs is not packed_runs:
                     packed = pack_item(effect.runs)
                     packed_runs = effect.runs
-                connection.send_packed(pack_items(_DELIVER, pack_item(effect.subscriptions), packed))
+                send = connection.send_soon if is_one_of_many else connection.send_packed
+                send(pack_items(_DELIVER, pack_item(effect.subscriptions), packed))
                 self._partition.counts.messages_out += len(effect.subscriptions) * message_count(effect.runs)
                 if not connection.writable and connection not in self._draining:
                     self._draining.add(connection)
@@ -348,7 +349,8 @@ class Readers:
                 if isinstance(raw, int):
                     self._run(self._subscriptions.handle(PageTrimmedEvent(session, after, raw)))
                 else:
-                    self._run(self._subscriptions.handle(PageReadEvent(session, after, [*map(run_of, raw)], head)))
+                    effects = self._subscriptions.handle(PageReadEvent(session, after, [*map(run_of, raw)], head))
+                    self._run(effects, is_one_of_many=len(pages) > 1)
 
         if pages:
             await self._partition.load([page.session for page in pages], loaded)

@@ -7,9 +7,12 @@ from typing import Final
 import msgspec
 
 from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.actors.protocol.format.records import RUN, SHORT_RUN_MESSAGES_MAX, messages_of, run_of
+from trilogue.actors.protocol.format.records import RUN, messages_of, run_of
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS
 from trilogue.actors.protocol.messages import Message, MessageWithHeaders
+
+SHORT_RUN_MESSAGES_MAX: Final = 8
+"""Up to this length, a loop expands a run faster than `messages_of`. With many sessions or senders, most runs are short."""
 
 
 class _Run(msgspec.Struct, array_like=True, gc=False):

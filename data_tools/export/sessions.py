@@ -162,7 +162,8 @@ async def _earlier(
     """Yield what the earlier survey says about the wanted sessions."""
     for path in manifest.session_files:
         page = await asyncio.to_thread(read_session_page, target, path)
-        for item in (*page.sessions, *page.edits):
+        items: list[Described] = [*page.sessions, *page.edits]
+        for item in items:
             if is_wanted(item[0]):
                 yield item
 

@@ -174,9 +174,8 @@ class Copier:
                 done[session] = max(done[session], described.first_seq - 1)
         self._database.executemany("INSERT OR IGNORE INTO sessions (name, done) VALUES (?, ?)", done.items())
         self.present += sum(max(0, min(last, done[session]) + 1 - first) for session, first, last in ranges)
-        edited = {
-            (session, seq) for session, first, last in ranges for seq in self._descriptions.replaced(session, first, last)
-        }
+        searched = ranges if self._descriptions.has_edits else ()
+        edited = {(one[0], seq) for one in searched for seq in self._descriptions.replaced(*one)}
         after = {session: done[session] for session, _, last in ranges if last > done[session]}
         for session, seq in edited:
             after[session] = min(after.get(session, seq), seq - 1)

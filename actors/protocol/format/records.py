@@ -87,8 +87,6 @@ BODIES: Final = 7
 KEYS: Final = 8  # only in a KEYED record
 RUN_FIELDS: Final = 8
 """The length of a `Run`. A record with keys or headers is longer."""
-SHORT_RUN_MESSAGES_MAX: Final = 8
-"""Up to this length, a loop expands a run faster than `messages_of`. With many sessions or senders, most runs are short."""
 
 
 class Run(NamedTuple):
@@ -513,36 +511,6 @@ def messages_of(run: Run) -> list[Message]:
     # This avoids a Python-level loop, because a lagging reader decodes hundreds of thousands of messages per second.
     same = repeat(session), count(first_seq), repeat(sender_of(sender_id)), repeat(sender_id), count(first_n)
     return [*map(_new, repeat(Message), zip(*same, bodies, sent_at_us, repeat(stored_at_us), repeat(EDITS.get(kind, ""))))]
-
-
-def messages_of_all(runs: Iterable[Sequence[Any]]) -> list[Message]:
-    """Expand run arrays from any number of sessions into messages.
-
-    Raises `ValueError` or `TypeError` if an array is not a run in the form that readers receive.
-    """
-    messages: list[Message] = []
-    known_id = sender = None
-    for run in runs:
-        if len(run) == RUN_FIELDS:
-            kind, session, sender_id, n, seq, stored_at_us, sent_at_us, bodies = run
-            headers = None
-        else:
-            kind, session, sender_id, n, seq, stored_at_us, sent_at_us, bodies, headers = run
-        if kind != RUN or not len(sent_at_us) == len(bodies) <= SHORT_RUN_MESSAGES_MAX:
-            messages += messages_of(run)  # type: ignore[arg-type]
-            continue
-        if sender_id != known_id:
-            known_id, sender = sender_id, sender_of(sender_id)
-        k = 0
-        for body in bodies:
-            fields = session, seq + k, sender, known_id, n + k, body, sent_at_us[k], stored_at_us, ""
-            if headers and headers[k]:
-                messages.append(headed := _new(MessageWithHeaders, fields))
-                headed.packed_headers = headers[k]
-            else:
-                messages.append(_new(Message, fields))
-            k += 1  # noqa: SIM113  # `enumerate` would cost a fifth more for a run of one message.
-    return messages
 
 
 def messages_in(session: str, raw: Iterable[Any]) -> tuple[list[Message], bool]:

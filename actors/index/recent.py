@@ -59,6 +59,8 @@ EDIT_BYTES = 400  # A session's properties are counted at this size too.
 
 BULK_RECORDS_MIN = 128
 """From this many records on, the fixed cost of columns is less than what they save."""
+BULK_KEYED_BYTES_MIN = 64 << 10
+"""Fewer runs are enough if they have keys and this size, because they probably have many messages."""
 PAST_WATERMARKS_MAX = 256
 INSERTED_NAMES_MAX = 256
 """Up to this many new names are inserted into the sorted list one by one, which is faster than sorting it again."""
@@ -173,7 +175,7 @@ class Recent:
 
     def take_all(self, frames: Sequence[FrameLayout], last_seq_before: LastSeq, trimmed_before: TrimmedBefore) -> None:
         """Index the next frames. None may be compacted."""
-        if sum(one.records for one in frames) < BULK_RECORDS_MIN or not self._take_columns(frames, trimmed_before):
+        if not (_are_worth_columns(frames) and self._take_columns(frames, trimmed_before)):
             for one in frames:
                 self.take(one.frame, last_seq_before, trimmed_before)
 
@@ -345,6 +347,13 @@ class Recent:
             return 0
         self.changes.append(TrimOrEdit(frame_index, session, first, before))
         return self._raise_trim(session, before)
+
+
+def _are_worth_columns(frames: Sequence[FrameLayout]) -> bool:
+    if sum(one.records for one in frames) >= BULK_RECORDS_MIN:
+        return True
+    keyed = (end - start for frame, records, start, end in frames if records and frame[start + 1 + KIND] == KEYED)
+    return sum(keyed) >= BULK_KEYED_BYTES_MIN
 
 
 def _without_headers(item: Any) -> Run | None:

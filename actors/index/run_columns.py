@@ -64,7 +64,7 @@ class _KeyedRun(msgspec.Struct, array_like=True, gc=False):
 
 
 _split: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
-_decode_keyed: Final = msgspec.msgpack.Decoder(_KeyedRun).decode
+_decode_keyed: Final = msgspec.msgpack.Decoder(list[_KeyedRun]).decode
 _WORD_BYTES: Final = 8
 
 
@@ -96,7 +96,8 @@ class FrameRecords:
         self._joined = joined = b"".join([bytes(_WORD_BYTES - 5), b"\xdd", count.to_bytes(4), *views])
         self._bytes = np.frombuffer(joined, np.uint8)
         self._words = np.ndarray(len(joined) - _WORD_BYTES + 1, ">u8", joined, strides=(1,))  # One begins at each byte.
-        self._records = _split(memoryview(joined)[_WORD_BYTES - 5 :])
+        self._array = memoryview(joined)[_WORD_BYTES - 5 :]
+        self._records = _split(self._array)
         self._sizes = np.fromiter(map(len, self._records), np.int64, count)
         self._crcs = np.fromiter(map(crc32, self._records), np.uint32, count)
         self._starts = self._sizes.cumsum() - self._sizes + _WORD_BYTES
@@ -109,7 +110,7 @@ class FrameRecords:
         """Return each record that is not a run as an array, with its frame, its offset, its size and its CRC."""
         if not len(chosen := np.flatnonzero(self._shapes == 0)):
             return []
-        items = msgpack.unpackb(b"".join([b"\xdd", len(chosen).to_bytes(4), *map(self._records.__getitem__, chosen.tolist())]))
+        items = msgpack.unpackb(self._array_of(chosen))
         places = (column[chosen].tolist() for column in (self._frame_indexes, self._offsets, self._sizes, self._crcs))
         return [*zip(items, *places, strict=True)]
 
@@ -129,7 +130,7 @@ class FrameRecords:
             raise ValueError("a run has no numbers")
         keys: list[list[str | None]] = []
         if len(keyed := np.flatnonzero(self._shapes[chosen] == KEYED)):
-            keys = [run.keys for run in map(_decode_keyed, map(self._records.__getitem__, chosen[keyed].tolist()))]
+            keys = [run.keys for run in _decode_keyed(self._array_of(chosen[keyed]))]
             if [*map(len, keys)] != messages[keyed].tolist():
                 raise ValueError("a run has not one key for each message")
         return RunColumns(
@@ -146,6 +147,12 @@ class FrameRecords:
             keyed=keyed,
             keys=[*chain.from_iterable(keys)],
         )
+
+    def _array_of(self, chosen: Column) -> bytes | memoryview:
+        """Return the records at these positions as a packed array."""
+        if len(chosen) == len(self._records):
+            return self._array
+        return b"".join([b"\xdd", len(chosen).to_bytes(4), *map(self._records.__getitem__, chosen.tolist())])
 
     def _values(self, kind: _Type, at: Column) -> tuple[Column, Column]:
         """Return the values that are packed at these offsets, and the offsets after them."""

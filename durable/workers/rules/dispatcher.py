@@ -140,6 +140,7 @@ from trilogue.durable.workers.rules.long_calls import (
     warning_of,
 )
 from trilogue.durable.workers.rules.next_commits import (
+    CLEARED,
     commit_after,
     has_run_cancelled,
     passing_deleted,
@@ -169,7 +170,6 @@ if TYPE_CHECKING:
 
 RUN_OVERHEAD_BYTES: Final = 400
 MESSAGE_OVERHEAD_BYTES: Final = 48
-CLEARED: Final = pack({})
 TURNS_AT_ONCE_MAX: Final = 64
 # Trim old commits when their total size is about this large, even if there are fewer than `commits_kept_max`.
 SUPERSEDED_BYTES_MAX: Final = 512 * 1024

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import MISSING, fields
 from operator import attrgetter
+from typing import Final
 
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
 from trilogue.client.calls.parties import cause_of_timer
@@ -15,6 +16,7 @@ from trilogue.client.commits.commits import (
     HandlerCommit,
     Parked,
     listed_seqs,
+    pack,
 )
 from trilogue.client.commits.schedule_rules import with_run
 from trilogue.client.commits.signals import remaining
@@ -27,6 +29,7 @@ from trilogue.durable.workers.rules.effects import (
 )
 from trilogue.durable.workers.rules.long_calls import with_signals
 
+CLEARED: Final = pack({})
 _OPTIONAL_FIELDS = [one for one in fields(CallResult) if one.default is not MISSING]
 _optional_fields_of = attrgetter(*(one.name for one in _OPTIONAL_FIELDS))
 _DEFAULTS = tuple(one.default for one in _OPTIONAL_FIELDS)
@@ -60,7 +63,8 @@ def commit_after(
     if result.waits is not None or last.signals or last.taken:
         commit = with_signals(commit, last, result.waits)
     if last.moved is not None or past_runs or result.journal_end:
-        commit = commit._replace(moved=last.moved, past_runs=past_runs, journal_end=result.journal_end)
+        has_cleared = state == CLEARED and last.state not in (CLEARED, b"")  # That deletes the rest of the journal too.
+        commit = commit._replace(moved=last.moved, past_runs=past_runs, journal_end=() if has_cleared else result.journal_end)
     if result.forgets:
         commit = commit._replace(state=b"", timers={}, trail=None, past_runs={}, journal_end=(), is_forgotten=True)
     return commit

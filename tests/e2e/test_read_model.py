@@ -6,11 +6,13 @@ import signal
 import sqlite3
 from contextlib import closing
 
+import psycopg
 import pytest
 
 from example_programs import EXAMPLES
 from local_system.scripts import DEADLINE_S, Scripts
 from local_system.waiting import eventually
+from postgres_server import postgres_server
 from trilogue import SyncClient, launch
 
 pytestmark = pytest.mark.part("gate")
@@ -74,3 +76,27 @@ def test_neither_a_twin_nor_a_stale_process_applies_an_event_twice_and_an_unknow
             assert db.execute("SELECT payments, cents FROM model").fetchall() == [(300, 300)]
             lags = [client.lag_s("order-*", cursor) for [cursor] in db.execute("SELECT cursor FROM cursors ORDER BY share")]
             assert [lag_s > 0 for lag_s in lags] == [one is stopped for one in new]
+
+
+@pytest.mark.part("programs")
+def test_a_model_is_rebuilt_beside_the_live_one_in_postgresql(scripts, tmp_path):
+    with postgres_server() as (port, _), launch(in_process=True, data=tmp_path / "data", allow_tmpfs=True) as cluster:
+        url = f"postgresql://postgres@127.0.0.1:{port}/postgres"
+        scripts.environment |= {"TRILOGUE_ADDRESS": cluster.address, "TRILOGUE_TOKEN_FILE": str(tmp_path / "data/token")}
+        scripts.environment["DATABASE_URL"] = url
+        with SyncClient("shop") as client:
+            client.send("order-1", b'{"type": "paid", "customer": "ann", "euros": 3}')
+            client.send("order-2", b'{"type": "paid", "customer": "ann", "cents": 50}')
+            client.send("customer-ann", b'{"type": "registered", "name": "Ann"}')
+            eventually(lambda: client.lag_s("customer-*", None) > 1, DEADLINE_S, "`switch` must wait for the events")
+        for model, shares in ("first", 2), ("second", 1):
+            scripts.python(PROGRAM, "shares", model, shares).finish()
+            assert float(scripts.python(PROGRAM, "lag", model).finish().split()[0]) >= 1
+            switching = scripts.python(PROGRAM, "switch", model)
+            for share in range(shares):
+                scripts.python(PROGRAM, "work", model, share, shares)
+            switching.finish()
+            assert scripts.python(PROGRAM, "lag", model).finish() == "0.0 s\n"
+        scripts.python(PROGRAM, "drop", "first").finish()
+        with psycopg.connect(url) as db:
+            assert db.execute("SELECT * FROM spending").fetchall() == [("ann", "Ann", 2, 350)]

@@ -211,6 +211,7 @@ def test_a_blocking_subscription_returns_batches_in_order(actor: FakeSessionActo
         assert [[one.seq for one in batch] for batch in batches] == [[1], [2, 3], [4, 5]]
         with pytest.raises(StopIteration):
             messages.batch()
+        assert [one.seq for one in client.sync({"room": 3}).batch()] == [4, 5]
 
 
 def public_calls(kind: type) -> dict[str, object]:

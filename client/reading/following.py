@@ -43,7 +43,7 @@ from trilogue.client.reading.cursors import NOW, START, Position, SavedPosition,
 from trilogue.client.reading.lanes import Lane, LaneSources, divided, joined, lag_of, with_common_ends
 from trilogue.client.reading.page_steps import Convert, Step, Stretch, messages_in, next_batch, position_of, steps_of, table_in
 from trilogue.client.reading.pattern_source import MarkedSpan, PackedPage
-from trilogue.client.reading.shared_cursors import Piece, Share, SharedCursor, slots_of
+from trilogue.client.reading.shared_cursors import CursorPiece, ReaderShare, SharedCursor, slots_of
 
 if TYPE_CHECKING:
     import pyarrow
@@ -90,7 +90,7 @@ class PatternSubscription:
         self._tasks = parts.tasks
         self._owner = parts.owner
         self._first_cursor = START if cursor is None else cursor
-        self._start = SharedCursor.of(cursor, Share.of(share))
+        self._start = SharedCursor.of(cursor, ReaderShare.of(share))
         self._since = None if since is None else check_since(since)
         if since is not None and cursor == NOW:
             raise UsageError('since= and the cursor "now" must not be combined: leave one of them out')
@@ -124,7 +124,7 @@ class PatternSubscription:
                 return cursor_text(self._bulk.cluster, [*compress(self._positions, is_open)], [*compress(self._marks, is_open)])
         if lanes := self._lanes_now():
             pieces = [
-                Piece(slots, SavedPosition(span.start, mark, span.changes), self._partitions)
+                CursorPiece(slots, SavedPosition(span.start, mark, span.changes), self._partitions)
                 for _, slots, (span, mark, _) in lanes
             ]
             return SharedCursor(digest_of(self._bulk.cluster), self._start.share, pieces).text

@@ -23,7 +23,7 @@ from trilogue.client.reading.bulk import BulkReader
 from trilogue.client.reading.cursors import START, check_fit
 from trilogue.client.reading.pattern_search import PROBE_BYTES, all_of, first_match, from_time
 from trilogue.client.reading.pattern_source import LogSpan, MarkedSpan, PatternSource, sources_in
-from trilogue.client.reading.shared_cursors import Piece, SharedCursor, common, slots_of
+from trilogue.client.reading.shared_cursors import CursorPiece, SharedCursor, common, slots_of
 
 AHEAD_S_MAX: Final = 5
 """How far `since` may lie in the future, because clocks differ. The reader waits until then."""
@@ -69,7 +69,7 @@ class LaneSources:
     async def open(self, cursor: SharedCursor, since: tuple[int, bool] | None = None, *, changes: bool = False) -> list[Lane]:
         """Return the cursor's lanes, in the order of their slots. `since` applies to those at `START` (`check_since`)."""
 
-        async def opened(piece: Piece, partition: int, slots: range) -> Lane:
+        async def opened(piece: CursorPiece, partition: int, slots: range) -> Lane:
             source = self.of(partition, slots)
             time_us = await self._reached(source, *since) if since is not None and piece.start == START else None
             marked = await source.marked_span(piece.start, changes=changes)

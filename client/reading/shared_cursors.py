@@ -7,7 +7,7 @@
 3. `reshare` only cuts and regroups pieces. So each session keeps its position, however far the old shares were apart.
 4. The text is "c4" and an encoded array, as in ``cursors``: the system's digest, k, n, and an array for each piece. That has
    the end of its slots and, unless it is at the start, the number of partitions and the numbers of a "c2" or "c3" position.
-5. A reader of all sessions with one position in each partition has a plain cursor, which datasets and older releases take too.
+5. A reader of all sessions with one position in each partition has a plain cursor, which datasets take too.
 """
 
 from __future__ import annotations
@@ -46,14 +46,14 @@ def common(slots: range, others: range) -> range:
     return range(max(slots.start, others.start), min(slots.stop, others.stop))
 
 
-class Share(NamedTuple):
+class ReaderShare(NamedTuple):
     """Share `number` of `shares`."""
 
     number: int = 0
     shares: int = 1
 
     @classmethod
-    def of(cls, share: object) -> Share:
+    def of(cls, share: object) -> ReaderShare:
         """Check the argument `share` of `follow`. Raises `UsageError`."""
         match share:
             case None:
@@ -67,7 +67,7 @@ class Share(NamedTuple):
         return f"share=({self.number}, {self.shares})" if self.shares > 1 else "a reader without a share"
 
 
-class Piece(NamedTuple):
+class CursorPiece(NamedTuple):
     """Where the sessions of some slots continue: at `START`, at `NOW`, or at a position in one of `partitions` partitions."""
 
     slots: range
@@ -79,21 +79,23 @@ class SharedCursor(NamedTuple):
     """Any reader's parsed cursor. `system` is empty if no piece has a position."""
 
     system: bytes
-    share: Share
-    pieces: list[Piece]
+    share: ReaderShare
+    pieces: list[CursorPiece]
 
     @classmethod
-    def of(cls, text: object, share: Share | None = None) -> SharedCursor:
+    def of(cls, text: object, share: ReaderShare | None = None) -> SharedCursor:
         """Parse a cursor, `START`, `NOW` or None. Raises `InvalidRange`, or `UsageError` if it is not that of `share`."""
         if text is None or (isinstance(text, str) and text in (START, NOW)):
-            share = share or Share()
-            return cls(b"", share, [Piece(slots_of(*share), text or START)])
+            share = share or ReaderShare()
+            return cls(b"", share, [CursorPiece(slots_of(*share), text or START)])
         if isinstance(text, str) and text.strip().startswith(SHARED):
             cursor = _parse_shared(text)
         else:
             system, positions = parse_cursor(text)
             count = len(positions)
-            cursor = cls(system, Share(), [Piece(slots_of(k, count), one, count) for k, one in enumerate(positions)])
+            cursor = cls(
+                system, ReaderShare(), [CursorPiece(slots_of(k, count), one, count) for k, one in enumerate(positions)]
+            )
         if not cursor.pieces:
             raise not_a_cursor(text)
         if share is not None and share != cursor.share:
@@ -121,21 +123,21 @@ def _parse_shared(text: str) -> SharedCursor:
         match decoded(text):
             case [bytes(system), int(number), int(shares), *items] if 0 <= number < shares <= SHARES_MAX:
                 slots = slots_of(number, shares)
-                pieces: list[Piece] = []
+                pieces: list[CursorPiece] = []
                 for item in items:
                     pieces.append(_piece_of(pieces[-1].slots.stop if pieces else slots.start, item))
                 if pieces and pieces[-1].slots.stop == slots.stop:
-                    return SharedCursor(system, Share(number, shares), pieces)
+                    return SharedCursor(system, ReaderShare(number, shares), pieces)
     raise not_a_cursor(text)
 
 
-def _piece_of(first: int, item: Any) -> Piece:
+def _piece_of(first: int, item: Any) -> CursorPiece:
     match item:
         case [int(end)] if first < end:
-            return Piece(range(first, end), START)
+            return CursorPiece(range(first, end), START)
         case [int(end), int(partitions), *numbers] if first < end and 0 < partitions <= PARTITIONS_MAX:
             if len(numbers) in _POSITION_NUMBERS and {*map(type, numbers)} == {int}:
-                return Piece(range(first, end), saved_position_of(*numbers), partitions)
+                return CursorPiece(range(first, end), saved_position_of(*numbers), partitions)
     raise ValueError("a piece has an unknown shape")
 
 
@@ -157,7 +159,7 @@ def reshare(cursors: Iterable[str | None], shares: int) -> list[str]:
     if len(systems := {cursor.system for cursor in old} - {b""}) > 1:
         raise InvalidRange("these cursors are from different systems: pass those of one reader's shares")
     pieces = [piece for cursor in old for piece in cursor.pieces]
-    new = [Share(number, shares) for number in range(shares)]
+    new = [ReaderShare(number, shares) for number in range(shares)]
     return [SharedCursor(max(systems, default=b""), share, _within(slots_of(*share), pieces)).text for share in new]
 
 
@@ -174,12 +176,12 @@ def _all_shares(texts: Sequence[object]) -> list[SharedCursor]:
                 raise UsageError(f"one of these {count} cursors is for {cursor.share}: pass exactly one for each old share")
             if found.setdefault(cursor.share.number, cursor) is not cursor:
                 raise UsageError(f"two of these cursors are for {cursor.share}: pass exactly one for each old share")
-    return [found.get(number) or SharedCursor.of(START, Share(number, count)) for number in range(count)]
+    return [found.get(number) or SharedCursor.of(START, ReaderShare(number, count)) for number in range(count)]
 
 
-def _within(slots: range, pieces: Iterable[Piece]) -> list[Piece]:
+def _within(slots: range, pieces: Iterable[CursorPiece]) -> list[CursorPiece]:
     """Return the parts of the pieces in these slots. Neighbours that an earlier change has cut apart become one again."""
-    parts: list[Piece] = []
+    parts: list[CursorPiece] = []
     for piece in pieces:
         if not (part := common(slots, piece.slots)):
             continue

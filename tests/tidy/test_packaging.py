@@ -38,6 +38,7 @@ CLIENT_NAMES = {
     "Rights",
     "Prefix",
     "new_token",
+    "reshare",
     "enable_tracing",
     "disable_tracing",
     "Client",

@@ -55,7 +55,7 @@ class Draft:
 
     @property
     def values(self) -> list[Any]:
-        """The JSON values in the body, of which there may be several. A body that is not JSON gives its text instead."""
+        """The JSON values in the body, of which there may be several. Any other body gives its text, read as UTF-8."""
         text = self.body.decode(errors="replace")
         return values_of(text, BodyForm.POSTED) or [text]
 

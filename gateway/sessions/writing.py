@@ -62,6 +62,8 @@ class Writer:
         if sent.session.startswith(POSITIONS):
             return problem(403, "positions are changed by POST /v1/read")
         await self._actors.check_change(call.rights, sent)
+        if self._checker is not None and sent.batch:  # Its check costs as much as that of single messages.
+            call.account.budget.spend(call.rights, asyncio.get_running_loop().time(), requests=len(sent.batch) - 1)
         try:
             mutation = await self._checked(sent, member, producer)
         except BadRequest:

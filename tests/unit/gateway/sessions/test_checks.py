@@ -191,6 +191,17 @@ async def test_a_member_whose_checks_hang_keeps_few_threads_and_blocks_no_other(
 
 
 @in_system
+async def test_each_checked_message_of_a_batch_counts_towards_the_rate_limit(system):
+    async with checked(system, moderate) as ann:
+        bob = holder(ann.args[0], "bob", write=["*"], requests_per_s=1)
+        assert (await bob("POST", "batch/room", [1] * 100)).status == 200
+        waiting = bob("POST", "stream/room", 2)
+        assert (await ann("POST", "stream/room", 3)).status == 204
+        await waiting.leave()
+        assert (await system.bodies("room"))[100:] == [b"3"]
+
+
+@in_system
 async def test_a_rewrite_that_is_too_large_is_refused(system):
     async with checked(system, lambda draft: b'"%b"' % (b"x" * DEFAULT_LIMITS.body_bytes_max)) as ann:
         assert [(await ann("POST", f"{route}/room", [1])).status for route in ("stream", "batch", "signal")] == [413] * 3

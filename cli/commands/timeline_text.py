@@ -9,7 +9,6 @@ from typing import Final
 from trilogue.cli.commands.sessions import local_time
 from trilogue.cluster.health.groups import choices_in_words
 from trilogue.cluster.terminal import shell_command_line
-from trilogue.durable.catalogue.readable import duration_text
 from trilogue.durable.management.statuses import UNFINISHED, CallStatus
 from trilogue.durable.management.timeline.building import ScheduleEntry, Timeline, TimelineEntry
 from trilogue.durable.management.timeline.values import Value
@@ -71,16 +70,16 @@ def _entry_lines(entry: TimelineEntry) -> Iterator[str]:
         origin += " (inherited)" if "is_inherited" in step else ""
         status = "has no recorded outcome" if step["status"] == "done" and not error else step["status"]
         yield f"{_INDENT}step {step['name']}{origin} {status}{tries}{result}{error}"
-    if entry["failure"] is not None and entry["failure"]["is_too_large"]:
-        advice = f": try --before {entry['seq'] + 1} --limit 1" if entry["seq"] else ""
-        yield f"{_INDENT}its steps are too large for this page{advice}"
-    if more := entry["steps_more"]:
-        yield f"{_INDENT}omitted: {more:,} of {more + len(entry['steps']):,} steps"
+    yield from (_INDENT + note for note in entry["notes"])
+    if entry["failure"] is not None and entry["failure"]["is_too_large"] and entry["seq"]:
+        yield f"{_INDENT}to read them, try --before {entry['seq'] + 1} --limit 1"
     if entry["awaited_calls"] > 1 and entry["status"] in UNFINISHED:  # Children may outlive a call, which records no more.
         yield f"{_INDENT}{entry['awaited_calls_ended']:,} of {entry['awaited_calls']:,} awaited calls have ended"
     for signal in entry["signals"]:
         yield f"{_INDENT}signal {signal['name']} is not received yet: {_text_of(signal['value'])}"
     yield _INDENT + _outcome_text(entry)
+    if entry["obstacle"] is not None:
+        yield f"{_INDENT}because {entry['obstacle']['reason']}"
     if entry["failure"] is not None and entry["failure"]["is_refusal"]:
         yield f"{_INDENT}its error is a refusal:"
     if (failure := entry["error"]) is not None and entry["status"] not in (CallStatus.CANCELLED, CallStatus.STOPPED):
@@ -120,13 +119,9 @@ def wait_text(wait: WaitStatus) -> str:
 
 
 def _schedule_line(schedule: ScheduleEntry) -> str:
-    parts = (
-        schedule["name"] and f"name {schedule['name']}",
-        schedule["every_s"] and f"every {duration_text(schedule['every_s'])}",
-        schedule["cron"] and f"cron {schedule['cron']} ({schedule['timezone']})",
-    )
+    name = "" if schedule["name"] is None else f"name {schedule['name']}"
     call = _call_text(schedule["method"], schedule["arguments"])
-    details = ", ".join(part for part in parts if isinstance(part, str))
+    details = ", ".join(part for part in (name, schedule["rhythm"]) if part not in ("", "once"))
     return f"{'due':>6}  {local_time(1000 * schedule['due_ms'])}  {schedule['caller'] or 'itself'}  {call} {details}".rstrip()
 
 

@@ -80,20 +80,20 @@ async def examine_system(system: LocatedSystem) -> list[Finding]:
     findings += (Finding(topic, "", text) for topic, text in notes_in_words(status).items())
     if not any(one.kind is kinds.LOW_PRIORITY for one in problems):
         findings.append(Finding("Ray", "", "the actors run at niceness 0"))
-    return [*findings, *await _examine_set_up(system, status)]
+    return [*findings, *await examine_set_up(system, status)]
 
 
 async def set_up_problems(system: LocatedSystem, status: SystemStatus) -> list[HealthProblem]:
     """Return the problems that only a measurement on the machines finds. That needs the system's token."""
     problems = []
-    for one in await _examine_set_up(system, status):
+    for one in await examine_set_up(system, status):
         if one.advice:
             kind = KINDS[one.kind]
             problems.append(kind.problem(one.found, one.advice, one.where if kind.about else ""))
     return problems
 
 
-async def _examine_set_up(system: LocatedSystem, status: SystemStatus) -> list[Finding]:
+async def examine_set_up(system: LocatedSystem, status: SystemStatus) -> list[Finding]:
     """Check the machines and Ray. A problem that the status shows too is left out."""
     findings = [_check(kinds.NODES_KEPT, *words) for words in kept_nodes_in_words(status)]
     machines: dict[str, Any] = {}

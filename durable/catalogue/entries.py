@@ -30,6 +30,8 @@ SCALAR: Final = "x-trilogue-scalar"
 
 It covers the rules that JSON Schema cannot express.
 """
+MEMBERS: Final = "x-trilogue-members"
+"""A custom JSON Schema keyword that maps the names of an enum's members to their values, unless those are text."""
 
 Schema = dict[str, Any]
 Entries = dict[str, list[Any]]

@@ -16,7 +16,7 @@ from pydantic.json_schema import JsonSchemaMode
 from pydantic_core import to_json
 
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
-from trilogue.durable.catalogue.entries import SCALAR, ClassDescription, MethodDescription, Schema
+from trilogue.durable.catalogue.entries import MEMBERS, SCALAR, ClassDescription, MethodDescription, Schema
 from trilogue.values.json.json_values import JsonSchemas
 
 DOC_CHARACTERS_MAX: Final = 4_000
@@ -29,7 +29,7 @@ _Input = tuple[tuple[str, str], JsonSchemaMode, TypeAdapter[Any]]
 
 
 class _Generator(JsonSchemas):
-    """Adds the keyword `SCALAR` to argument schemas, constrains the keys of dicts, and allows combined `Flag` members."""
+    """Adds the keywords `SCALAR` and `MEMBERS`, constrains the keys of dicts, and allows combined `Flag` members."""
 
     def generate_inner(self, schema: Any) -> Schema:
         generated = super().generate_inner(schema)
@@ -40,6 +40,8 @@ class _Generator(JsonSchemas):
 
     def enum_schema(self, schema: Any) -> Schema:
         generated = super().enum_schema(schema)
+        if not all(type(value) is str for value in generated.get("enum", ())):
+            generated[MEMBERS] = {one.name: value for one, value in zip(schema["members"], generated["enum"], strict=True)}
         if issubclass(schema["cls"], Flag):  # The members of a `Flag` may be combined.
             generated |= {"minimum": 0, "maximum": reduce(or_, generated.pop("enum", ()), 0)}
         return generated

@@ -8,7 +8,7 @@ from urllib.parse import quote
 
 from trilogue.actors.protocol.globs import Automaton
 from trilogue.actors.protocol.rights import Rights
-from trilogue.durable.catalogue.entries import DEFINITIONS, SCALAR, Catalogue, ClassDescription, Schema
+from trilogue.durable.catalogue.entries import DEFINITIONS, MEMBERS, SCALAR, Catalogue, ClassDescription, Schema
 from trilogue.gateway.calls import client_generators
 from trilogue.gateway.responses import JSON, HttpResponse, json_response
 
@@ -214,9 +214,9 @@ class _ClassPaths:
         return schema.get("type", "object") not in ("object", "array")
 
     def _converted(self, item: Any) -> Any:
-        """Copy part of a schema, dropping trilogue's `SCALAR` keyword and pointing its references at the OpenAPI components."""
+        """Copy part of a schema, dropping trilogue's own keywords and pointing its references at the OpenAPI components."""
         if type(item) is dict:
-            return {key: self._converted(value) for key, value in item.items() if key != SCALAR}
+            return {key: self._converted(value) for key, value in item.items() if key not in (SCALAR, MEMBERS)}
         if type(item) is list:
             return [*map(self._converted, item)]
         if type(item) is str and item.startswith(DEFINITIONS) and (name := item[len(DEFINITIONS) :]) in self._class.definitions:

@@ -22,7 +22,7 @@ _RESPONSES: Final = {
     "pause": ("The actor is paused.", "The actor already waits for an operator."),
     "resume": ("The actor has resumed.", "The actor is not paused."),
     "cancel": ("The call is cancelled.", "The call has already begun."),
-    "stop": ("The call is stopped. It may still be compensating.", "The call has already ended."),
+    "stop": ("The call has got its stop. The timeline shows what it compensates.", "The call has already ended."),
     "unschedule": ("The schedule is cancelled.", "The schedule no longer exists."),
 }
 """For each action: what to say if it has changed something, and if it has not."""
@@ -71,7 +71,7 @@ def action_of(request: Request) -> Action:
                 return Action(
                     action, check_session(session), check_group(group), seq, key, choice_in(more) if action == "retry" else None
                 )
-    raise BadRequest(400, f"give the session, its group, an action among {', '.join(_RESPONSES)}, and the seq of a call")
+    raise BadRequest(400, f"give the session, its app, an action among {', '.join(_RESPONSES)}, and the seq of a call")
 
 
 async def apply(client: Client, wanted: Action) -> dict[str, object]:

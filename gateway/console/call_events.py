@@ -2,42 +2,47 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import aclosing
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.commits.event_log import events_of, last_before, pages, record_of
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.durable.management.timeline.values import value_of
 from trilogue.gateway.console.views import VALUE_BYTES_MAX
-from trilogue.gateway.responses import HttpResponse, json_response
+from trilogue.gateway.console.whole_values import link_values
 
 SHOWN_EVENTS_MAX: Final = 200
 
 
 class RecordPage(NamedTuple):
-    """Consecutive records of an actor's events. `upto` is the number of the last one, and `head` that of the newest."""
+    """Consecutive records of an actor's events. They follow the number `after`, up to `upto`. `head` is the newest one's."""
 
     bodies: list[bytes]
+    after: int
     upto: int
     head: int
 
 
 async def read_records(
-    session: str, seq: int, after: int | None, access: PartitionAccess, names: GroupSessionNames
+    session: str, seq: int, after: int | None, last: int | None, access: PartitionAccess, names: GroupSessionNames
 ) -> RecordPage:
-    """Return the records that follow the number `after`, or else the first ones that may belong to the call `seq`."""
+    """Return the records that follow the number `after`, or else the first ones that may belong to the call `seq`.
+
+    With `last`, the page ends there, however many records have followed.
+    """
     name = events_of(names, session)
     head = (await access.heads([name]))[name]
     if after is None:
         after, _ = await last_before(access.history, name, seq, head)
-    async with aclosing(pages(access.history, name, after, head)) as stored:
+    async with aclosing(pages(access.history, name, after, min(head, last or head))) as stored:
         async for upto, bodies in stored:
-            return RecordPage(bodies, upto, head)
-    return RecordPage([], after, head)
+            return RecordPage(bodies, after, upto, head)
+    return RecordPage([], after, after, head)
 
 
-def events_response(page: RecordPage, seq: int) -> HttpResponse:
+def events_report(page: RecordPage, seq: int, actor: Mapping[str, str]) -> dict[str, Any]:
     """Return the call's last events in this page, and the positions of earlier pages' events that it discards. Pure."""
     events: dict[int, tuple[str, bytes]] = {}
     discards: list[int] = []
@@ -56,5 +61,6 @@ def events_response(page: RecordPage, seq: int) -> HttpResponse:
         {"position": at, "step": step, "value": value_of(value.decode(errors="replace"), VALUE_BYTES_MAX)}
         for at, (step, value) in [*events.items()][-SHOWN_EVENTS_MAX:]
     ]
+    link_values(shown, "events", {**actor, "seq": seq, "after": page.after, "upto": page.upto})
     omitted = len(events) - len(shown)
-    return json_response({"events": shown, "omitted": omitted, "discards": discards, "after": page.upto, "has_more": has_more})
+    return {"events": shown, "omitted": omitted, "discards": discards, "after": page.upto, "has_more": has_more}

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import Overloaded, UsageError
 from trilogue.actors.runtime.tasks import Tasks
@@ -29,8 +29,11 @@ from trilogue.gateway.auth.authentication import AdmittedRequest
 from trilogue.gateway.calls.actor_calls import ActorRoutes
 from trilogue.gateway.console import access, actions, call_events, failed_calls, views
 from trilogue.gateway.console.system_view import SystemView
+from trilogue.gateway.console.visibility import Viewer
+from trilogue.gateway.console.whole_values import WHOLE, detached_response, gone, response_of, whole_response
 from trilogue.gateway.heavy_work import INLINE_S_MAX, HeavyWork
 from trilogue.gateway.responses import BadRequest, HttpResponse, json_response, problem, query_of
+from trilogue.values.collections.references import State
 
 PAGE_ENTRIES: Final = 50
 PAGE_ENTRIES_MAX: Final = 200
@@ -39,8 +42,18 @@ STATE_BYTES_MAX: Final = 256 << 10
 LARGE_STATE_BYTES_MAX: Final = 128 << 20
 LISTING_S_MAX: Final = 20.0
 _DECODING_S: Final = 4 * INLINE_S_MAX
+_WHOLE_S: Final = 0.5
+_ACTOR: Final = "class", "id"
 _KIND: Final = "class", "method", "error_type"
-Route = Callable[[AdmittedRequest], Awaitable[HttpResponse]]
+Query = dict[str, str]
+
+
+class Route(NamedTuple):
+    """A route, and the only query parameters that it takes."""
+
+    respond: Callable[[AdmittedRequest, Query], Awaitable[HttpResponse]]
+    parameters: tuple[str, ...] = ()
+    needs_watch: bool = False
 
 
 class ConsoleRoutes:
@@ -52,57 +65,57 @@ class ConsoleRoutes:
         self._work = work
         self._actors = actors
         self._system = SystemView(client, tasks)
-        self._large_state = asyncio.Lock()
+        self._large_value = asyncio.Lock()
         self._listing = asyncio.Lock()
         self._reads: dict[str, Route] = {
-            "me": self._me,
-            "system": self._health,
-            "doctor": self._findings,
-            "classes": self._classes,
-            "marks": self._marks,
-            "calls": self._calls,
-            "failures": partial(self._failures, failed_calls.kinds_report, ()),
-            "failure": partial(self._failures, failed_calls.kind_report, _KIND),
-            "selection": partial(self._failures, failed_calls.selection_report, _KIND),
-            "timeline": self._timeline,
-            "events": self._events,
-            "state": self._state,
-            "messages": self._messages,
+            "me": Route(self._me),
+            "system": Route(self._health, needs_watch=True),
+            "doctor": Route(self._findings, needs_watch=True),
+            "classes": Route(self._classes),
+            "marks": Route(self._marks, _ACTOR),
+            "calls": Route(self._calls, ("class", "status", "waits_for"), needs_watch=True),
+            "failures": Route(partial(self._failures, failed_calls.kinds_report, ()), needs_watch=True),
+            "failure": Route(partial(self._failures, failed_calls.kind_report, _KIND), _KIND, needs_watch=True),
+            "selection": Route(partial(self._failures, failed_calls.selection_report, _KIND), _KIND, needs_watch=True),
+            "timeline": Route(self._timeline, (*_ACTOR, "before", "limit", WHOLE)),
+            "events": Route(self._events, (*_ACTOR, "seq", "after", "upto", WHOLE)),
+            "state": Route(self._state, (*_ACTOR, "large", WHOLE)),
+            "messages": Route(self._messages, ("session", "before", "after", "limit", WHOLE)),
         }
+        self._changes = {"action": Route(self._act), "resume": Route(self._resume)}
 
     async def serve(self, call: AdmittedRequest) -> HttpResponse:
         """Respond to a request, whose name is the rest of its path."""
         request = call.request
         access.check_same_origin(request.headers)
-        routes = self._reads if request.method == "GET" else {"action": self._act, "resume": self._resume}
-        if request.name not in routes:
+        route = (self._reads if request.method == "GET" else self._changes).get(request.name)
+        if route is None:
             return problem(404, "nothing is here: reload the console")
-        return await routes[request.name](call)
+        if route.needs_watch:
+            access.check_may_watch(call.rights)
+        return await route.respond(call, dict(query_of(request, route.parameters)))
 
-    async def _me(self, call: AdmittedRequest) -> HttpResponse:
-        return json_response({"name": call.rights.name, "watch": call.rights.watch})
+    async def _me(self, call: AdmittedRequest, _: Query) -> HttpResponse:
+        viewer = self._viewer(call)
+        reach = {"reads_all_sessions": viewer.reads_all_sessions, "reads_everything": viewer.reads_everything}
+        return json_response({"name": call.rights.name, "watch": call.rights.watch, **reach})
 
-    async def _health(self, call: AdmittedRequest) -> HttpResponse:
-        access.check_may_watch(call.rights)
-        return json_response(await self._system.health(call.rights, await self._actors.class_names()))
+    async def _health(self, call: AdmittedRequest, _: Query) -> HttpResponse:
+        await call.access.refresh()
+        return json_response(await self._system.health(self._viewer(call), await self._actors.class_names()))
 
-    async def _findings(self, call: AdmittedRequest) -> HttpResponse:
-        access.check_may_watch(call.rights)
-        found = await self._system.findings()
-        if "*" not in call.rights.read:  # These findings name actors.
-            found["findings"] = [one for one in found["findings"] if one["topic"] != "handlers"]
-        return json_response(found)
+    async def _findings(self, call: AdmittedRequest, _: Query) -> HttpResponse:
+        return json_response(await self._system.findings(self._viewer(call)))
 
-    async def _classes(self, call: AdmittedRequest) -> HttpResponse:
+    async def _classes(self, call: AdmittedRequest, _: Query) -> HttpResponse:
         catalogue = await self._actors.current_catalogue()
         uncached = Catalogue(catalogue.number, catalogue.entries)
         rights = await call.access.rights_by_class(catalogue.entries)
-        return await self._decode(call, views.classes_response, uncached, rights)
+        return await self._respond(call, views.classes_report, uncached, rights)
 
-    async def _marks(self, call: AdmittedRequest) -> HttpResponse:
+    async def _marks(self, call: AdmittedRequest, query: Query) -> HttpResponse:
         """Respond with the statuses that the list of actors shows. The parameter `id` repeats."""
-        query = query_of(call.request, ("class", "id"))
-        class_name, ids = dict(query).get("class", ""), {value for name, value in query if name == "id"}
+        class_name, ids = query.get("class", ""), {value for name, value in query_of(call.request) if name == "id"}
         if not 0 < len(ids) <= PAGE_ENTRIES:
             raise BadRequest(400, f"give 1 to {PAGE_ENTRIES} ids")
         sessions = [session_of(class_name, one) for one in ids]
@@ -110,19 +123,18 @@ class ConsoleRoutes:
         statuses = await statuses_of(self._parts, await self._actors.group_of(class_name), sessions)
         return json_response({"marks": {session: status for session, status in statuses.items() if status in HELD_UP}})
 
-    async def _calls(self, call: AdmittedRequest) -> HttpResponse:
+    async def _calls(self, call: AdmittedRequest, query: Query) -> HttpResponse:
         """Respond with the unfinished calls of those actors whose commits the member may read."""
-        access.check_may_watch(call.rights)
-        query = dict(query_of(call.request, ("class", "status", "waits_for")))
         visible = await self._visible_calls(call, query.get("class"))
         wanted = replace(visible, status=query.get("status"), waits_for=query.get("waits_for"))
         async with self._listing_turn():
             return json_response(await listing_report(self._client, wanted, PAGE_ENTRIES_MAX))
 
-    async def _failures(self, report: failed_calls.Report, parameters: tuple[str, ...], call: AdmittedRequest) -> HttpResponse:
+    async def _failures(
+        self, report: failed_calls.Report, parameters: tuple[str, ...], call: AdmittedRequest, given: Query
+    ) -> HttpResponse:
         """Respond with a report on the failed calls that the member may see. A page omits parameters that are empty."""
-        access.check_may_watch(call.rights)
-        query = dict.fromkeys(parameters, "") | dict(query_of(call.request, parameters))
+        query = dict.fromkeys(parameters, "") | given
         visible = await self._visible_calls(call, query.get("class"))
         wanted = replace(visible, status=FAILED, method=query.get("method"), error_type=query.get("error_type"))
         async with self._listing_turn():
@@ -133,11 +145,7 @@ class ConsoleRoutes:
         catalogue = await self._actors.current_catalogue()
         classes = {name: catalogue.group_of(name) for name in catalogue.names if class_name in (None, name)}
         await call.access.refresh()
-
-        def may_see(group: str, session: str) -> bool:
-            return call.access.may("read", session) and self._may_read_commits(call, group, session)
-
-        return CallQuery(classes, may_see=may_see)
+        return CallQuery(classes, may_see=self._viewer(call).has_internals)
 
     @asynccontextmanager
     async def _listing_turn(self) -> AsyncIterator[None]:
@@ -147,52 +155,49 @@ class ConsoleRoutes:
         except TimeoutError:
             raise BadRequest(503, "the calls could not be listed in time: use `trilogue calls`") from None
 
-    async def _timeline(self, call: AdmittedRequest) -> HttpResponse:
-        query = dict(query_of(call.request, ("class", "id", "before", "limit")))
+    async def _timeline(self, call: AdmittedRequest, query: Query) -> HttpResponse:
         group, session = await self._actor_of(call, query)
-        limit = _limit_of(query)
-        has_internals = self._may_read_commits(call, group, session)
-        past = await read_past(self._parts, group, session, _number_of(query, "before"), limit, with_failures=has_internals)
-        rights = has_internals, access.is_operator(call.rights, session), access.may_resume(call.rights, session)
-        return await self._decode(call, views.timeline_response, past, limit, *rights)
+        before, limit, rights = _number_of(query, "before"), _limit_of(query), self._viewer(call).of_actor(group, session)
+        past = await read_past(self._parts, group, session, before, limit, with_failures=rights.has_internals)
+        return await self._respond(call, views.timeline_report, past, limit, rights, whole=query.get(WHOLE), session=session)
 
-    async def _events(self, call: AdmittedRequest) -> HttpResponse:
-        query = dict(query_of(call.request, ("class", "id", "seq", "after")))
+    async def _events(self, call: AdmittedRequest, query: Query) -> HttpResponse:
         group, session = await self._actor_of(call, query)
         if not (seq := _number_of(query, "seq")):
             raise BadRequest(400, "give the seq of a call")
-        read = partial(call_events.read_records, session, seq, _number_of(query, "after"))
+        read = partial(call_events.read_records, session, seq, _number_of(query, "after"), _number_of(query, "upto"))
         page = await with_partition_for(self._parts, group, session, read)
-        if not page.bodies:
-            return call_events.events_response(page, seq)
-        return await self._decode(call, call_events.events_response, page, seq)
+        actor = {name: query[name] for name in _ACTOR}
+        return await self._respond(
+            call, call_events.events_report, page, seq, actor, whole=query.get(WHOLE), is_trivial=not page.bodies
+        )
 
-    async def _state(self, call: AdmittedRequest) -> HttpResponse:
-        query = dict(query_of(call.request, ("class", "id", "large")))
+    async def _state(self, call: AdmittedRequest, query: Query) -> HttpResponse:
         group, session = await self._actor_of(call, query)
-        if not self._may_read_commits(call, group, session):
+        if not self._viewer(call).has_internals(group, session):
             raise BadRequest(403, f"the token of {call.rights.name} may not read states: they are in $trilogue/commits/*")
-        if query.get("large") != "true":
-            found = await with_partition_for(self._parts, group, session, partial(_read_state, session, STATE_BYTES_MAX))
-        else:
-            async with self._large_state:
-                read = partial(_read_state, session, LARGE_STATE_BYTES_MAX)
-                found = await with_partition_for(self._parts, group, session, read)
-        return await self._decode(call, views.state_response, *found)
+        is_large = query.get("large") == "true" or WHOLE in query
+        async with self._large_value if is_large else nullcontext():
+            read = partial(_read_state, session, LARGE_STATE_BYTES_MAX if is_large else STATE_BYTES_MAX)
+            field, state = await with_partition_for(self._parts, group, session, read)
+            if WHOLE in query:
+                if state is None:
+                    raise BadRequest(413, "this state is too large for the console: use `trilogue state`")
+                return await self._work.run(call, _WHOLE_S, whole_response, state or "null")
+        shown = (None, False) if state is None else views.abridged(state)
+        return await self._respond(call, views.state_report, views.version_of(field), _stored_bytes(field), *shown)
 
-    async def _messages(self, call: AdmittedRequest) -> HttpResponse:
-        query = dict(query_of(call.request, ("session", "before", "after", "limit")))
+    async def _messages(self, call: AdmittedRequest, query: Query) -> HttpResponse:
         session, limit = query.get("session", ""), _limit_of(query)
         await call.access.require("read", [session])
         before, after = _number_of(query, "before"), _number_of(query, "after")
         page = await read_page(self._parts.history, session, limit, before=before, after=after)
         class_name, _, actor_id = session.partition("/")
         is_actor = bool(actor_id) and class_name in await self._actors.class_names()
-        if not page.messages:
-            return views.messages_response(page, limit, is_actor)
-        return await self._decode(call, views.messages_response, page, limit, is_actor)
+        report = views.messages_report, page, limit, is_actor
+        return await self._respond(call, *report, whole=query.get(WHOLE), session=session, is_trivial=not page.messages)
 
-    async def _act(self, call: AdmittedRequest) -> HttpResponse:
+    async def _act(self, call: AdmittedRequest, _: Query) -> HttpResponse:
         action = actions.action_of(call.request)
         if not access.is_operator(call.rights, action.session):
             text = "an action needs the rights to watch the system and to trim the session"
@@ -202,7 +207,7 @@ class ConsoleRoutes:
         except (UsageError, Overloaded) as error:
             return problem(409, str(error))
 
-    async def _resume(self, call: AdmittedRequest) -> HttpResponse:
+    async def _resume(self, call: AdmittedRequest, _: Query) -> HttpResponse:
         calls, included, choice = failed_calls.batch_of(call.request)
         if not all(access.may_resume(call.rights, session_of(one.class_name, one.id)) for one in calls):
             text = "resuming needs the rights to watch the system, and to trim and write each call's session"
@@ -214,28 +219,46 @@ class ConsoleRoutes:
         except (UsageError, Overloaded) as error:
             return problem(409, str(error))
 
-    async def _actor_of(self, call: AdmittedRequest, query: dict[str, str]) -> tuple[str, str]:
+    async def _actor_of(self, call: AdmittedRequest, query: Query) -> tuple[str, str]:
         """Return the group and the session of the actor that the query names, if the member may read it."""
         class_name = query.get("class", "")
         session = session_of(class_name, query.get("id", ""))
         await call.access.require("read", [session])
         return await self._actors.group_of(class_name), session
 
-    def _may_read_commits(self, call: AdmittedRequest, group: str, session: str) -> bool:
-        partitions = self._parts.links.known_layout.partitions
-        return access.may_read_commits(call.rights, group, session, partitions)
+    def _viewer(self, call: AdmittedRequest) -> Viewer:
+        return Viewer(call.rights, partial(call.access.may, "read"), self._parts.links.known_layout.partitions)
 
-    async def _decode(self, call: AdmittedRequest, view: Callable[..., HttpResponse], *arguments: Any) -> HttpResponse:
-        return await self._work.run(call, _DECODING_S, view, *arguments)
+    async def _respond(
+        self,
+        call: AdmittedRequest,
+        view: Callable[..., object],
+        *arguments: Any,
+        whole: str | None = None,
+        session: str = "",
+        is_trivial: bool = False,
+    ) -> HttpResponse:
+        """Respond with the view's report, or with its value that has the digest `whole` and may be kept by `session`."""
+        estimate_s = 0 if is_trivial else _DECODING_S if whole is None else _WHOLE_S
+        found = await self._work.run(call, estimate_s, response_of, whole, view, *arguments)
+        if isinstance(found, HttpResponse):
+            return found
+        await call.access.require("read", [keeper := found.child or session])
+        async with self._large_value:
+            if (content := await self._parts.values.read(keeper, found.ref)) is None:
+                raise gone()
+            return await self._work.run(call, _WHOLE_S, detached_response, found, content)
 
 
-async def _read_state(session: str, bytes_max: int, partition: PartitionAccess, names: GroupSessionNames) -> tuple[Any, ...]:
-    """Return the arguments of `state_response`."""
+async def _read_state(
+    session: str, bytes_max: int, partition: PartitionAccess, names: GroupSessionNames
+) -> tuple[bytes, State | None]:
+    """Return the state's field in the commit, and the state unless it is too large."""
     _, commit = await partition.newest_commit(names, session)
     if manifest_of(commit.state).cost_bytes > bytes_max:
-        return views.version_of(commit.state), _stored_bytes(commit.state), None, False
+        return commit.state, None
     commit, state = await current_state(partition, names, session, commit)
-    return views.version_of(commit.state), _stored_bytes(commit.state), *views.abridged(state)
+    return commit.state, state
 
 
 def _stored_bytes(state_field: bytes) -> int:
@@ -243,11 +266,11 @@ def _stored_bytes(state_field: bytes) -> int:
     return manifest_of(state_field).cost_bytes or len(state_field)
 
 
-def _number_of(query: dict[str, str], name: str) -> int | None:
+def _number_of(query: Query, name: str) -> int | None:
     if name in query and not re.fullmatch("[0-9]{1,18}", query[name]):
         raise BadRequest(400, f"{name} must be a whole number")
     return int(query[name]) if name in query else None
 
 
-def _limit_of(query: dict[str, str]) -> int:
+def _limit_of(query: Query) -> int:
     return min(_number_of(query, "limit") or PAGE_ENTRIES, PAGE_ENTRIES_MAX)

@@ -15,15 +15,14 @@ from collections.abc import Awaitable, Callable, Collection, Iterator
 from typing import Any, Final, Generic, TypeVar
 
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
-from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.release import RELEASE
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
 from trilogue.client.client import parts_of
-from trilogue.cluster.health.doctor import Finding, examine_system
+from trilogue.cluster.health.doctor import Finding, examine_set_up
 from trilogue.cluster.health.groups import Groups, all_problems
-from trilogue.cluster.health.kinds import HealthProblem
+from trilogue.cluster.health.problems import notes_in_words
 from trilogue.cluster.metrics.activity import total_activity
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.running.status import gather, record_in
@@ -32,8 +31,8 @@ from trilogue.durable.management import group_status, operator_commands
 from trilogue.durable.management.failures.failure_counts import failure_counts
 from trilogue.durable.management.group_status import FailedCounts, GroupStatus
 from trilogue.durable.management.statuses import HELD_UP
-from trilogue.durable.management.timeline.building import error_in
-from trilogue.gateway.console.access import is_operator, may_read_commits
+from trilogue.durable.management.timeline.parking import cause_in
+from trilogue.gateway.console.visibility import Viewer
 
 T = TypeVar("T")
 FRESH_S: Final = 1.0
@@ -45,7 +44,7 @@ SAMPLE_GAP_S_MAX: Final = 15.0
 SAMPLES_AGE_MS_MAX: Final = 300_000
 PARKED_READ_MAX: Final = 500
 ATTENTION_MAX: Final = 100
-ERROR_CHARACTERS_MAX: Final = 300
+ERROR_CHARACTERS_MAX: Final = 1_000
 
 
 class _Snapshot(Generic[T]):
@@ -97,39 +96,38 @@ class SystemView:
         self._status = _Snapshot("the system's status", self._read_status, FRESH_S, tasks)
         self._groups = _Snapshot("the workers' status", self._read_groups, FRESH_S, tasks)
         self._failed = _Snapshot("the number of failed calls", self._count_failed_calls, FAILED_FRESH_S, tasks)
-        self._findings = _Snapshot[list[Finding]](
-            "the examination", lambda: examine_system(self._system()), FINDINGS_FRESH_S, tasks
-        )
+        self._findings = _Snapshot("the examination", self._examine, FINDINGS_FRESH_S, tasks)
         self._previous: tuple[float, SystemStatus] | None = None
         self._samples: deque[dict[str, Any]] = deque(maxlen=math.ceil(SAMPLES_AGE_MS_MAX / 1000 / FRESH_S))
 
-    async def findings(self) -> dict[str, Any]:
-        """Return the findings of `trilogue doctor`, those that need a fix first."""
+    async def findings(self, viewer: Viewer) -> dict[str, Any]:
+        """Return the checks of the set-up, those that need a fix first. All other problems are in the fresher `health`."""
         found = sorted(await self._findings.get(None), key=lambda one: (not one.advice, not one.kind))
-        return {"at_ms": self._findings.at_ms, "findings": [one.as_json() for one in found]}
+        return {"at_ms": self._findings.at_ms, "findings": [one.as_json() for one in viewer.findings(found)]}
 
-    async def health(self, rights: Rights, classes: Collection[str]) -> dict[str, Any]:
-        """Return the system's health. It names only the sessions that the member may read."""
+    async def health(self, viewer: Viewer, classes: Collection[str]) -> dict[str, Any]:
+        """Return the system's health, as far as the viewer may see it."""
         status, groups = await asyncio.gather(self._status.get(None), self._groups_if_known())
-        may_read, record = rights.may("read"), record_in(status)
-        troubled = [one for group in groups or () for one in _troubled(group) if may_read(one["session"])]
-        troubled.sort(key=lambda one: (HELD_UP.index(one["status"]), -one["for_s"]))
-        partitions = len(status["partitions"]) or 1
+        known = Groups({one["group"]: one for one in groups or ()}, "that takes long" if groups is None else "")
+        held_up = [*viewer.held_up(one for group in known.known for one in _troubled(group))]
+        held_up.sort(key=lambda one: (HELD_UP.index(one["status"]), -one["for_s"]))
+        record = record_in(status)
         return {
             "at_ms": self._status.at_ms,
             "name": record.label if record is not None else status["cluster"],
             "version": RELEASE,
-            "copies": status["protects_against"],
-            **({"last_backup": status["last_backup"]} if "last_backup" in status else {}),
-            "problems": [one.as_json() for one in _problems(status, groups, rights)],
-            "partitions": status["partitions"],
-            "stores": status["stores"],
-            "silent_stores": [name for name in status["missing"] if name.startswith("store-")],
+            "problems": [one.as_json() for one in viewer.problems(all_problems(status, known))],
+            **_parts(status),
             "activity": [one for one in self._samples if one["at_ms"] > self._status.at_ms - SAMPLES_AGE_MS_MAX],
-            "groups": None if groups is None else [_group(one, rights) for one in groups],
-            "attention": [_for_member(one, rights, classes, partitions) for one in troubled[:ATTENTION_MAX]],
-            "attention_more": len(troubled[ATTENTION_MAX:]) + sum(one.get("parked_more", 0) for one in groups or ()),
+            "groups": None if groups is None else [*map(viewer.app, groups)],
+            "attention": [_attention_row(one, classes) for one in held_up[:ATTENTION_MAX]],
+            "attention_more": len(held_up[ATTENTION_MAX:]) + sum(map(viewer.unlisted, known.known)),
         }
+
+    async def _examine(self) -> list[Finding]:
+        status = await self._status.get(None)
+        notes = [Finding(topic, "", text) for topic, text in notes_in_words(status).items()]
+        return [*notes, *await examine_set_up(self._system(), status)]
 
     def _system(self) -> LocatedSystem:
         trust, known = self._routes.trust, self._previous[1]["addresses"] if self._previous else []
@@ -165,24 +163,29 @@ class SystemView:
         return None
 
 
-def _problems(status: SystemStatus, groups: list[GroupStatus] | None, rights: Rights) -> list[HealthProblem]:
-    """A group's problem may name any session, so its details need the right to read all."""
-    known = Groups({one["group"]: one for one in groups or ()}, "that takes long" if groups is None else "")
-    problems = all_problems(status, known)
-    if "*" in rights.read:
-        return problems
-    return [*dict.fromkeys(one.in_general() if one.kind.about == "group" else one for one in problems)]
+def _parts(status: SystemStatus) -> dict[str, Any]:
+    """Return what the page shows of the partitions and the stores. Their other fields have addresses and paths."""
+    partitions = [
+        {"partition": one["partition"], "state": _word_of(one["state"], "not served"), "actor": one["actor"]}
+        | {"stores": one["stores"], "failovers": one["failovers"]}
+        for one in status["partitions"]
+    ]
+    silent = [{"name": name, "state": "silent"} for name in status["missing"] if name.startswith("store-")]
+    stores = [
+        {"name": one["name"], "state": "full" if one["full"] else _word_of(one["state"], "not open")}
+        | {"bytes": one["bytes"], "disk_bytes_free": one["disk_bytes_free"]}
+        for one in status["stores"]
+    ]
+    parts = {"copies": status["protects_against"], "partitions": partitions, "stores": [*silent, *stores]}
+    if "last_backup" not in status:
+        return parts
+    return {**parts, "backup_age_s": None if status["last_backup"] is None else status["last_backup"]["age_s"]}
 
 
-def _group(status: GroupStatus, rights: Rights) -> dict[str, Any]:
-    """A warning may name any session, so it needs the right to read all."""
-    behind = status["behind"]
-    return {
-        "group": status["group"],
-        "workers": status["workers"],
-        "behind": behind if rights.may("read")(behind["oldest"]) else {**behind, "oldest": ""},
-        "warnings": status["warnings"] if "*" in rights.read else [],
-    }
+def _word_of(state: str, otherwise: str) -> str:
+    """A state may be a whole sentence, which is also among the problems."""
+    word = state.partition(":")[0]
+    return word if word.isalpha() else otherwise
 
 
 def _troubled(status: GroupStatus) -> Iterator[dict[str, Any]]:
@@ -198,16 +201,13 @@ def _troubled(status: GroupStatus) -> Iterator[dict[str, Any]]:
             yield {**parked, "group": status["group"]}
 
 
-def _for_member(troubled: dict[str, Any], rights: Rights, classes: Collection[str], partitions: int) -> dict[str, Any]:
-    session = troubled["session"]
-    class_name, _, actor_id = session.partition("/")
+def _attention_row(held_up: dict[str, Any], classes: Collection[str]) -> dict[str, Any]:
+    class_name, _, actor_id = held_up["session"].partition("/")
     is_actor = bool(actor_id) and class_name in classes
-    error = error_in(troubled["reason"]) if may_read_commits(rights, troubled["group"], session, partitions) else None
-    text = "" if error is None else f"{error['type']}: {error['message']}".removeprefix("CallFailed: ").removesuffix(": ")
+    error = cause_in(held_up["reason"])
     return {
-        **{key: troubled[key] for key in ("session", "group", "status", "seq", "for_s", "waiting", "attempts")},
+        **{key: value for key, value in held_up.items() if key != "reason"},
         "class": class_name if is_actor else None,
         "id": actor_id if is_actor else None,
-        "error": text[:ERROR_CHARACTERS_MAX],
-        "may_operate": is_operator(rights, session),
+        "error": error if len(error) <= ERROR_CHARACTERS_MAX else f"{error[:ERROR_CHARACTERS_MAX]}…",
     }

@@ -1,4 +1,4 @@
-"""Builds the console's responses about actors and sessions. Pure.
+"""Builds the console's reports about actors and sessions. Pure.
 
 A few stored bytes can decode to a large value, so the gateway runs these functions in a child process (``heavy_work``).
 """
@@ -13,7 +13,6 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.format.records import RUN
-from trilogue.actors.protocol.format.shown_errors import for_restricted
 from trilogue.actors.protocol.globs import Automaton
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.provenance import form_of, form_of_message, shown_time_us, values_of
@@ -22,22 +21,22 @@ from trilogue.client.calls.call_messages import unpack_call
 from trilogue.client.commits.commits import pack
 from trilogue.durable.catalogue.entries import Catalogue
 from trilogue.durable.catalogue.readable import continuation_text
-from trilogue.durable.management.timeline.building import TimelineEntry, timeline_of
+from trilogue.durable.management.timeline.building import timeline_of
 from trilogue.durable.management.timeline.reading import ActorPast, Page
-from trilogue.durable.management.timeline.values import steps_of, summary_of, value_of
-from trilogue.gateway.responses import HttpResponse, json_response
+from trilogue.durable.management.timeline.values import Value, summary_of, value_of
+from trilogue.gateway.console.visibility import ActorRights
+from trilogue.gateway.console.whole_values import link_values
 from trilogue.gateway.sessions.message_json import needs_text
 from trilogue.values.collections.references import SplitState, State
 from trilogue.values.collections.stored import EMPTY_DICT, EMPTY_LIST, PUT, SPLICE, Stored, StoredList
 
 VALUE_BYTES_MAX: Final = 4 << 10
-LARGE_VALUE_BYTES_MAX: Final = 2 << 20
-"""The bound on the values of a page with a single entry, and on a state."""
+STATE_SHOWN_BYTES_MAX: Final = 2 << 20
 ITEMS_SHOWN_MAX: Final = 50
 ITEMS_SHOWN_BYTES_MAX: Final = 512 << 10
 
 
-def classes_response(catalogue: Catalogue, rights: Rights) -> HttpResponse:
+def classes_report(catalogue: Catalogue, rights: Rights) -> dict[str, Any]:
     """List the classes of which the member may read some actor."""
     readable, classes = Automaton(rights.read), []
     for name in catalogue.names:
@@ -45,7 +44,7 @@ def classes_response(catalogue: Catalogue, rights: Rights) -> HttpResponse:
             one = catalogue.described(name)
             methods = {key: it._asdict() for key, it in one.methods.items() if not it.is_internal}
             classes.append({**one._asdict(), "methods": methods})
-    return json_response({"classes": classes})
+    return {"classes": classes}
 
 
 def version_of(state_field: bytes) -> str:
@@ -53,32 +52,23 @@ def version_of(state_field: bytes) -> str:
     return blake2b(state_field, digest_size=8).hexdigest()
 
 
-def timeline_response(past: ActorPast, limit: int, has_internals: bool, may_operate: bool, may_resume: bool) -> HttpResponse:
-    """Return a page of an actor's timeline. Without `has_internals`, it lacks what only the commits contain."""
-    if not has_internals:
-        past = past._replace(outcomes={seq: for_restricted(outcome) for seq, outcome in past.outcomes.items()})
-    timeline = timeline_of(past, _value_bytes_max(limit))
-    if not has_internals:
-        timeline["entries"] = [_without_internals(one) for one in timeline["entries"] if one["seq"] is not None]
-        timeline["schedules"] = []
-        timeline["schedules_more"] = 0
-        timeline["reason"] = ""
+def timeline_report(past: ActorPast, limit: int, rights: ActorRights) -> dict[str, Any]:
+    """Return what a member may see of a page of an actor's timeline."""
+    timeline = rights.timeline(timeline_of(rights.past(past), VALUE_BYTES_MAX))
     class_name, _, actor_id = past.page.session.partition("/")
-    more = {"class": class_name, "id": actor_id, "has_internals": has_internals, "may_operate": may_operate}
-    more |= {"is_sleeping": past.present.sleep.wait is not None, "may_resume": may_resume}
-    return json_response({**timeline, **more, "state_version": version_of(past.commits[-1].state) if has_internals else ""})
-
-
-def _without_internals(entry: TimelineEntry) -> TimelineEntry:
-    """Keep an error only if it is the call's outcome, which its caller can fetch too."""
-    error = entry["error"] if entry["is_answered"] and entry["result"] is None else None
-    shown: TimelineEntry = {**entry, **steps_of({}, 0), "wait": None, "signals": []}
-    shown["error"] = error and {**error, "traceback": ""}
-    return {**shown, "method": None, "arguments": {}, "detail": "", "caller": ""} if entry["kind"] == "deleted" else shown
-
-
-def _value_bytes_max(limit: int) -> int:
-    return LARGE_VALUE_BYTES_MAX if limit == 1 else VALUE_BYTES_MAX
+    actor = {"class": class_name, "id": actor_id}
+    link_values(timeline["schedules"], "timeline", {**actor, "limit": 1})
+    for entry in timeline["entries"]:
+        page = {"before": entry["seq"] + 1, "limit": 1} if entry["seq"] else {"before": past.before, "limit": limit}
+        link_values(entry, "timeline", {**actor, **page})
+    version = version_of(past.commits[-1].state) if rights.has_internals else ""
+    return {
+        **timeline,
+        **actor,
+        **rights._asdict(),
+        "is_sleeping": past.present.sleep.wait is not None,
+        "state_version": version,
+    }
 
 
 def abridged(state: State) -> tuple[State, bool]:
@@ -110,25 +100,24 @@ def _end_of(stored: Stored, bytes_max: int) -> tuple[Stored, int]:
     return EMPTY_DICT.edited([(PUT, [(serial, *entry) for serial, entry in enumerate(entries)])]), left
 
 
-def state_response(version: str, size_bytes: int, state: State | None, is_abridged: bool) -> HttpResponse:
+def state_report(version: str, size_bytes: int, state: State | None, is_abridged: bool) -> dict[str, Any]:
     """Return an actor's state. `state` is None if it was too large to load, and empty if the actor has none."""
-    value = {"omitted_bytes": size_bytes} if state is None else value_of(state, LARGE_VALUE_BYTES_MAX) if state else None
-    return json_response({"version": version, "size_bytes": size_bytes, "state": value, "abridged": is_abridged})
+    value = Value(omitted_bytes=size_bytes) if state is None else value_of(state, STATE_SHOWN_BYTES_MAX) if state else None
+    is_whole = value is None or (isinstance(state, bytes) and value.stored is None)  # Collections may hold large arrays.
+    return {"version": version, "size_bytes": size_bytes, "state": value, "abridged": is_abridged, "is_whole": is_whole}
 
 
-def messages_response(page: Page, limit: int, is_actor: bool) -> HttpResponse:
-    """Return a page of a session's messages."""
+def messages_report(page: Page, limit: int, is_actor: bool) -> dict[str, Any]:
+    """Return a page of a session's messages. One that is alone on its page is not cut."""
     class_name, _, actor_id = page.session.partition("/")
-    return json_response(
-        {
-            "session": page.session,
-            "first_seq": page.first_seq,
-            "last_seq": page.last_seq,
-            "class": class_name if is_actor else None,
-            "id": actor_id if is_actor else None,
-            "messages": [_message(one, _value_bytes_max(limit)) for one in page.messages],
-        }
-    )
+    return {
+        "session": page.session,
+        "first_seq": page.first_seq,
+        "last_seq": page.last_seq,
+        "class": class_name if is_actor else None,
+        "id": actor_id if is_actor else None,
+        "messages": [_message(one, len(one.body) if limit == 1 else VALUE_BYTES_MAX) for one in page.messages],
+    }
 
 
 def _message(message: Message, bytes_max: int) -> dict[str, Any]:
@@ -143,7 +132,8 @@ def _message(message: Message, bytes_max: int) -> dict[str, Any]:
 def _content(message: Message, bytes_max: int) -> dict[str, Any]:
     body = message.body
     if "/" in message.session and (call := unpack_call(body)) is not None:
-        summary = summary_of(call, bytes_max)
+        summary = summary_of(call, VALUE_BYTES_MAX)
+        link_values(summary, "messages", {"session": message.session, "before": message.seq + 1, "limit": 1})
         return {"call": {**summary, "detail": summary["detail"] or continuation_text(message)}}
     with contextlib.suppress(UnicodeDecodeError):
         text = body.decode()

@@ -20,6 +20,11 @@ class Speed(enum.Enum):
     FAST = "fast"
 
 
+class Priority(enum.Enum):
+    LOW = 1
+    HIGH = 3
+
+
 @dataclass
 class Address:
     street: str
@@ -147,6 +152,42 @@ class Purchase:
     @read_only
     def has_finished(self) -> bool:
         return self.is_done
+
+
+@app.actor
+@dataclass
+class Sale:
+    """Sells one article."""
+
+    priority: Priority = Priority.LOW
+    stock: dict[int, str] = field(default_factory=dict)
+
+    def arrange(self, priority: Priority = Priority.LOW) -> None:
+        self.priority, self.stock = priority, {30: "c", 10: "a", 20: "b"}
+
+    async def sell(self, ctx: Context) -> None:
+        await ctx.once("charge", bank.append, (ctx.id, ctx.key))
+        try:
+            if f"shipping {ctx.id}" in bugs:
+                raise ValueError("no carrier")
+            await ctx.once("ship", str, "parcel-9")
+        except ValueError:
+            await ctx.once("refund", list)
+            raise
+        if f"after shipping {ctx.id}" in bugs:
+            raise TerminalError("the address is unknown")
+
+    async def report(self, ctx: Context, texts: list[str]) -> None:
+        for number, text in enumerate(texts):
+            await ctx.once(f"part {number}", str, text)
+            ctx.emit(f"event {text}")
+        await ctx.receive("read")
+
+    async def approve(self, ctx: Context) -> list[bool]:
+        return [await ctx.receive("approval", bool) for _ in range(2)]
+
+    async def delegate(self, ctx: Context, text: str) -> str:
+        return await ctx.actor(Order, ctx.id).note(text)
 
 
 @app.on("inbox-*", retry=RetryPolicy(attempts=1))

@@ -193,11 +193,9 @@ def resumed_in_words(
 
 def _doubt_in(reason: str) -> str:
     """Return why a call asks for a choice, without the traceback and the advice."""
-    from trilogue.durable.management.timeline.building import error_in
-    from trilogue.durable.retries import ASKS_CHOICE
+    from trilogue.durable.management.timeline.parking import cause_in
 
-    error = error_in(reason)
-    return "" if error is None else error["message"].partition(f". {ASKS_CHOICE}")[0].partition("\n")[0]
+    return cause_in(reason).partition("\n")[0]
 
 
 def _call_in_words(call: dict[str, Any]) -> str:

@@ -1,9 +1,11 @@
-"""Builds a page of an actor's timeline: the object that `trilogue timeline --json` prints, whose keys are stable. Pure."""
+"""Builds a page of an actor's timeline: the object that `trilogue timeline --json` prints, whose keys are stable. Pure.
+
+The command and the console only lay it out. Whatever needs a sentence, such as what was left out, is in an entry's `notes`.
+"""
 
 from __future__ import annotations
 
 import heapq
-import re
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterator
@@ -19,9 +21,9 @@ from trilogue.client.calls.cancellations import cancelled_outcome, is_cancellati
 from trilogue.client.calls.outcomes import failure_in
 from trilogue.client.calls.pending_schedules import PendingSchedule, by_due_time, method_of, pending_schedule, schedule_name_of
 from trilogue.client.commits.commits import NO_LOGS
-from trilogue.client.commits.failures.notes import SKIPPED
+from trilogue.client.commits.failures.notes import SKIPPED, FailedWork
 from trilogue.client.commits.signals import STOP, stop_of
-from trilogue.durable.catalogue.readable import continuation_in
+from trilogue.durable.catalogue.readable import continuation_in, duration_text
 from trilogue.durable.management.failures.timeline_failures import KeptFailure, firing_of
 from trilogue.durable.management.statuses import CallStatus
 from trilogue.durable.management.timeline.evidence import (
@@ -32,33 +34,32 @@ from trilogue.durable.management.timeline.evidence import (
     has_failed,
     unfinished_event,
 )
+from trilogue.durable.management.timeline.parking import Error, Obstacle, error_in, obstacle_of
 from trilogue.durable.management.timeline.reading import ActorPast
-from trilogue.durable.management.timeline.values import (
-    CallSummary,
+from trilogue.durable.management.timeline.steps import (
+    StoredWork,
     TimelineSteps,
+    afresh_us_of,
+    has_compensated,
+    steps_of,
+    with_failing,
+)
+from trilogue.durable.management.timeline.values import (
+    ARGUMENTS_MAX,
+    CallSummary,
     Value,
     arguments_of,
     result_of,
-    steps_of,
     summary_of,
     value_of,
-    with_failing,
-    with_inherited,
 )
+from trilogue.durable.replay.journal import CallJournal
 from trilogue.durable.workers.awaiting.sleeping_calls import WaitStatus
 from trilogue.durable.workers.rules.long_calls import kept_message
 
 SCHEDULES_MAX: Final = 100
 TEXT_CHARACTERS_MAX: Final = 1_000
-_EXCEPTION_LINE: Final = re.compile(r"^([A-Za-z_][\w.<>]*)(?:: |$)", re.MULTILINE)
-
-
-class Error(TypedDict):
-    """The error of a call's last failed attempt."""
-
-    type: str
-    message: str
-    traceback: str
+_STEPS_UNKNOWN: Final = "any steps that it had are no longer available"
 
 
 class WaitingSignal(TypedDict):
@@ -105,6 +106,8 @@ class TimelineEntry(CallSummary, TimelineSteps):
     is_stopping: bool  # Whether the call has a stop, and has not ended yet.
     failure: FailureFacts | None
     continues: ContinuationFacts | None
+    obstacle: Obstacle | None
+    notes: list[str]  # For people: what the entry leaves out, and what its status alone would hide.
 
 
 class ScheduleEntry(TypedDict):
@@ -117,6 +120,7 @@ class ScheduleEntry(TypedDict):
     every_s: float | None
     cron: str | None
     timezone: str | None
+    rhythm: str  # The three fields above in words.
     caller: str | None
     arguments: dict[str, Value]
 
@@ -166,6 +170,11 @@ def timeline_of(past: ActorPast, value_bytes_max: float) -> Timeline:
 
 def _schedule_entry(schedule: PendingSchedule, bytes_max: float) -> ScheduleEntry:
     repeats = schedule.repeats
+    rhythm = "once"
+    if repeats is not None:
+        rhythm = (
+            f"cron {repeats.cron} ({repeats.timezone})" if repeats.cron else f"every {duration_text(repeats.every_us / 1e6)}"
+        )
     return ScheduleEntry(
         key=schedule.timer,
         method=schedule.call.method,
@@ -174,6 +183,7 @@ def _schedule_entry(schedule: PendingSchedule, bytes_max: float) -> ScheduleEntr
         every_s=repeats.every_us / 1e6 if repeats and repeats.every_us else None,
         cron=repeats.cron if repeats and repeats.cron else None,
         timezone=repeats.timezone if repeats and repeats.cron else None,
+        rhythm=rhythm,
         caller=schedule.sender or None,
         arguments=arguments_of(schedule.call, bytes_max),
     )
@@ -186,7 +196,7 @@ class _Entries:
         self._past = past
         self._bytes_max = bytes_max
         self._commit = past.commits[-1]
-        self._evidence = Evidence(past.commits)
+        self._evidence = Evidence(past.commits, has_first=past.has_first_commit)
         self._current = unfinished_event(self._commit)
         if self._current is None and past.present.blocked_s is not None:
             self._current = self._commit.cursor + 1
@@ -237,6 +247,10 @@ class _Entries:
         outcome = cancelled_outcome(commit.cancelled[seq]) if seq in commit.cancelled else self._past.outcomes.get(seq)
         failure = None if call is None else self._past.failures.of_messages.get(seq)  # An erased call shows nothing.
         entry = self._entry(seq, _with_failure(record, failure), summary, message.sender, message.stored_at_us, outcome)
+        if call is None and len(summary["detail"].encode()) < len(message.body):
+            entry["notes"].append(f"this is the start of a message of {len(message.body):,} bytes")
+        if call is not None and len(call.arguments) > len(summary["arguments"]) == ARGUMENTS_MAX:
+            entry["notes"].append(f"only the first {ARGUMENTS_MAX} arguments are shown")
         entry["may_cancel"] = outcome is None and not commit.has_begun(seq) and seq != self._current
         if (continuation := continuation_in(message)) is not None:
             entry = self._as_continuation(entry, seq, continuation.failed_seq)
@@ -248,15 +262,17 @@ class _Entries:
         settled = failures.settled_by.get(seq) if seq <= self._commit.cursor and not is_cancelled else None
         entry["continues"] = ContinuationFacts(seq=failed_seq or None, outcome_of=None if settled is None else settled.seq)
         if settled is not None:
-            return (
-                entry
-                if entry["is_answered"]
-                else {**entry, "status": CallStatus.SUCCEEDED if settled.outcome is None else CallStatus.DONE}
-            )
-        if is_cancelled or seq not in failures.inherited or (work := failures.inherited[seq].work) is None:
-            return entry
-        steps = with_inherited(entry, steps_of(work.steps, self._bytes_max, work.entries, has_ended=True))
-        return {**entry, "steps": steps["steps"], "steps_more": steps["steps_more"]}
+            entry["notes"] = []  # It has no steps to lose.
+            if not entry["is_answered"]:
+                entry["status"] = CallStatus.SUCCEEDED if settled.outcome is None else CallStatus.DONE
+        elif entry["steps"] and self._former_journal(seq) is None:
+            entry["notes"].append("the failed call's steps are not available, so it is unknown which steps are inherited")
+        return entry
+
+    def _former_journal(self, key: EventKey) -> CallJournal | None:
+        """Return the journal of the failed call that this one continues, if that is known."""
+        failure = self._past.failures.inherited.get(key) if isinstance(key, int) else None
+        return None if failure is None or failure.work is None else _work_of(failure.work).journal()
 
     def _of_deleted_failure(self, failure: KeptFailure) -> TimelineEntry:
         note, origin = failure.note, failure.note.continuation
@@ -265,7 +281,8 @@ class _Entries:
         summary = CallSummary(kind="deleted", method=note.method, arguments=arguments, detail="")
         record = _with_failure(self._evidence.of_message(note.seq), failure)
         at_us = origin.at_us if note.seq == origin.seq else origin.failed_us  # The time of a continuation is not kept.
-        return _as_failure(self._entry(note.seq, record, summary, origin.sender, at_us, None), failure)
+        entry = self._entry(note.seq, record, summary, origin.sender, at_us, None)
+        return _as_failure(entry if call is not None else _without_arguments(entry), failure)
 
     def _of_deleted(self, seq: int) -> TimelineEntry:
         """Describe the unfinished call from its commit alone. It holds up the actor although its message is deleted."""
@@ -281,15 +298,16 @@ class _Entries:
         record = _with_failure(record, failure)
         schedule = pending_schedule(firing.timer, firing.due_us, record.body)
         name = schedule_name_of(firing.timer)
-        arguments = {} if schedule is None else arguments_of(schedule.call, self._bytes_max)
+        call = None if schedule is None else schedule.call
         detail = f"name {name}" if name else ""
-        summary = CallSummary(kind="scheduled", method=method_of(firing.timer), arguments=arguments, detail=detail)
         caller = "" if schedule is None else schedule.sender or f"@{self._past.group}/{self._past.page.session}"
         if schedule is None and failure is not None:
             call = None if failure.work is None else unpack_call(failure.work.body)
-            summary["arguments"] = {} if call is None else arguments_of(call, self._bytes_max)
             caller = failure.note.continuation.sender
-        return _as_failure(self._entry(firing, record, summary, caller, firing.due_us, None), failure)
+        summary = CallSummary(kind="scheduled", method=method_of(firing.timer), arguments={}, detail=detail)
+        summary["arguments"] = {} if call is None else arguments_of(call, self._bytes_max)
+        entry = self._entry(firing, record, summary, caller, firing.due_us, None)
+        return _as_failure(entry if call is not None else _without_arguments(entry), failure)
 
     def _entry(
         self, key: EventKey, record: EventEvidence, summary: CallSummary, caller: str, at_us: int, outcome: bytes | None
@@ -308,7 +326,8 @@ class _Entries:
             error = Error(type=failure.type_name, message=failure.message, traceback=failure.traceback)
         elif outcome is not None:
             status, result = CallStatus.SUCCEEDED, result_of(outcome, self._bytes_max)
-        steps = steps_of(record.steps, self._bytes_max, record.entries, has_ended=record.ending is not None)
+        journal, former = record.work.journal(), self._former_journal(key)
+        steps = steps_of(record.work, journal, self._bytes_max, has_ended=record.ending is not None, former=former)
         retry_us = 0 if parked is None else parked.retry_us
         if is_current and (failing := present.failing).steps:
             steps, retry_us = with_failing(steps, failing), min(one.due_us for one in failing.steps)
@@ -321,6 +340,8 @@ class _Entries:
         has_further_attempt = is_running or is_answer or status in (CallStatus.SUCCEEDED, CallStatus.SUSPENDED)
         wait = present.sleep.wait if is_current and status != CallStatus.HUNG else None
         signals = [one for one in self._commit.signals if one.seq == key and one.name != STOP and outcome is None]
+        is_stopping = isinstance(key, int) and stop_of(key) in self._commit.signals
+        may_have_steps = summary["kind"] in ("call", "one-way", "scheduled", "deleted") and status != CallStatus.CANCELLED
         return TimelineEntry(
             key=str(key) if isinstance(key, int) else f"{key.due_us} {key.timer}",
             seq=key if isinstance(key, int) else None,
@@ -338,10 +359,37 @@ class _Entries:
             **steps,
             wait=wait,
             signals=[WaitingSignal(name=one.name, value=value_of(one.value, self._bytes_max)) for one in signals],
-            is_stopping=isinstance(key, int) and stop_of(key) in self._commit.signals,
+            is_stopping=is_stopping,
             failure=None,
             continues=None,
+            obstacle=obstacle_of(parked, is_stopping=is_stopping) if parked and status == CallStatus.PARKED else None,
+            notes=[*_notes_on_steps(record, journal, steps, status, is_stopping=is_stopping)] if may_have_steps else [],
         )
+
+
+def _notes_on_steps(
+    record: EventEvidence, journal: CallJournal, steps: TimelineSteps, status: CallStatus, *, is_stopping: bool
+) -> Iterator[str]:
+    if record.work.is_trimmed:
+        yield "its steps are no longer stored"
+    elif not record.is_seen:
+        yield _STEPS_UNKNOWN
+    elif status == CallStatus.STOPPED and journal.entries and not has_compensated(journal):
+        yield "nothing was compensated: it has run no step since its stop, so its finished steps keep their effects"
+    elif status == CallStatus.PARKED and is_stopping and not has_compensated(journal):
+        yield "nothing was compensated yet: it has a stop, and acts on that once it can continue"
+    if afresh_us_of(journal):
+        yield "it was started afresh: these are only the steps since then, and the earlier ones keep their effects"
+    if more := steps["steps_more"]:
+        yield f"omitted: {more:,} of {more + len(steps['steps']):,} steps"
+
+
+def _without_arguments(entry: TimelineEntry) -> TimelineEntry:
+    return {**entry, "notes": ["its arguments are not available", *entry["notes"]]}
+
+
+def _work_of(work: FailedWork) -> StoredWork:
+    return StoredWork(work.steps, work.entries, work.call_seqs)
 
 
 def _with_failure(record: EventEvidence, failure: KeptFailure | None) -> EventEvidence:
@@ -352,7 +400,7 @@ def _with_failure(record: EventEvidence, failure: KeptFailure | None) -> EventEv
     record = replace(record, ending=CallStatus.SKIPPED if is_skipped else CallStatus.FAILED)
     if (work := failure.work) is None:
         return record
-    return replace(record, steps=work.steps, entries=work.entries, reason=work.traceback or record.reason)
+    return replace(record, work=_work_of(work), is_seen=True, reason=work.traceback or record.reason)
 
 
 def _as_failure(entry: TimelineEntry, failure: KeptFailure | None) -> TimelineEntry:
@@ -371,13 +419,7 @@ def _as_failure(entry: TimelineEntry, failure: KeptFailure | None) -> TimelineEn
         is_closed=failure.is_closed,
         is_refusal=note.has_refused,
     )
-    return {**entry, "error": error, "attempts": attempts, "failure": facts}
-
-
-def error_in(reason: str) -> Error | None:
-    """Split a traceback for display, at the first unindented line after its last frame."""
-    if not reason:
-        return None
-    if found := _EXCEPTION_LINE.search(reason, max(0, reason.rfind('\n  File "'))):
-        return Error(type=found[1].rpartition(".")[2], message=reason[found.end() :], traceback=reason)
-    return Error(type="CallFailed", message=reason.rpartition("\n")[2], traceback=reason)
+    notes = entry["notes"]
+    if failure.is_too_large:
+        notes = [*(one for one in notes if one != _STEPS_UNKNOWN), "its steps are too large for this page"]
+    return {**entry, "error": error, "attempts": attempts, "failure": facts, "notes": notes}

@@ -10,16 +10,19 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import NamedTuple
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.calls.call_messages import SCHEDULE, unpack_call
-from trilogue.client.commits.commits import HandlerCommit, Parked
+from trilogue.client.commits.commits import NO_LOGS, HandlerCommit, Parked
+from trilogue.client.commits.signals import STOP
 from trilogue.client.commits.trails import trail_of
 from trilogue.durable.management.statuses import CallStatus
+from trilogue.durable.management.timeline.steps import StoredWork
+from trilogue.durable.replay.journal_ends import with_end
 from trilogue.durable.retries import LETTER_START, DeadLetter
 
 
@@ -39,8 +42,8 @@ class EventEvidence:
     """What is known about one event. `cursor` and `body` are set for a timer: the seq that it followed, and its call."""
 
     ending: CallStatus | None = None
-    steps: Mapping[str, bytes] = field(default_factory=dict)
-    entries: Sequence[bytes] = ()  # The logged part of the steps.
+    work: StoredWork = field(default_factory=StoredWork)
+    is_seen: bool = False  # Whether the commits cover the event's end, so that `work` has all that it has recorded.
     reason: str = ""  # The traceback of the last failed attempt.
     failures: dict[int, int] = field(default_factory=dict)  # By the first one's time, because a retry command resets the count.
     cursor: int = 0
@@ -48,10 +51,11 @@ class EventEvidence:
 
 
 class Evidence:
-    """The records of the events that these consecutive commits mention."""
+    """The records of the events that these consecutive commits mention. `has_first` says that they begin with the actor's."""
 
-    def __init__(self, commits: Sequence[HandlerCommit]) -> None:
+    def __init__(self, commits: Sequence[HandlerCommit], *, has_first: bool) -> None:
         self._commits = commits
+        self._has_first = has_first
         self._records: dict[EventKey, EventEvidence] = {}
         self._note_trail(commits[0])
         self._note_unfinished(commits[0])
@@ -69,6 +73,7 @@ class Evidence:
         record = self._records.get(seq) or EventEvidence()
         if record.ending is None and seq <= self._commits[-1].cursor:
             record.ending = self._ending_of(seq)
+        record.is_seen = seq > self._commits[0].cursor or (self._has_first and record.ending != CallStatus.DONE)
         return record
 
     def _ending_of(self, seq: int) -> CallStatus:
@@ -102,14 +107,15 @@ class Evidence:
         if key is None:
             return
         record = self._timer_record(commit, key) if isinstance(key, Firing) else self._records.setdefault(key, EventEvidence())
-        record.steps = commit.steps or record.steps
-        record.entries = (commit.logs and commit.logs.entries) or record.entries
+        if commit.steps:
+            record.work = StoredWork(commit.steps, (commit.logs or NO_LOGS).entries, commit.call_seqs)
         if (parked := commit.parked) is not None and has_failed(parked):
             record.reason = parked.reason
             record.failures[parked.since_us] = parked.attempts
 
     def _note_finished(self, earlier: HandlerCommit, later: HandlerCommit) -> None:
         letters = [*_letters_in(later)] if later.sends != earlier.sends else []
+        self._note_end(earlier, later)
         ended: dict[str, EventEvidence] = {}
         for name in {earlier.unfinished_timer, later.steps_timer, _last_skipped_timer(later)} & earlier.timers.keys():
             is_gone = later.cursor == earlier.cursor and later.timers.get(name) != earlier.timers[name]
@@ -128,8 +134,20 @@ class Evidence:
                 record.reason = letter.error
                 record.failures[max(record.failures, default=0)] = letter.attempts
 
+    def _note_end(self, earlier: HandlerCommit, later: HandlerCommit) -> None:
+        """The commit that ends a call has the end of its journal, or else only the tokens of the signals that it has got."""
+        record = self._records.get(unfinished_event(earlier) or 0)
+        if record is not None and earlier.steps and later.journal_end and not later.steps:
+            record.work = record.work._replace(entries=with_end(record.work.steps, record.work.entries, later.journal_end))
+            return
+        for signal in earlier.signals:
+            if earlier.cursor < signal.seq <= later.cursor and signal.name != STOP and later.taken.get(signal.token) == "":
+                record = self._records.setdefault(signal.seq, EventEvidence())
+                record.work = record.work._replace(last_signals=[*record.work.last_signals, signal])
+
     def _timer_record(self, commit: HandlerCommit, key: Firing) -> EventEvidence:
-        return self._records.setdefault(key, EventEvidence(cursor=commit.cursor, body=commit.timer_body(key.timer)))
+        record = EventEvidence(is_seen=True, cursor=commit.cursor, body=commit.timer_body(key.timer))
+        return self._records.setdefault(key, record)
 
 
 def has_failed(parked: Parked) -> bool:

@@ -31,10 +31,14 @@ async def with_logs(
         else:
             found = []
     for at, commit in enumerate(found):
-        is_last = at + 1 == len(found) or not found[at + 1].steps
+        is_last = at + 1 == len(found) or _event_of(found[at + 1]) != _event_of(commit)
         if is_last and (entries := await journal_of(access, names, session, commit)):
             found[at] = with_records(commit, LogKind.JOURNAL, entries)
     return found
+
+
+def _event_of(commit: HandlerCommit) -> tuple[bool, int, str]:
+    return bool(commit.steps), commit.cursor, commit.steps_timer
 
 
 def _timer_log_of(commit: HandlerCommit) -> ChunkManifest:

@@ -43,6 +43,7 @@ class ActorPast(NamedTuple):
     commits: list[HandlerCommit]
     outcomes: dict[int, bytes]
     present: Observation
+    has_first_commit: bool
     failures: PageFailures = PageFailures()
     before: int | None = None
 
@@ -126,7 +127,7 @@ async def _read_past(
     now_us = wall_us()
     sleeps = await sleeps_of(access, names.group, {session: commits[-1]}, now_us)
     present = Observation(commits[-1], page.last_seq, workers.workers, workers.blocked_s(session), sleeps[session], now_us)
-    return ActorPast(names.group, page, commits, outcomes, present)
+    return ActorPast(names.group, page, commits, outcomes, present, has_first_commit=len(commits) >= number)
 
 
 async def _outcomes(

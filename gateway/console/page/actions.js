@@ -3,7 +3,7 @@
 import { $, h, render } from "./dom.js"
 import { sentence } from "./format.js"
 import { Failure, post } from "./network.js"
-import { button } from "./parts.js"
+import { button, withCode } from "./parts.js"
 
 const NOTICE_MS = 6000
 /** The two choices for a call whose recorded past may no longer hold. */
@@ -25,7 +25,11 @@ const ACTIONS = {
   resume: { label: "Resume" },
   skip: { label: "Skip", verb: "Skip", consequence: "The actor continues without it. Its finished steps keep their effects." },
   cancel: { label: "Cancel call", verb: "Cancel", consequence: "It will never run, and its caller gets an error." },
-  stop: { label: "Stop call", verb: "Stop", consequence: "Its method may still compensate, and its caller gets an error." },
+  stop: {
+    label: "Stop call",
+    verb: "Stop",
+    consequence: "Its caller gets an error. Its method may compensate, if the present code can continue the call.",
+  },
   unschedule: { label: "Cancel schedule", verb: "Cancel", consequence: "It makes no further calls, unless it is set again." },
 }
 const underWay = new Set()
@@ -35,7 +39,8 @@ let noticeTimer
 export function notify(text, isError, { stays = false } = {}) {
   const dismiss = () => render($("notice"))
   clearTimeout(noticeTimer)
-  render($("notice"), text && h(isError ? "p.error" : "p", sentence(text), isError && button("Dismiss", dismiss)))
+  render($("notice"),
+    text && h(isError ? "p.error" : "p", h("span", withCode(sentence(text))), isError && button("Dismiss", dismiss)))
   if (!isError && !stays) noticeTimer = setTimeout(dismiss, NOTICE_MS)
 }
 
@@ -67,12 +72,12 @@ async function perform(order, what) {
 }
 
 /** Returns the button of an action on `target`, a session of a group. `what` names the object in the confirmation. */
-export const actionButton = (action, { session, group }, what, fields) =>
+export const actionButton = (action, { session, group }, what, fields, isStrong = action === "retry") =>
   button(ACTIONS[action].label, () => perform({ action, session, group, ...fields }, what), {
     key: action === "resume" ? "pause" : action,  // The two replace each other, and keep the focus.
-    class: action === "retry" && "strong",
+    class: isStrong && "strong",
   })
 
-/** Returns the buttons of both choices for the parked call `seq`, which is null if it is scheduled. */
-export const choiceButtons = ({ session, group }, what, seq) => Object.entries(CHOICES).map(([choice, { label }]) =>
-  button(label, () => perform({ action: "retry", session, group, seq, choice }, what), { key: choice }))
+/** Returns the button of a key of `CHOICES` for the parked call `seq`, which is null if it is scheduled. */
+export const choiceButton = (choice, { session, group }, what, seq) =>
+  button(CHOICES[choice].label, () => perform({ action: "retry", session, group, seq, choice }, what), { key: choice })

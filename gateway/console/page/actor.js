@@ -3,22 +3,22 @@
 import { actionButton } from "./actions.js"
 import { callFormOf } from "./call.js"
 import { h } from "./dom.js"
-import { count, counted, duration, fromNow, sentence, size } from "./format.js"
-import { Feed, get } from "./network.js"
-import { badge, button, card, empty, isOmitted, linkTo, loaded, named, signature, time, valueBlock, warning } from "./parts.js"
+import { count, counted, fromNow, sentence, size } from "./format.js"
+import { Feed, get, queryOf } from "./network.js"
+import { badge, button, card, empty, linkTo, loaded, named, partialNote, time, warning } from "./parts.js"
 import { timelineOf } from "./timeline.js"
+import { argumentsOf, isOmitted, isSignatureCut, signature, valueBlock, wholeButton } from "./values.js"
 
-function rhythmOf({ cron, timezone, every_s: everyS }) {
-  if (cron !== null) return `cron ${cron} (${timezone ?? "UTC"})`
-  return everyS === null ? "once" : `every ${everyS < 120 ? `${Number(everyS)} s` : duration(everyS)}`
-}
+const scheduleName = one =>
+  ["the schedule ", one.name !== null && [named(one.name), " "], "of ", signature(one), ", which is due at ", time(one.due_ms)]
 
 const scheduleRow = (one, actor) => h("li", { key: one.key },
   h("div.what",
     h("span.call", signature(one), one.name !== null && h("span.tag", named(one.name))),
+    isSignatureCut(one) && h("details", h("summary.faint", "Arguments"), argumentsOf(one)),
     h("span", `due ${fromNow(one.due_ms)}`, h("span.faint", " · ", time(one.due_ms))),
-    h("span.faint", rhythmOf(one), one.caller !== null && [" · set by ", named(one.caller)])),
-  actor.may_operate && actionButton("unschedule", actor, ["the schedule of ", named(one.method)], { key: one.key }))
+    h("span.faint", one.rhythm, one.caller !== null && [" · set by ", named(one.caller)])),
+  actor.may_operate && actionButton("unschedule", actor, scheduleName(one), { key: one.key }))
 
 const schedules = actor => card("Schedules", null,
   actor.schedules.length === 0 && empty("Nothing is scheduled."),
@@ -41,14 +41,16 @@ function stateOf(actor, timeline) {
     feed.start()
   }
 
-  function content({ state, abridged, large, wanted }) {
+  function content({ state, abridged, is_whole: isWhole, large, wanted }) {
     if (state === null) return empty("No call has stored a state yet.")
     const isOutdated = (large || feed.error) && wanted !== timeline.data.state_version
     return h("div.padded",
-      isOmitted(state) ? h("p.faint", large ? "This state is too large to show." : "This state is large.") : valueBlock(state),
+      isOmitted(state) ? h("p.faint", large ? "This state is very large." : "This state is large.") : valueBlock(state),
       abridged && h("p.faint", "Long collections show only their last items."),
       isOutdated && h("p.faint", "The state has changed since."),
-      (isOutdated || (isOmitted(state) && !large)) && h("div.buttons", button("Load the state", loadLarge)))
+      h("div.buttons",
+        (isOutdated || (isOmitted(state) && !large)) && button("Load the state", loadLarge),
+        !isWhole && wholeButton({ href: `state?${queryOf({ ...actor, whole: true })}` })))
   }
   const stored = () => feed.data?.state && h("span.faint", `${size(feed.data.size_bytes)} stored`)
   const draw = () => card("State", stored(), loaded(feed, content))
@@ -73,13 +75,14 @@ function heading(actor, data) {
     ])
 }
 
-export function actorView(route, me) {
+export function actorView(route) {
   const actor = { class: route.query.class ?? "", id: route.query.id ?? "" }
-  const timeline = timelineOf(route), state = stateOf(actor, timeline.feed), callForm = callFormOf(actor, me.tokens)
+  const timeline = timelineOf(route), state = stateOf(actor, timeline.feed), callForm = callFormOf(actor)
   const catalogue = new Feed(() => get("api/classes"), () => 5000, { isMinor: true })
   const draw = () => [
     heading(actor, timeline.feed.data),
     loaded(timeline.feed, data => [
+      !data.has_internals && partialNote("scheduled calls, steps and kept failures"),
       data.reason && warning(sentence(data.reason)),
       data.has_worker === false &&
         warning("No worker of the app ", named(data.group), " is running. Calls are stored, and wait for one."),
@@ -87,7 +90,7 @@ export function actorView(route, me) {
         data.has_internals ? [state.draw(), schedules(data)] : card("State", null,
           empty("States, schedules, steps and tracebacks need the right to read ",
             h("code", `$trilogue/commits/${data.group}/*`), ".")),
-        data.may_operate && card("Call a method", null,
+        data.may_resume && card("Call a method", null,
           loaded(catalogue, ({ classes }) => callForm(classes.find(one => one.name === actor.class)))))),
     ]),
   ]

@@ -3,8 +3,13 @@
 import { h, redraw } from "./dom.js"
 import { checkedJson, fieldOf } from "./fields.js"
 import { sentence } from "./format.js"
-import { Failure, newKey, pathOf, post } from "./network.js"
-import { empty, json, toggle } from "./parts.js"
+import { Failure, pathOf } from "./network.js"
+import { FormSender } from "./once.js"
+import { empty, named, toggle, withCode } from "./parts.js"
+import { json } from "./values.js"
+
+const AGAIN = { label: "Call again", verb: "Repeat the call of", consequence: "This form has just made that call." }
+const SAFE = "It is safe to send the call again: it counts once."
 
 function bodyOf(form, fields) {
   if (form.elements.json) return checkedJson("the text", form.elements.json.value)
@@ -12,41 +17,31 @@ function bodyOf(form, fields) {
   return `{${pairs.map(pair => pair.join(": ")).join(", ")}}`
 }
 
-/** Returns a function that draws the form for a class's description. A member of a gateway cannot call internal methods. */
-export function callFormOf(actor, isMember) {
-  let chosen = null, isRaw = false, isSending = false, outcome = null
-  let unanswered = null  // a call that may have been stored: sending it again uses the same key
+/** Returns a function that draws the form for a class's description. */
+export function callFormOf(actor) {
+  const sender = new FormSender(AGAIN)
+  let chosen = null, isRaw = false, outcome = null
 
-  async function send(method, body) {
-    const isRepeat = unanswered?.method === method && unanswered.body === body
-    const call = unanswered = isRepeat ? unanswered : { method, body, key: newKey() }
-    try {
-      const headers = { "idempotency-key": call.key, prefer: "wait=5, respond-async" }
-      const answer = await post(pathOf("actor", actor, method), body, headers)
-      unanswered = null
-      if (answer.status === 202) return h("p", `The call is stored as #${answer.json.seq}. The timeline will show its outcome.`)
-      return [h("p", "The call returned:"), json(answer.json)]
-    } catch (error) {
-      if (!(error instanceof Failure)) throw error
-      if (!error.isTransient) unanswered = null
-      return h("p.error", error.message, error.isTransient && ". It is safe to send the call again: it counts once.")
-    }
+  async function send(name, method, body) {
+    if (method.is_read_only) sender.edited()  // Repeating it changes nothing.
+    if (!await sender.allows(named(name))) return
+    const answering = sender.send(pathOf("actor", actor, name), body, { prefer: "wait=5, respond-async" })
+    outcome = h("p.faint", "Calling…")
+    redraw()
+    const answer = await answering
+    outcome = answer.status === 202
+      ? h("p", `The call is stored as #${answer.json.seq}. The timeline will show its outcome.`)
+      : [h("p", "The call returned:"), json(answer.json)]
   }
 
-  async function submit(event, method, fields) {
+  async function submit(event, name, method, fields) {
     event.preventDefault()
-    if (isSending) return
     try {
-      const body = bodyOf(event.target, fields)
-      isSending = true
-      outcome = h("p.faint", "Calling…")
-      redraw()
-      outcome = await send(method, body)
+      await send(name, method, bodyOf(event.target, fields))
     } catch (error) {
-      if (!(error instanceof SyntaxError)) throw error
-      outcome = h("p.error", error.message)
+      if (!(error instanceof Failure || error instanceof SyntaxError)) throw error
+      outcome = h("p.error", error.isTransient ? [withCode(sentence(error.message)), " ", SAFE] : error.message)
     } finally {
-      isSending = false
       redraw()
       dispatchEvent(new Event("refresh"))
     }
@@ -64,7 +59,7 @@ export function callFormOf(actor, isMember) {
   }
 
   return described => {
-    const names = Object.keys(described?.methods ?? {}).filter(name => !(isMember && described.methods[name].is_internal))
+    const names = Object.keys(described?.methods ?? {})
     if (names.length === 0) return empty("No worker has published a method of this class that you may call.")
     const name = names.includes(chosen) ? chosen : names[0], method = described.methods[name]
     const fields = Object.entries(method.parameters).map(([key, schema]) =>
@@ -72,13 +67,13 @@ export function callFormOf(actor, isMember) {
     const options = names.map(one => h("option", { key: one, value: one, selected: one === name },
       one, described.methods[one].is_read_only && " (read-only)"))
     const raw = h("label.field", h("b", "Arguments"), h("textarea", { name: "json", rows: 4, spellcheck: "false" }, "{}"))
-    return h("form.padded", { onsubmit: event => submit(event, name, fields) },
+    return h("form.padded", { onsubmit: event => submit(event, name, method, fields), oninput: () => sender.edited() },
       h("label.field", h("b", "Method"), h("select", { onchange: choose }, options)),
       method.doc && h("p.faint.text", method.doc),
       method.problem ? h("p.error", `This method cannot be called with JSON. ${sentence(method.problem)}`) : [
         h("div.fields", { key: name }, isRaw && fields.length > 0 ? raw : fields.map(field => field.element)),
         h("div.buttons",
-          h("button.strong", { "aria-disabled": isSending && "true" }, unanswered && !isSending ? "Send again" : "Call"),
+          h("button.strong", { "aria-disabled": sender.isSending && "true" }, sender.isUnanswered ? "Send again" : "Call"),
           fields.length > 0 && toggle("Write JSON", isRaw, setRaw)),
       ],
       h("div.answer", { role: "status" }, outcome))

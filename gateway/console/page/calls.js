@@ -3,14 +3,14 @@
 import { h } from "./dom.js"
 import { count, fromNow } from "./format.js"
 import { Feed, get } from "./network.js"
-import { VERBATIM, badge, empty, linkTo, linkToActor, loaded, named, shortened, table, time } from "./parts.js"
+import { VERBATIM, actorLink, badge, empty, linkTo, loaded, named, partialNote, shortened, table, time } from "./parts.js"
 
 const STATUSES = ["waiting", "running", "hung", "suspended", "failing", "retrying", "parked", "paused"]
 
 function filterForm({ query }, classes) {
   function onsubmit(event) {
     event.preventDefault()
-    const hash = linkTo("calls", Object.fromEntries(new FormData(event.target)))
+    const hash = linkTo("calls", Object.fromEntries([...new FormData(event.target)].map(([name, text]) => [name, text.trim()])))
     if (hash === location.hash) dispatchEvent(new Event("refresh"))
     else location.hash = hash
   }
@@ -31,22 +31,23 @@ const sessionOf = call => `${call.class}/${call.id}`
 
 const results = ({ calls, more }) => [
   calls.length === 0 ? empty("No unfinished call that you may read matches.") : table(calls, sessionOf, {
-    "Actor": one => h("a", { href: linkToActor(one) }, named(sessionOf(one))),
+    "Actor": one => actorLink(sessionOf(one)),
     "Call": one => [one.seq === null ? "scheduled " : `#${one.seq} `, named(one.method ?? "")],
     "Status": one => badge(one.status),
-    "Waits for": one => named(shortened(one.waits_for.join(", "))),
+    "Waits for": one => named(shortened(one.waits_for.join(", ")) || "–"),
     "#Stored": one => time(one.at_ms),
-    "#Due": one => one.due_ms === null ? "–" : fromNow(one.due_ms),
+    "#Due": one => one.due_ms === null ? "–" : [time(one.due_ms), h("div.faint", fromNow(one.due_ms))],
     "#Queued": one => count(one.queued),
   }),
   more && empty(`These are the first ${count(calls.length)}. `, h("code", "trilogue calls --limit N"), " lists more."),
 ]
 
-export function callsView(route) {
+export function callsView(route, me) {
   const catalogue = new Feed(() => get("api/classes"), () => 5000)
   const found = new Feed(() => get("api/calls", route.query), () => 5000)
   const draw = () => [
     h("div.heading", h("h1", "Unfinished calls")),
+    !me.reads_everything && partialNote("all actors and their commits"),
     h("section.card", filterForm(route, catalogue.data?.classes ?? []), loaded(found, results)),
   ]
   return { title: "Calls", feeds: [catalogue, found], draw }

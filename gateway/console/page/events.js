@@ -3,7 +3,8 @@
 import { h } from "./dom.js"
 import { count } from "./format.js"
 import { Feed, get } from "./network.js"
-import { named, valueLine } from "./parts.js"
+import { named } from "./parts.js"
+import { valueCode } from "./values.js"
 
 const SHOWN_MAX_EVENTS = 200
 const NONE = { events: [], omitted: 0, after: null, hasMore: false, isComplete: false }
@@ -15,8 +16,7 @@ function withPage(known, page) {
   return { events: events.slice(-SHOWN_MAX_EVENTS), omitted, after: page.after, hasMore: page.has_more }
 }
 
-const eventRow = one =>
-  h("li", { key: one.position }, one.step && h("b", named(one.step)), h("code", named(valueLine(one.value))))
+const eventRow = one => h("li", { key: one.position }, one.step && h("b", named(one.step)), valueCode(one.value))
 
 /** `wanted` returns the entries whose events are shown, each as its `seq` and whether it `hasEnded`. */
 export function eventsOf(actor, wanted) {

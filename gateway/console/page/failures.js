@@ -1,9 +1,9 @@
-// The failed calls that can be resumed: first their groups, which the gateway calls kinds, and then the calls of one group.
+// The failed calls that can be resumed: first their kinds, and then the calls of one kind.
 
 import { h } from "./dom.js"
 import { count, counted } from "./format.js"
 import { Feed, get } from "./network.js"
-import { badge, card, empty, linkTo, linkToCall, loaded, named, shortened, time } from "./parts.js"
+import { badge, card, empty, linkTo, linkToCall, loaded, named, partialNote, shortened, time } from "./parts.js"
 import { resumeAllButton, resumeButton } from "./resuming.js"
 
 const POLL_MS = 5000
@@ -17,6 +17,7 @@ const countOf = kind => [
 ].filter(Boolean).join(" and ")
 const errorOf = ({ error }) => error && h("code.outcome", named(shortened(error)))
 const resumeAll = kind => kind.may_resume && resumeAllButton(queryOf(kind), nameOf(kind))
+const reach = me => !me.reads_everything && partialNote("all actors and their commits")
 const pollMs = kinds => POLL_MS + POLL_MS_PER_CALL * kinds.reduce((sum, one) => sum + one.count + one.closed, 0)
 
 const kindRow = kind => h("li", { key: JSON.stringify(queryOf(kind)) },
@@ -35,14 +36,15 @@ function kindCards({ kinds, kinds_more: more }) {
       h("ul.rows.failures", refusals.map(kindRow))),
     closed.length > 0 && card("Closed", h("span.faint", "cancelled, stopped, or handled by their parents"),
       h("ul.rows.failures", closed.map(kindRow))),
-    more > 0 && empty(`${counted(more, "further group")} did not fit on this page.`),
+    more > 0 && empty(`${counted(more, "further kind")} did not fit on this page.`),
   ]
 }
 
-export function failuresView() {
+export function failuresView(_, me) {
   const feed = new Feed(() => get("api/failures"), () => pollMs(feed.data?.kinds ?? []))
   const draw = () => [
     h("div.heading", h("h1", "Failed calls"), h("span.faint", "until they are resumed or expire")),
+    reach(me),
     loaded(feed, kindCards),
   ]
   return { title: "Failures", feeds: [feed], draw }
@@ -57,10 +59,11 @@ function callRow(call, method) {
 }
 
 const callsCard = ({ kind, calls }) => card("Calls", kind && h("span.faint", countOf(kind)),
-  kind ? h("ul.rows.failures", calls.map(one => callRow(one, kind.method))) : empty("No call of this group is left."),
+  !kind && empty("No open failure that you may read is of this kind."),
+  h("ul.rows.failures", calls.map(one => callRow(one, kind.method))),
   kind?.count + kind?.closed > calls.length && h("footer.faint", `These are the newest ${count(calls.length)}.`))
 
-export function failureView(route) {
+export function failureView(route, me) {
   const query = { class: "", method: "", error_type: "", ...route.query }
   const feed = new Feed(() => get("api/failure", queryOf(query)), () => pollMs(feed.data?.kind ? [feed.data.kind] : []))
   function draw() {
@@ -68,6 +71,7 @@ export function failureView(route) {
     return [
       h("div.heading", h("h1", h("a.crumb", { href: linkTo("failures") }, "Failed calls"), " / ", nameOf(query)),
         kind && [kind.is_refusal && badge("refusal"), h("div.buttons", resumeAll(kind))]),
+      reach(me),
       loaded(feed, callsCard),
     ]
   }

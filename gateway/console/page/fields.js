@@ -1,7 +1,7 @@
 // Chooses the input for a parameter from its JSON Schema, and converts what was typed to JSON. The gateway checks the schema.
 
 import { h } from "./dom.js"
-import { oneLine } from "./json.js"
+import { entriesOf, oneLine } from "./json.js"
 import { VERBATIM, named } from "./parts.js"
 
 const NUMBER = "-?(0|[1-9][0-9]*)(\\.[0-9]+)?([eE][+\\-]?[0-9]+)?"
@@ -25,6 +25,8 @@ function resolved(schema, definitions, depth = 0) {
   return resolved({ ...inner, ...own, isNullable: schema.isNullable || anyOf?.length > 1 }, definitions, depth + 1)
 }
 
+const membersOf = schema => entriesOf(schema["x-trilogue-members"] ?? {})
+
 function kindOf(name, schema) {
   const choices = schema.enum ?? ("const" in schema ? [schema.const] : schema.type === "boolean" && [true, false])
   const quoted = text => JSON.stringify(text), number = { encode: text => text.trim() }
@@ -32,7 +34,9 @@ function kindOf(name, schema) {
   if (schema["x-trilogue-scalar"]?.type === "decimal") {
     return { hint: "decimal", input: { inputmode: "decimal" }, encode: text => quoted(text.trim()) }
   }
-  if (schema.type === "integer") return { hint: "integer", input: { pattern: " *-?(0|[1-9][0-9]*) *" }, ...number }
+  const flags = membersOf(schema).map(([member, value]) => `${member} = ${value}`).join(", ")
+  const hint = flags ? `a sum of ${flags}` : "integer"
+  if (schema.type === "integer") return { hint, input: { pattern: " *-?(0|[1-9][0-9]*) *" }, ...number }
   if (schema.type === "number") return { hint: "number", input: { pattern: ` *${NUMBER} *` }, ...number }
   if (schema.format === "date-time") {
     const input = { type: "datetime-local", step: 1, max: "9999-12-31T23:59:59" }
@@ -48,8 +52,10 @@ function kindOf(name, schema) {
 /** Returns a parameter's `element`, and `read`, which gives its JSON in a form, or undefined if its default applies. */
 export function fieldOf(name, declared, isRequired, definitions) {
   const schema = resolved(declared, definitions), kind = kindOf(name, schema)
-  const shown = value => typeof value === "string" ? value : oneLine(value)
-  const byDefault = "default" in schema ? `default: ${oneLine(schema.default)}` : "default"
+  const labels = new Map(membersOf(schema).map(([member, value]) => [oneLine(value), `${member} (${oneLine(value)})`]))
+  const withName = text => labels.get(text) ?? text
+  const shown = value => typeof value === "string" ? value : withName(oneLine(value))
+  const byDefault = "default" in schema ? `default: ${withName(oneLine(schema.default))}` : "default"
   const fallback = isRequired ? schema.isNullable && "null" : byDefault
   const common = { name: `argument ${name}`, required: !fallback && !kind.mayBeEmpty }
   const typed = { ...common, ...VERBATIM, placeholder: fallback || kind.example }

@@ -2,6 +2,7 @@
 
 const whole = new Intl.NumberFormat("en")
 const rounded = new Intl.NumberFormat("en", { maximumSignificantDigits: 3 })
+const UNITS = [[86_400, "day"], [3600, "h"], [60, "min"], [1, "s"]]
 const TIME = { hour: "2-digit", minute: "2-digit", second: "2-digit", hourCycle: "h23" }
 const clock = new Intl.DateTimeFormat([], TIME)
 const calendar = new Intl.DateTimeFormat([], { year: "numeric", month: "short", day: "numeric", ...TIME })
@@ -17,9 +18,12 @@ export function size(bytes) {
   return `${figure(bytes / 1024 ** power)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`
 }
 
+/** Returns a measured time in its two largest units, such as "2 h 30 min". */
 export function duration(seconds) {
-  const [unitS, unit] = [[86_400, "days"], [3600, "h"], [60, "min"]].find(([unitS]) => seconds >= 2 * unitS) ?? [1, "s"]
-  return `${count(Math.round(seconds / unitS))} ${unit}`
+  const [[largeS, large], [smallS, small]] = UNITS.slice(UNITS.findIndex(([unitS]) => Math.max(60, seconds) >= unitS))
+  const roundedS = Math.round(seconds / smallS) * smallS
+  const parts = [[Math.floor(roundedS / largeS), large], [roundedS % largeS / smallS, small]].filter(([number]) => number > 0)
+  return parts.map(([number, unit]) => unit === "day" ? counted(number, unit) : `${number} ${unit}`).join(" ") || "0 s"
 }
 
 /** Returns the local time, with its date unless that is today. */

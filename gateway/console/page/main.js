@@ -2,13 +2,15 @@
 //
 // A view is {title, feeds, draw}. It stays while only the page of its list changes, so that its forms keep their text.
 
+import { notify } from "./actions.js"
 import { actorView } from "./actor.js"
 import { callsView } from "./calls.js"
 import { $, h, render, visible } from "./dom.js"
 import { failureView, failuresView } from "./failures.js"
 import { moment, sentence } from "./format.js"
-import { Feed, get, hasToken, signIn, signOut } from "./network.js"
-import { button, empty, linkTo, loaded, named } from "./parts.js"
+import { Feed, SEE_STATUS, get, hasToken, signIn, signOut } from "./network.js"
+import { ignoreRepeatedPresses } from "./once.js"
+import { button, empty, linkTo, loaded, named, withCode } from "./parts.js"
 import { actorsView, sessionsView } from "./search.js"
 import { sessionView } from "./session.js"
 import { systemView } from "./system.js"
@@ -24,9 +26,10 @@ let route = null, view = null
 
 const feeds = () => view?.feeds ?? [me]
 const refresh = () => feeds().forEach(feed => feed.start())
+const closeDialogs = () => document.querySelectorAll("dialog").forEach(one => one.close())  // They belong to the previous page.
 
 function navigate() {
-  $("confirm").close()  // Its question was about the previous page.
+  closeDialogs()
   if (!me.data) return
   const [, path, search] = location.hash.match(/^#?\/?([^?]*)\??(.*)$/)
   const query = Object.fromEntries(new URLSearchParams(search))
@@ -51,6 +54,8 @@ function navigate() {
 /** Forgets everything that was loaded with the previous token. */
 function restart() {
   feeds().forEach(feed => feed.stop())
+  closeDialogs()
+  notify("", false)
   view = me.data = me.error = null
   me.start()
   draw()
@@ -89,9 +94,9 @@ function bar(isSignedIn) {
 }
 
 function staleNote(feed) {
-  const why = feed.error ? sentence(feed.error.message) : "The system is slow to answer."
+  const why = feed.error ? sentence(feed.error.message) : `The system is slow to answer. ${SEE_STATUS}`
   const age = feed.data && ` This page shows the data of ${moment(feed.loadedMs)}.`
-  return h("p", h("b", "Not up to date. "), why, age, " Trying again…")
+  return h("p", h("b", "Not up to date. "), withCode(why), age, " Trying again…")
 }
 
 function draw() {
@@ -122,5 +127,6 @@ function takeToken() {
 addEventListener("hashchange", () => takeToken() ? restart() : navigate())
 addEventListener("redraw", draw)
 addEventListener("refresh", refresh)
+ignoreRepeatedPresses()
 takeToken()
 restart()

@@ -7,6 +7,7 @@ import { parse } from "./json.js"
 const SILENCE_MAX_MS = 60_000
 const LATE_MS = 4000
 const RETRY_MS = 2000
+export const SEE_STATUS = "Run `trilogue status` to see why."
 const TOKEN = `trilogue ${new URL(".", import.meta.url).pathname} token`
 const CHAT = `trilogue ${new URL("..", import.meta.url).pathname}`
 
@@ -42,13 +43,15 @@ export const queryOf = values => String(new URLSearchParams(Object.entries(value
 /** A failed request. `status` is 0 if there was no response. `isTransient` means that the same request may yet succeed. */
 export class Failure extends Error {
   constructor(status, problem) {
-    super(problem?.detail ?? (status ? `the gateway answered with status ${status}` : "the gateway does not answer"))
+    const detail = problem?.detail ?? (status ? `the gateway answered with status ${status}` : "the gateway does not answer")
+    // After its cause, this error has advice for a program that sends messages.
+    super(problem?.type === "urn:trilogue:problem:unavailable" ? `${detail.split(". ")[0]}. ${SEE_STATUS}` : detail)
     const isFinal = status === 501 || problem?.type === "urn:trilogue:problem:call-failed"
     Object.assign(this, { status, isTransient: [0, 408, 429].includes(status) || (status >= 500 && !isFinal) })
   }
 }
 
-async function request(path, { headers, body } = {}) {
+async function request(path, { headers, body, isRaw } = {}) {
   const token = savedToken()
   const credentials = token === null ? {} : { authorization: `Bearer ${token}` }
   // An actor's id is in the path of a public route, which a proxy may rewrite.
@@ -66,6 +69,7 @@ async function request(path, { headers, body } = {}) {
   } catch {
     throw new Failure(0)
   }
+  if (isRaw && response.ok) return { status: response.status, text }
   let json
   try {
     json = parse(text)
@@ -77,6 +81,7 @@ async function request(path, { headers, body } = {}) {
 }
 
 export const get = async (path, query = {}) => (await request(`${path}?${queryOf(query)}`)).json
+export const getText = async address => (await request(address, { isRaw: true })).text
 export const post = (path, body, headers) =>
   request(path, { body, headers: { "content-type": "application/json", ...headers } })
 

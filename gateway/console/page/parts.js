@@ -1,13 +1,11 @@
 // The elements that several views share.
 
 import { codeOf, h } from "./dom.js"
-import { moment, sentence, size } from "./format.js"
-import { indented, oneLine } from "./json.js"
+import { moment, sentence } from "./format.js"
 import { queryOf } from "./network.js"
 
 const SUMMARY_MAX_CHARACTERS = 160
-const COLOURED_MAX_CHARACTERS = 4000
-const JSON_TOKEN = /("(?:[^"\\]|\\.)*":?)/
+const PHONE_MAX_COLUMNS = 3
 const KINDS = { schedule: "sets a schedule", unschedule: "cancels a schedule" }
 const TONES = {
   good: ["succeeded", "open", "passed", "up"],
@@ -26,8 +24,18 @@ export const linkToActor = actor => linkTo("actor", { class: actor.class, id: ac
 export const linkToCall = (actor, seq) =>
   linkTo("actor", { class: actor.class, id: actor.id, before: seq && seq + 1, open: seq })
 
+/** Links to an actor by its session, which is CLASS/ID, and to one of its calls if `seq` is known. */
+export function actorLink(session, seq, text = session) {
+  const [, name, id] = session.match(/^([^/]*)\/?(.*)$/s), actor = { class: name, id }
+  return h("a", { href: seq ? linkToCall(actor, seq) : linkToActor(actor) }, named(text))
+}
+
+/** Says that a list may lack what the token may not read. */
+export const partialNote = lacking => h("p.partial", h("b", "Partial view. "), `This token may not read ${lacking}.`)
+
 /** A name that a user chose. It cannot change the direction of the text around it. */
 export const named = text => h("bdi", text.replace(/[\n\t]/g, codeOf))
+export const withCode = text => text.split("`").map((part, k) => k % 2 ? h("code", part) : part)
 export const time = ms => h("time", ms === null ? "–" : moment(ms))
 export const empty = (...text) => h("p.empty", text)
 export const warning = (...text) => h("p.warning", text)
@@ -47,16 +55,21 @@ export const toggle = (label, checked, change) =>
 
 /** Draws a feed's data, or says why there is none. */
 export function loaded(feed, draw) {
-  if (feed.error && !feed.error.isTransient) return h("p.error", { role: "alert" }, sentence(feed.error.message))
+  if (feed.error && !feed.error.isTransient) return h("p.error", { role: "alert" }, withCode(sentence(feed.error.message)))
   return feed.data ? draw(feed.data) : empty(feed.error ? "Waiting for an answer…" : "Loading…")
 }
 
-/** `columns` maps each heading to a function that draws a row's cell. A heading that starts with "#" has numbers. */
+/**
+ * `columns` maps each heading to a function that draws a row's cell. A heading that starts with "#" has numbers. On a phone, a
+ * table with many columns becomes a list, in which each cell has its own label.
+ */
 export function table(rows, keyOf, columns) {
-  const aligned = heading => ({ class: heading.startsWith("#") && "number" }), headings = Object.keys(columns)
-  return h("div.table", h("table",
-    h("thead", h("tr", headings.map(heading => h("th", aligned(heading), heading.replace(/^#/, ""))))),
-    h("tbody", rows.map(row => h("tr", { key: keyOf(row) }, headings.map(one => h("td", aligned(one), columns[one](row))))))))
+  const headings = Object.keys(columns), labelOf = heading => heading.replace(/^#/, "")
+  const cell = (tag, heading, content) =>
+    h(tag, { class: heading.startsWith("#") && "number", "data-label": labelOf(heading) }, content)
+  return h("div.table", h("table", { class: headings.length > PHONE_MAX_COLUMNS && "stacked" },
+    h("thead", h("tr", headings.map(heading => cell("th", heading, labelOf(heading))))),
+    h("tbody", rows.map(row => h("tr", { key: keyOf(row) }, headings.map(one => cell("td", one, columns[one](row))))))))
 }
 
 /** Links to other pages of a list. `links` maps each label to an address, or to nothing. */
@@ -65,30 +78,6 @@ export function pager(links) {
   return present.length > 0 && h("footer", present.map(([label, href]) => h("a", { key: label, href }, label)))
 }
 
-export function json(value) {
-  const text = indented(value)
-  if (text.length > COLOURED_MAX_CHARACTERS) return h("pre", text)
-  const coloured = token => h(token.endsWith(":") ? "span.key" : "span.string", token)
-  return h("pre", text.split(JSON_TOKEN).map((part, k) => k % 2 ? coloured(part) : part))
-}
-
-/** The API gives a value as {json}, or as {omitted_bytes} if it is too large. */
-export const isOmitted = value => Boolean(value) && !("json" in value)
-export const valueLine = value => isOmitted(value) ? `(${size(value.omitted_bytes)})` : shortened(oneLine(value.json))
-
-/** A value may have megabytes, so it is printed only once. */
-export const valueBlock = value =>
-  value.block ??= isOmitted(value) ? h("p.faint", `${size(value.omitted_bytes)}, not shown`) : json(value.json)
-
-export function signature(call) {
-  const pairs = Object.entries(call.arguments).map(([name, value]) => `${name}=${valueLine(value)}`)
-  return h("code.signature", h("b", named(call.method)), "(", named(shortened(pairs.join(", "))), ")")
-}
-
 /** A list of terms and their descriptions, without the terms that have none. */
 export const facts = pairs =>
   h("dl", pairs.map(([term, description]) => description && [h("dt", term), h("dd", description)]))
-
-export const argumentsOf = call =>
-  Object.keys(call.arguments).length > 0 &&
-  h("div.arguments", Object.entries(call.arguments).map(([name, value]) => [h("code", named(name)), valueBlock(value)]))

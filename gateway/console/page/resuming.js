@@ -1,4 +1,4 @@
-// Resumes failed calls: one, or those of a group that were counted for the confirmation. Repeating either is safe.
+// Resumes failed calls: one, or those of a kind that were counted for the confirmation. Repeating either is safe.
 
 import { CHOICES, confirmed, notify } from "./actions.js"
 import { count, counted, sentence } from "./format.js"
@@ -55,15 +55,15 @@ export function resumeButton({ class: name, id, seq, failed_us: failedUs, is_clo
   return button(label, () => resume(JSON.stringify(call), choose, { choice, include_closed: isClosed }))
 }
 
-/** Returns the button that resumes the group that `query` selects. */
+/** Returns the button that resumes the kind that `query` selects. */
 export function resumeAllButton(query, what) {
   async function choose() {
     const { hash } = location
     notify("counting the calls", false, { stays: true })
     const { calls, closed, has_more: hasMore } = await get("api/selection", query)
-    notify(calls.length === 0 && "no call of this group is left", false)
+    notify(calls.length === 0 && "no call of this kind is left that you may resume", false)
     if (calls.length === 0 || hash !== location.hash) return []
-    const number = counted(calls.length, "call"), more = hasMore ? " The group has further calls, which stay listed." : ""
+    const number = counted(calls.length, "call"), more = hasMore ? " Further calls of this kind stay listed." : ""
     const leftOut = closed > 0 ? ` This leaves out ${counted(closed, "closed call")}.` : ""
     return await ask(`Resume ${number}`, [`${number} with `, what], more + leftOut) ? calls : []
   }

@@ -3,10 +3,11 @@
 import { h } from "./dom.js"
 import { count, counted, fromNow } from "./format.js"
 import { Feed, get, queryOf } from "./network.js"
-import { VERBATIM, badge, card, empty, linkTo, linkToActor, loaded, named, pager, table, time } from "./parts.js"
+import { VERBATIM, badge, card, empty, linkTo, linkToActor, loaded, named, pager, partialNote, table, time, warning } from "./parts.js"
 
 const PAGE_SESSIONS = 50
 const QUERY_CHARACTERS_MAX = 4000  // Proxies refuse long addresses.
+const reach = me => !me.reads_all_sessions && partialNote("all sessions and actors")
 const literal = text => text.replace(/[[?]/g, "[$&]")
 
 /** Lists the sessions below `prefix()` that match the address's `q`. A pattern needs a scan, so it is not polled. */
@@ -21,10 +22,19 @@ function listing(route, prefix, more = () => ({})) {
   }, () => isPattern() ? Infinity : 3000)
 }
 
-function searchForm(route, label) {
+/** Removes the spaces and the quotes that come with a name that is copied from a sentence. */
+const cleaned = text => text.trim().replace(/^'(.+)'$/s, "$1")
+
+/** Returns the query for what was typed. It may name an actor as the console does, with its class. */
+function actorQuery(text, chosen, classes) {
+  const [, name, id] = text.match(/^([^/]*?)\s*\/\s*(.*)$/s) ?? []
+  return classes.some(one => one.name === name) ? { class: name, q: id } : { class: chosen, q: text }
+}
+
+function searchForm(route, label, queryFor = q => ({ q })) {
   function onsubmit(event) {
     event.preventDefault()
-    const hash = linkTo(route.view, { class: route.query.class, q: event.target.elements.q.value })
+    const hash = linkTo(route.view, queryFor(cleaned(event.target.elements.q.value)))
     if (hash === location.hash) dispatchEvent(new Event("refresh"))
     else location.hash = hash
   }
@@ -48,7 +58,7 @@ const results = (route, { sessions, next }, heading, link) => [
   }),
 ]
 
-export function sessionsView(route) {
+export function sessionsView(route, me) {
   const found = listing(route, () => "")
   const link = one => h("a", { href: linkTo("session", { name: one.session }) }, named(one.session))
   const none = () => route.query.q || route.query.after
@@ -56,6 +66,7 @@ export function sessionsView(route) {
     : empty("There is no session that you may read. Start one with ", h("code", "trilogue send SESSION TEXT"), ".")
   const draw = () => [
     h("div.heading", h("h1", "Sessions")),
+    reach(me),
     h("section.card", searchForm(route, "Session name"),
       loaded(found, page => [page.sessions.length === 0 && none(), results(route, page, "Session", link)])),
   ]
@@ -77,20 +88,24 @@ async function marksOf({ start, sessions }) {
     batches.at(-1).push(id)
   }
   const found = await Promise.allSettled(batches.map(id => get("api/marks", { class: start.slice(0, -1), id })))
-  return { marks: Object.assign({}, ...found.map(one => one.value?.marks)) }
+  return { marks: Object.assign({}, ...found.map(one => one.value?.marks)), lacksMarks: found.some(one => !one.value) }
 }
 
 function actorsOf(route, name, page) {
   const { q, after } = route.query, idOf = one => one.session.slice(page.start.length)
   const link = id => h("a", { href: linkToActor({ class: name, id }) }, named(id))
   const none = q && !q.includes("*")
-    ? empty("No id starts with this text. An actor exists from its first call, so you can still open ", link(q), ".")
-    : empty(q || after ? "No id matches." : "This class has no actors yet. An actor exists from its first call.")
+    ? empty("No id that you may read starts with this text. To make a new actor's first call, open ", link(q), ".")
+    : empty(q || after ? "No id that you may read matches." : "This class has no actor that you may read.")
   const marked = one => [link(idOf(one)), page.marks[one.session] && [" ", badge(page.marks[one.session])]]
-  return [page.sessions.length === 0 && none, results(route, page, "Id", marked)]
+  return [
+    page.sessions.length === 0 && none,
+    page.lacksMarks && warning("It is not known which of these actors need attention."),
+    results(route, page, "Id", marked),
+  ]
 }
 
-export function actorsView(route) {
+export function actorsView(route, me) {
   const catalogue = new Feed(() => get("api/classes"), () => 5000)
   const chosenOf = ({ classes }) => route.query.class ?? classes[0]?.name
   const found = listing(route, async () => {
@@ -106,9 +121,9 @@ export function actorsView(route) {
     return h("div.browser", classList(classes, name),
       h("section.card", { "aria-label": "Actors of the class" },
         h("header", h("h2", named(name)), doc && h("span.faint", doc.split("\n")[0])),
-        searchForm(route, "Actor id"),
+        searchForm(route, "Actor id", text => actorQuery(text, route.query.class, classes)),
         loaded(found, page => page.start ? actorsOf(route, name, page) : empty("Loading…"))))
   }
-  const draw = () => [h("div.heading", h("h1", "Actors")), loaded(catalogue, drawClasses)]
+  const draw = () => [h("div.heading", h("h1", "Actors")), reach(me), loaded(catalogue, drawClasses)]
   return { title: "Actors", feeds: [catalogue, found], draw }
 }

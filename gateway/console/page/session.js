@@ -2,10 +2,10 @@
 
 import { h } from "./dom.js"
 import { counted, size } from "./format.js"
+import { entriesOf } from "./json.js"
 import { Feed, get } from "./network.js"
-import {
-  argumentsOf, badge, card, empty, isOmitted, json, kindTag, linkTo, linkToActor, loaded, named, pager, signature, time, toggle,
-} from "./parts.js"
+import { badge, card, empty, kindTag, linkTo, linkToActor, loaded, named, pager, time, toggle } from "./parts.js"
+import { argumentsOf, json, signature } from "./values.js"
 
 const PAGE_MESSAGES = 50
 const SHOWN_MAX_MESSAGES = 200
@@ -21,17 +21,16 @@ function bodyOf(message) {
   return message.text ? h("p.text", message.text) : message.edit !== "erased" && h("p.faint", "empty")
 }
 
-/** A page with a single message has more of its body. */
-function messageRow(message, name, isAlone) {
-  const isCut = message.is_cut || Object.values(message.call?.arguments ?? {}).some(isOmitted)
-  const more = h("a", { href: linkTo("session", { name, before: message.seq + 1, alone: true }) }, "Show more")
+/** A page with a single message has its whole body. */
+function messageRow(message, name) {
+  const more = h("a", { href: linkTo("session", { name, before: message.seq + 1, alone: true }) }, "Show all")
   return h("li", { key: message.seq },
     h("div.about", h("span.seq", `#${message.seq}`), h("b", named(message.sender)), time(message.sent_at_ms ?? message.at_ms),
       "sent_at_ms" in message && h("span.faint", "imported ", time(message.at_ms)),
       message.edit && badge(message.edit),
-      Object.entries(message.headers).map(([header, value]) => h("span.tag", named(header), ": ", named(value)))),
+      entriesOf(message.headers).map(([header, value]) => h("span.tag", named(header), ": ", named(value)))),
     bodyOf(message),
-    isCut && h("p.faint", `This is a part of ${size(message.size_bytes)}. `, !isAlone && more))
+    message.is_cut && h("p.faint", `This is a part of ${size(message.size_bytes)}. `, more))
 }
 
 export function sessionView(route) {
@@ -41,7 +40,7 @@ export function sessionView(route) {
     const { before, alone } = route.query
     const page = query => get("api/messages", { session: name, limit: PAGE_MESSAGES, ...query })
     const after = !before && !previous?.before && previous?.messages.at(-1)?.seq
-    if (!after) return { ...await page(alone ? { before, limit: 1 } : { before }), before, alone }
+    if (!after) return { ...await page(alone ? { before, limit: 1 } : { before }), before }
     const news = await page({ after })
     if ((news.messages.at(-1)?.seq ?? after) !== news.last_seq) return page()  // Following has fallen behind.
     const messages = [...previous.messages, ...news.messages].filter(one => one.seq >= news.first_seq)
@@ -49,8 +48,8 @@ export function sessionView(route) {
   }
   const feed = new Feed(load, () => route.query.before ? Infinity : 1000)
 
-  function messages({ messages, first_seq: first, last_seq: last, before, alone }) {
-    const oldest = messages[0]?.seq, rows = [...messages].reverse().map(one => messageRow(one, name, alone))
+  function messages({ messages, first_seq: first, last_seq: last, before }) {
+    const oldest = messages[0]?.seq, rows = [...messages].reverse().map(one => messageRow(one, name))
     const none = last === 0 ? "This session has no messages yet." : "These messages are no longer stored."
     return card("Messages", !before && toggle("Follow", feed.isLive, isOn => feed.setLive(isOn)),
       rows.length > 0 ? h("ol.rows.messages", rows) : empty(none),

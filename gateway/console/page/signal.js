@@ -4,44 +4,39 @@ import { notify } from "./actions.js"
 import { h } from "./dom.js"
 import { checkedJson } from "./fields.js"
 import { sentence } from "./format.js"
-import { Failure, newKey, pathOf, post } from "./network.js"
-import { VERBATIM } from "./parts.js"
+import { Failure, pathOf } from "./network.js"
+import { FormSender } from "./once.js"
+import { VERBATIM, named } from "./parts.js"
 
-let unanswered = null  // a signal that may have been stored: sending it again uses the same key
+const AGAIN = { label: "Send another", verb: "Send another signal", consequence: "This form has just sent one to that call." }
+const senders = new WeakMap()
 
-async function send(path, body) {
-  const isRepeat = unanswered?.path === path && unanswered.body === body
-  const { key } = unanswered = isRepeat ? unanswered : { path, body, key: newKey() }
-  notify("waiting for the system", false)
+const senderOf = form => senders.get(form) ?? senders.set(form, new FormSender(AGAIN)).get(form)
+
+async function submit(event, sender, actor, seq) {
+  event.preventDefault()
+  const { signal, value } = event.target.elements
+  const path = `${pathOf("result", actor, seq)}/signals/${encodeURIComponent(signal.value)}`
   try {
-    const { json } = await post(path, body, { "idempotency-key": key })
-    unanswered = null
+    const body = checkedJson("the value", value.value)
+    if (!await sender.allows(named(signal.value))) return
+    notify("waiting for the system", false)
+    const { json } = await sender.send(path, body)
     notify(json.stored ? "The signal is stored." : "The call has already ended.", !json.stored)
   } catch (error) {
-    if (!(error instanceof Failure)) throw error
-    if (!error.isTransient) unanswered = null
+    if (!(error instanceof Failure || error instanceof SyntaxError)) throw error
     notify(sentence(error.message) + (error.isTransient ? " It is safe to send the signal again: it counts once." : ""), true)
   } finally {
     dispatchEvent(new Event("refresh"))
   }
 }
 
-async function submit(event, actor, seq) {
-  event.preventDefault()
-  const { signal, value } = event.target.elements
-  const path = `${pathOf("result", actor, seq)}/signals/${encodeURIComponent(signal.value)}`
-  try {
-    await send(path, checkedJson("the value", value.value))
-  } catch (error) {
-    if (!(error instanceof SyntaxError)) throw error
-    notify(error.message, true)
-  }
-}
-
 /** The name is filled in with the first signal that the call waits for. */
-export const signalForm = (entry, actor) =>
-  h("form.signal", { "aria-label": "Send a signal", onsubmit: event => submit(event, actor, entry.seq) },
+export function signalForm(entry, actor) {
+  const onsubmit = event => submit(event, senderOf(event.currentTarget), actor, entry.seq)
+  return h("form.signal", { "aria-label": "Send a signal", onsubmit, oninput: event => senderOf(event.currentTarget).edited() },
     h("label.field", h("b", "Signal"),
       h("input", { name: "signal", required: true, value: entry.wait?.signals[0], ...VERBATIM })),
     h("label.field", h("b", "Value (JSON)"), h("input", { name: "value", value: "true", ...VERBATIM })),
     h("button", "Send signal"))
+}

@@ -1,38 +1,54 @@
 // The first page: what needs attention, and then the system's activity and parts.
 
-import { actionButton } from "./actions.js"
+import { CHOICES, actionButton, choiceButton } from "./actions.js"
 import { h } from "./dom.js"
 import { count, counted, duration, figure, latency, moment, sentence, size } from "./format.js"
 import { Feed, get } from "./network.js"
-import { badge, card, empty, linkTo, linkToActor, loaded, named, table, warning } from "./parts.js"
+import { badge, card, empty, linkTo, linkToActor, loaded, named, partialNote, table, warning, withCode } from "./parts.js"
 import { plot } from "./plot.js"
 
 const SNAPSHOT_AGE_MAX_MS = 20_000
 const UNKNOWN = "Not known: the system has not answered yet."
+const LINKED_MAX_SESSIONS = 3
+const FAILURE_KINDS = ["calls_failed", "failed_calls_expiring"]
+const STATUSES_OF_KINDS = {
+  sessions_parked: ["parked", "retrying", "hung"], step_failing: ["failing"], call_hung: ["hung"], worker_blocked: ["hung"],
+}
 const RATE = { title: "Stored messages", lines: { now: "per_s" }, format: perS => `${figure(perS)}/s`, least: 2 }
 const LATENCY = { title: "Latency of acks", lines: { median: "p50_s", p99: "p99_s" }, format: latency, least: 0.002 }
 
+const heldUpLink = one =>
+  h("a", { href: one.class === null ? linkTo("session", { name: one.session }) : linkToActor(one) }, named(one.session))
+
+/** A plain handler's session has no actor's page, so its actions are here. */
+function handlerButtons(one) {
+  const what = ["the current event of ", named(one.session)]
+  if (one.status === "paused") return actionButton("resume", one)
+  return [
+    one.needs_choice
+      ? Object.keys(CHOICES).map(choice => choiceButton(choice, one, what, one.seq))
+      : one.status !== "hung" && actionButton("retry", one),
+    actionButton("skip", one, what, { seq: one.seq }),
+  ]
+}
+
 function attentionRow(one) {
   const notes = [
+    one.needs_choice && "needs a choice",
     `for ${duration(one.for_s)}`,
     one.attempts > 0 && counted(one.attempts, "attempt"),
     one.waiting > 0 && `${count(one.waiting)} waiting`,
   ]
-  const href = one.class === null ? linkTo("session", { name: one.session }) : linkToActor(one)
   return h("li", { key: JSON.stringify([one.group, one.session]) },
     badge(one.status),
-    h("div.what", h("a", { href }, named(one.session)), one.status !== "paused" && one.error && h("code.reason", named(one.error))),
+    h("div.what", heldUpLink(one), one.status !== "paused" && one.error && h("code.reason", named(one.error))),
     h("span.faint", notes.filter(Boolean).join(" · ")),
-    // A plain handler's session has no actor's page, so its actions are here.
-    one.class === null && one.may_operate && h("div.buttons",
-      one.status === "paused" ? actionButton("resume", one) : [
-        one.status !== "hung" && actionButton("retry", one),
-        actionButton("skip", one, ["the current event of ", named(one.session)], { seq: one.seq }),
-      ]))
+    one.class === null && one.may_operate && h("div.buttons", handlerButtons(one)))
 }
 
-function attention({ attention, attention_more: more, groups }) {
-  const none = groups === null ? UNKNOWN : "No actor is failing, hung, parked or paused."
+function attention({ attention, attention_more: more, groups }, me) {
+  const subject = me.reads_all_sessions ? "No actor" : "No actor that you may read"
+  const none = groups === null ? UNKNOWN : `${subject} is failing, hung, parked or paused.`
   return card("Needs attention", attention.length > 0 && h("span.faint", count(attention.length + more)),
     attention.length > 0 ? h("ul.rows.attention", attention.map(attentionRow)) : empty(none),
     more > 0 && h("footer.faint", `${count(more)} more are not shown.`))
@@ -40,18 +56,24 @@ function attention({ attention, attention_more: more, groups }) {
 
 const lacksWorker = group => Object.keys(group.workers).length === 0
 
-const withCode = text => text.split("`").map((part, k) => k % 2 ? h("code", part) : part)
+/** Leads to the page that has the buttons. Only a remedy that the console lacks is given as a command. */
+function remedyOf({ kind, subject, sentence: text, remedy }, attention) {
+  if (FAILURE_KINDS.includes(kind)) return h("a", { href: linkTo("failures") }, "open the failed calls")
+  const fitting = attention.filter(one => one.group === subject && STATUSES_OF_KINDS[kind]?.includes(one.status))
+  if (fitting.length === 0) return withCode(remedy)
+  const mentioned = fitting.filter(one => text.includes(`'${one.session}'`))  // An app may have two problems of one kind.
+  const sessions = (mentioned.length > 0 ? mentioned : fitting).slice(0, LINKED_MAX_SESSIONS)
+  const advice = kind === "worker_blocked" && ". If its call does not end, pause it and restart the worker"
+  return ["open ", sessions.map((one, k) => [k > 0 && ", ", heldUpLink(one)]), advice]
+}
 
 const problems = system => system.problems.length > 0 &&
-  card("Problems", null, system.problems.map(one => warning(named(one.sentence), ": ", withCode(one.remedy))))
-
-/** A state may be a whole sentence, which is also among the problems. */
-const stateBadge = (state, otherwise) => badge(state.match(/^\w+(?=$|:)/)?.[0] ?? otherwise)
+  card("Problems", null, system.problems.map(one => warning(named(one.sentence), ": ", remedyOf(one, system.attention))))
 
 const partitions = system => card("Partitions", h("span.faint", system.copies),
   table([...system.partitions].sort((a, b) => (a.state === "open") - (b.state === "open")), one => one.partition, {
     "Partition": one => one.partition,
-    "State": one => stateBadge(one.state, "not served"),
+    "State": one => badge(one.state),
     "Writer": one => one.actor ?? "none",
     "Stores": one => one.stores.join(", ") || "–",
     "#Failovers": one => one.failovers ?? "–",
@@ -59,15 +81,13 @@ const partitions = system => card("Partitions", h("span.faint", system.copies),
 
 const sizeIfKnown = bytes => Number.isInteger(bytes) ? size(bytes) : "–"
 
-function lastBackup({ last_backup: backup }) {
-  if (backup === undefined) return null
-  return h("span.faint", backup === null ? "no backup yet" : `last backup ${duration(backup.age_s)} ago`)
-}
+const lastBackup = ({ backup_age_s: ageS }) =>
+  ageS !== undefined && h("span.faint", ageS === null ? "no backup yet" : `last backup ${duration(ageS)} ago`)
 
 const stores = system => card("Stores", lastBackup(system),
-  table([...system.silent_stores.map(name => ({ name, state: "silent" })), ...system.stores], one => one.name, {
+  table(system.stores, one => one.name, {
     "Store": one => one.name,
-    "State": one => one.full ? badge("full") : stateBadge(one.state, "not open"),
+    "State": one => badge(one.state),
     "#Size": one => sizeIfKnown(one.bytes),
     "#Free disk": one => sizeIfKnown(one.disk_bytes_free),
   }))
@@ -90,21 +110,22 @@ function workers({ groups }) {
   return card("Workers", null,
     table(groups, one => one.group, {
       "App": one => named(one.group),
-      "State": one => badge(lacksWorker(one) ? "no worker" : one.warnings.length ? "warning" : "up"),
+      "State": one => badge(lacksWorker(one) ? "no worker" : one.has_warnings ? "warning" : "up"),
       "Workers": one => Object.entries(one.workers).map(([name, held]) =>
         h("div", named(name), h("span.faint", ` · ${counted(held.length, "partition")}`))),
-      "Backlog": one => backlog(one.behind),
+      "Backlog": one => one.behind ? backlog(one.behind) : "not shown to this token",
     }),
     groups.map(one => one.warnings.map(text => warning(named(one.group), ": ", text))))
 }
 
 const findingRow = one => h("li", badge(one.kind ? "warning" : "passed"),
   h("div.what",
-    h("span", h("b", one.topic), one.where && ` (${one.where})`, `: ${one.found}`),
+    h("span", h("b", one.topic), one.where && ` (${one.where})`, one.found && `: ${one.found}`),
     one.advice && h("span.faint", withCode(sentence(one.advice)))))
 
 function doctor(feed) {
-  return card("Doctor", feed.data && h("span.faint", `checked ${moment(feed.data.at_ms)}`), loaded(feed, ({ findings }) => {
+  const checked = feed.data && h("span.faint", `the set-up, checked ${moment(feed.data.at_ms)}`)
+  return card("Doctor", checked, loaded(feed, ({ findings }) => {
     const passed = findings.filter(one => !one.kind)
     return [
       h("ul.rows", findings.filter(one => one.kind).map(findingRow)),
@@ -119,16 +140,17 @@ async function loadStatus(previous) {
   return { ...system, seenMs: system.at_ms === previous?.at_ms ? previous.seenMs : Date.now() }
 }
 
-export function systemView() {
+export function systemView(_, me) {
   const status = new Feed(loadStatus, () => 2000)
   const findings = new Feed(() => get("api/doctor"), () => 60_000, { isMinor: true })
   const draw = () => [
     h("div.heading", h("h1", "System"),
       status.data && h("span.faint", named(status.data.name), ` · trilogue ${status.data.version}`)),
+    !me.reads_everything && partialNote("all actors and their commits, so the problems name none"),
     loaded(status, system => [
       status.loadedMs - system.seenMs > SNAPSHOT_AGE_MAX_MS &&
         warning(`The system is slow to answer. This is its status of ${moment(system.at_ms)}.`),
-      attention(system),
+      attention(system, me),
       problems(system),
       h("div.pair", [RATE, LATENCY].map(one => plot(one, system.activity, system.at_ms))),
       h("div.pair", partitions(system), stores(system)),

@@ -6,6 +6,8 @@ import asyncio
 import math
 from dataclasses import dataclass
 
+import pytest
+
 from in_process_system import System, in_system
 from trilogue.cli.commands.timeline_text import timeline_lines
 from trilogue.client.client import parts_of
@@ -62,3 +64,52 @@ async def test_the_error_of_a_call_that_has_recovered_is_marked_as_earlier(syste
         await handle.result()
         lines = await printed(system, "17")
         assert lines[lines.index("earlier error:") + 1] == "| Traceback (most recent call last):"
+
+
+def desk(*, has_hold: bool = True) -> App:
+    app = App("shop")
+
+    @dataclass
+    class Order:
+        async def hold(self, ctx: Context, undoes: bool) -> str:
+            await ctx.once("reserve", str, "shelf-4")
+            try:
+                return await ctx.receive("confirmation", str)
+            except asyncio.CancelledError:
+                if undoes:
+                    await ctx.once("release", str)
+                raise
+
+        def add(self) -> None: ...
+
+    if not has_hold:
+        del Order.hold
+    app.actor(Order)
+    app.order = Order
+    return app
+
+
+@pytest.mark.parametrize("how", ["undoes", "does not undo", "has lost its method"])
+@in_system
+async def test_a_stopped_call_says_so_if_it_has_compensated_nothing(system: System, how: str) -> None:
+    async with system.working(first := desk()):
+        handle = await system.client.actor(first.order, "17").hold.start(how != "does not undo")
+        await asyncio.sleep(60)
+    async with system.working(desk(has_hold=how != "has lost its method")):
+        if how == "has lost its method":
+            await handle.signal("confirmation", "yes")
+            assert [line for line in await printed(system, "17") if line.startswith("because") and "hold" in line]
+        assert await handle.cancel(running=True)
+        lines = await printed(system, "17")
+        assert ("stopped" in lines) == (how != "has lost its method")
+        assert any(line.startswith("nothing was compensated") for line in lines) == (how != "undoes")
+
+
+@in_system
+async def test_the_last_signal_of_a_call_is_shown_with_its_value(system: System) -> None:
+    async with system.working(app := desk()):
+        handle = await system.client.actor(app.order, "17").hold.start(False)
+        await asyncio.sleep(1)
+        await handle.signal("confirmation", "yes")
+        steps = [line for line in await printed(system, "17") if line.startswith("step")]
+        assert steps == ['step reserve succeeded: "shelf-4"', 'step receive confirmation succeeded: "yes"']

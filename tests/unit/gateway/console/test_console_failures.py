@@ -158,13 +158,14 @@ async def test_a_failure_leads_to_its_continuation_which_shows_what_it_has_inher
         await asyncio.sleep(1)
         bugs.clear()
         await handle.resume()
+        assert "step charge (inherited) succeeded" in "\n".join(timeline_lines(await timeline(system), []))
         await trim_commits(system)
         [old], [new] = [(await timeline(system, before=before, limit=1))["entries"] for before in (2, 3)]
         assert (old["status"], old["failure"]["resumed_as"]) == ("failed", 2)
         assert (new["status"], new["continues"]) == ("succeeded", {"seq": 1, "outcome_of": None})
         assert new["arguments"] == {"text": {"json": "asked"}}
         printed = "\n".join(timeline_lines(await timeline(system), []))
-        for text in ("failed, resumed as 2", "continues call 1", "step charge (inherited) succeeded"):
+        for text in ("failed, resumed as 2", "continues call 1\n        any steps that it had are no longer available"):
             assert text in printed
         assert _text_of((await system.client.history("Order/17"))[1]) == 'pay(text="asked") continues call 1'
         messages = (await console.get("messages", session="Order/17", before=3)).body.decode()

@@ -68,6 +68,14 @@ class Order:
             ctx.emit(line)
         await ctx.receive("approval")
 
+    def echo(self, text: str) -> str:
+        return text
+
+    async def keep(self, ctx: Context, text: str) -> None:
+        await ctx.once("copy", str, text + "step")
+        ctx.emit(text + "event")
+        await ctx.receive("approval")
+
     def fill(self, count: int, size: int) -> None:
         self.lines.extend(f"{k:{size}}" for k in range(count))
         self.prices.update((k, str(k)) for k in range(count))
@@ -86,6 +94,9 @@ class Console:
     def act(self, action: str, headers: dict[str, str] | None = None, **more: Any) -> AsgiRequest:
         body = {"action": action, "session": "Order/17", "group": "shop", **more}
         return AsgiRequest(self.gateway, "POST", "/console/api/action", body, **self.headers, **headers or {})
+
+    def whole(self, value: dict[str, Any]) -> AsgiRequest:
+        return AsgiRequest(self.gateway, "GET", f"/console/api/{value['href']}", **self.headers)
 
     async def actor(self, route: str = "timeline", **query: Any) -> Any:
         response = await self.get(route, **{"class": "Order", "id": "17", **query})
@@ -248,11 +259,57 @@ async def test_large_and_malformed_arguments_are_omitted_and_pages_stay_small(sy
         await system.client.send("Order/17", msgpack.packb([3, "add", {}, True, ["", -1, 1 << 59, 0, "", "UTC"]]))
         page = await console.actor()
         _, malformed, large, *_ = page["entries"]
-        assert [[*one] for one in malformed["arguments"].values()] == [["omitted_bytes"], ["json"], *[["omitted_bytes"]] * 3]
+        assert ["json" in one for one in malformed["arguments"].values()] == [False, True, False, False, False]
+        assert (await console.whole(malformed["arguments"]["c"])).json == {"base64": "wQ=="}
         assert large["arguments"]["text"]["omitted_bytes"] > 600_000
         assert 1 < page["older"] == page["entries"][-1]["seq"]
-        [whole] = (await console.actor(before=2, limit=1))["entries"]
-        assert whole["arguments"]["text"] == {"json": "x" * 600_000}
+        assert (await console.whole(large["arguments"]["text"])).json == "x" * 600_000
+
+
+@in_system
+async def test_every_value_that_is_left_out_opens_whole_but_only_for_a_member_that_may_see_it(system: System) -> None:
+    order, text, huge = system.client.actor(Order, "17"), "t" * 6_000, "h" * 3_000_000
+    async with serving(system, has_key=True) as console:
+        await order.echo(huge)
+        await order.add.schedule(after=1)(text=text + "ran")
+        await order.add.schedule(at=FAR)(text=text + "due")
+        await asyncio.sleep(5)
+        handle = await order.keep.start(text)
+        await handle.signal("other", text + "signal")
+        await asyncio.sleep(5)
+        insider, reader = console.member(read=["Order/*", COMMITS]), console.member(read=["Order/17"])
+        page = await insider.actor()
+        kept, ran, *_, echoed = page["entries"]
+        [event] = (await insider.actor("events", seq=kept["seq"]))["events"]
+        [message] = (await insider.get("messages", session="Order/17", before=2)).json["messages"]
+        for value, wanted, is_internal in (
+            (echoed["arguments"]["arguments"], {"text": huge}, False),
+            (echoed["result"], huge, False),
+            (message["call"]["arguments"]["arguments"], {"text": huge}, False),
+            (event["value"], text + "event", False),
+            (kept["steps"][0]["result"], text + "step", True),
+            (kept["signals"][0]["value"], text + "signal", True),
+            (ran["arguments"]["text"], text + "ran", False),
+            (page["schedules"][0]["arguments"]["text"], text + "due", True),
+        ):
+            assert (await insider.whole(value)).json == wanted
+            assert (await reader.whole(value)).status == (404 if is_internal else 200)
+            assert (await console.member(read=["Order/18", COMMITS]).whole(value)).status == 403
+
+
+@in_system
+async def test_a_number_that_a_float_would_round_keeps_its_digits(system: System) -> None:
+    async with serving(system) as console:
+        await system.client.send("Order/17", msgpack.packb([1, "add", {"amount": "[0.10, 0.1000000000000000001]"}, True, None]))
+        assert (await console.actor())["entries"][0]["arguments"]["amount"] == {"json": [0.1, "0.1000000000000000001"]}
+
+
+@in_system
+async def test_each_route_refuses_an_unknown_parameter(system: System) -> None:
+    async with serving(system) as console:
+        for route in ("me", "system", "doctor", "classes", "marks", "calls", "failures", "timeline", "state", "messages"):
+            response = await console.get(route, limt=1)
+            assert (response.status, "'limt'" in response.json["detail"]) == (400, True)
 
 
 @in_system
@@ -271,6 +328,7 @@ async def test_a_large_state_is_loaded_on_request_and_shows_the_ends_of_its_coll
         assert small["version"] != large["version"] == (await console.actor())["state_version"]
         lines, prices = large["state"]["json"]["lines"], large["state"]["json"]["prices"]
         assert [lines[0], *map(int, lines[1:])] == ["… 4,952 earlier items", *range(4_950, 5_000)]
+        assert len((await console.actor("state", whole="true"))["lines"]) == 5_002
         assert [*prices] == ["… 4,950 earlier items", *map(str, range(4_950, 5_000))]
 
 
@@ -427,7 +485,7 @@ async def test_the_systems_view_names_the_worst_actors_first_and_only_readable_o
         ]
         narrow = console.member(watch=True, read=["Order/parked"])
         assert [(one["id"], one["error"]) for one in (await narrow.get("system")).json["attention"]] == [("parked", "")]
-        assert "Order/hung" in (await everything.get("doctor")).body.decode()
+        assert "Order/hung" in str((await everything.get("system")).json["problems"])
         for route in ("system", "doctor"):
             assert not re.search("Order/(hung|failing)|bank is down", (await narrow.get(route)).body.decode())
 

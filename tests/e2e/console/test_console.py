@@ -6,145 +6,38 @@ import contextlib
 import json
 import re
 import threading
-import uuid
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from urllib.parse import urlencode
 
 import pytest
-from playwright.sync_api import expect, sync_playwright
+from playwright.sync_api import expect
 
 import console_shop
+from console_pages import (
+    ALL_AND_COMMITS,
+    BIG,
+    DEADLINE_S,
+    MARKUP,
+    button,
+    card,
+    confirm,
+    entry,
+    link,
+    sign_in,
+    status_of,
+    visit,
+    visit_order,
+)
 from console_shop import Order, Purchase, Register
-from local_system.bare import TOKEN, serving
-from local_system.browser import chromium
-from local_system.gateway import LocalGateway, token_of
+from local_system.bare import TOKEN
+from local_system.gateway import token_of
 from local_system.waiting import eventually
 from sizes import sizes
 from trilogue.client import CallFailed, SyncClient
-from trilogue.durable.workers.worker_thread import WorkerThread
 
 pytestmark = [pytest.mark.part("web"), pytest.mark.starts_first]
 
-DEADLINE_S = 180
-MARKUP = "<img src=x onerror=alert(1)><b id=planted>&amp;"
-BIG = 2**63 + 1
-ALL_AND_COMMITS = ["*", "$trilogue/commits/*"]
 ACTIONS = re.compile("Retry|Skip|Pause|Resume|Cancel|Call|Stop|Send")
-
-
-@pytest.fixture(scope="module")
-def system(tmp_path_factory):
-    chromium()
-    with serving(tmp_path_factory.mktemp("console")) as system:
-        console_shop.app.group.prepare()
-        worker = WorkerThread(console_shop.app.group, system.client("worker"))
-        try:
-            worker.wait_until_ready()
-            yield system
-        finally:
-            worker.stop()
-            worker.ended.result(DEADLINE_S)
-
-
-@pytest.fixture(scope="module")
-def gateway(system):
-    with LocalGateway(system) as gateway:
-        yield gateway
-
-
-@pytest.fixture(scope="module")
-def keyed_gateway(system):
-    with LocalGateway(system, has_key=True) as gateway:
-        yield gateway
-
-
-@pytest.fixture(scope="module")
-def client(system):
-    with SyncClient("checkout", address=",".join(system.addresses), token=TOKEN) as client:
-        yield client
-
-
-@pytest.fixture(scope="module")
-def browser(system):
-    """Playwright occupies this thread's event loop, which the system needs for its start."""
-    expect.set_options(timeout=DEADLINE_S * 1000)
-    with sync_playwright() as playwright, playwright.chromium.launch(**chromium()) as browser:
-        yield browser
-
-
-@pytest.fixture
-def page(browser):
-    """A tab in a new profile. The test fails if the page throws, violates its policy, or asks another origin for anything."""
-    faults = []
-
-    def check_line(line):
-        # Chromium itself logs each refusal or lost request, and some tests cause those.
-        if line.type == "error" and not re.search(r"Failed to load resource: (net::|.* status of (?!404|500))", line.text):
-            faults.append(line.text)
-
-    def check_request(request):
-        if not request.is_navigation_request() and request.url.split("/")[:3] != page.url.split("/")[:3]:
-            faults.append(request.url)
-
-    with browser.new_context(timezone_id="Europe/Paris") as context:
-        context.set_default_timeout(DEADLINE_S * 1000)
-        page = context.new_page()
-        page.on("pageerror", lambda error: faults.append(str(error)))
-        page.on("console", check_line)
-        page.on("request", check_request)
-        yield page
-    assert not faults
-
-
-@pytest.fixture
-def order_id():
-    return uuid.uuid4().hex[:8]
-
-
-@pytest.fixture
-def order(client, order_id):
-    return client.actor(Order, order_id)
-
-
-def visit(page, gateway, view="", **query):
-    if not gateway.has_key:
-        page.add_init_script(f"sessionStorage.setItem('trilogue /console/ token', '{gateway.token('console')}')")
-    page.goto(f"{gateway.url}/console/#/{view}?{urlencode(query)}")
-    page.evaluate("window.wasNotReloaded = true")
-
-
-def visit_order(page, gateway, order_id):
-    visit(page, gateway, "actor", **{"class": "Order", "id": order_id})
-
-
-def sign_in(page, token):
-    page.get_by_label("Token").fill(token)
-    button(page, "Sign in").click()
-
-
-def button(within, name):
-    return within.get_by_role("button", name=name, exact=True)
-
-
-def link(within, name):
-    return within.get_by_role("link", name=name, exact=True)
-
-
-def card(page, title):
-    return page.get_by_role("region", name=title, exact=True)
-
-
-def entry(page, seq):
-    return page.locator(".timeline > li").filter(has=page.locator(".seq", has_text=re.compile(f"^#{seq}$")))
-
-
-def status_of(entry):
-    return entry.locator("summary .badge")
-
-
-def confirm(page, name):
-    button(page.get_by_role("dialog"), name).click()
 
 
 def tab_to(page, target):
@@ -191,12 +84,12 @@ def test_a_failing_step_is_found_and_its_delay_is_ended(page, gateway, order, or
     expect(status_of(call)).to_have_text("succeeded")
 
 
-def group_row(page, name):
+def kind_row(page, name):
     return page.locator(".failures > li").filter(has=link(page, name))
 
 
 @sizes("orders", ci=6, long=500)
-def test_after_a_deploy_one_group_of_failed_calls_is_finished_with_one_key_each(page, gateway, client, order_id, orders):
+def test_after_a_deploy_one_kind_of_failed_calls_is_finished_with_one_key_each(page, gateway, client, order_id, orders):
     def place(name, bug, count):
         ids = [f"{order_id}-{name}-{k}" for k in range(count)]
         for handle in [client.actor(Purchase, one).place.start(bug, has_child=k % 2 == 1) for k, one in enumerate(ids)]:
@@ -211,9 +104,9 @@ def test_after_a_deploy_one_group_of_failed_calls_is_finished_with_one_key_each(
     fixed, others = place("typo", "typo", orders), place("other", MARKUP, 4)
     visit(page, gateway)
     link(page, "Failures").click()
-    typos = group_row(page, "KeyError in Purchase.place")
+    typos = kind_row(page, "KeyError in Purchase.place")
     expect(typos).to_contain_text(f"{orders} calls")
-    expect(group_row(page, "KeyError in Payment.collect")).to_contain_text(f"{orders // 2} calls")
+    expect(kind_row(page, "KeyError in Payment.collect")).to_contain_text(f"{orders // 2} calls")
 
     console_shop.bugs.clear()
     button(typos, "Resume all").click()
@@ -224,7 +117,7 @@ def test_after_a_deploy_one_group_of_failed_calls_is_finished_with_one_key_each(
     expect(page.locator("#notice")).to_have_text(f"{orders} of {orders} calls are resumed.")
     eventually(lambda: finished(fixed) == fixed, DEADLINE_S, "the resumed orders have finished")
     expect(page.locator(".failures > li").filter(has_text="KeyError")).to_have_count(0)
-    expect(group_row(page, "ValueError in Purchase.place")).to_contain_text(f"{MARKUP}4 calls")
+    expect(kind_row(page, "ValueError in Purchase.place")).to_contain_text(f"{MARKUP}4 calls")
     assert finished(others) == []
 
     link(page, "ValueError in Purchase.place").click()
@@ -608,7 +501,7 @@ def test_a_schedule_is_cancelled_only_after_a_confirmation(page, gateway, order,
     order.note.schedule(every=10 * 3600, name="dropped")("b")
     visit_order(page, gateway, order_id)
     rows = card(page, "Schedules").get_by_role("listitem")
-    expect(rows).to_have_text([re.compile(r"kept.*due in .*once"), re.compile("dropped.*due in 10 h.*every 10 h")])
+    expect(rows).to_have_text([re.compile(r"kept.*due in .*once"), re.compile("dropped.*due in (10|9) h.*every 10 hours")])
     button(rows.first, "Cancel schedule").click()
     confirm(page, "Go back")
     button(rows.last, "Cancel schedule").click()
@@ -675,11 +568,13 @@ def test_a_large_value_is_shown_on_request(page, gateway, order, order_id):
     order.note("x" * 100_000 + "the end")
     visit_order(page, gateway, order_id)
     entry(page, 1).locator("summary").click()
-    button(page, "Show large values").click()
-    expect(entry(page, 1).locator(".arguments")).to_contain_text("xthe end")
+    button(entry(page, 1).locator(".arguments"), "Show all").click()
+    expect(page.get_by_role("dialog")).to_contain_text("xthe end")
+    confirm(page, "Close")
     link(page, "Messages").click()
-    link(page, "Show more").click()
-    expect(card(page, "Messages")).to_contain_text("xthe end")
+    card(page, "Messages").locator("summary").click()
+    button(page, "Show all").click()
+    expect(page.get_by_role("dialog")).to_contain_text("xthe end")
 
 
 def test_a_large_state_is_loaded_on_request_and_abridged(page, gateway, client):

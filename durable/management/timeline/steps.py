@@ -1,0 +1,215 @@
+"""Describes the steps, the waits and the awaited calls in the journal of one call. Pure. Rules:
+
+1. Only a call's own journal says what it has done. A continuation may have started afresh, so the failed call's does not.
+2. A *run* is what happens under one key. A step is *inherited* if the failed call's journal has its result, in the same run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
+from typing import Any, Final, Literal, NamedTuple, NotRequired, TypedDict
+
+from trilogue.client.calls.continuations import unpack_continuation
+from trilogue.client.calls.outcomes import failure_in
+from trilogue.client.commits.commits import unpack
+from trilogue.client.commits.failing_steps import FailingSteps
+from trilogue.client.commits.signals import CallSignal
+from trilogue.durable.handlers.call_start import start_of
+from trilogue.durable.management.timeline.values import Value, result_of, value_of
+from trilogue.durable.replay.children.continuing import argument_of, recorded_seq
+from trilogue.durable.replay.inline_form import journal_of
+from trilogue.durable.replay.journal import FAILURES, CallJournal, Kind, StepResult, Subject
+from trilogue.durable.replay.matching.waits import wait_named_by
+from trilogue.durable.replay.once import UNSTORABLE
+from trilogue.durable.replay.recorder import LOGGED
+from trilogue.durable.replay.waits import Woken
+
+STEPS_MAX: Final = 200
+
+
+class StoredWork(NamedTuple):
+    """A call's journal, as a commit or a kept failure has it."""
+
+    steps: Mapping[str, bytes] = {}
+    entries: Sequence[bytes] = ()  # Those of a logged journal.
+    call_seqs: Sequence[Any] = ()
+    last_signals: Sequence[CallSignal] = ()  # Those that the call has got after the last commit with its journal.
+
+    @property
+    def is_trimmed(self) -> bool:
+        """Whether the journal was in a log that is gone."""
+        return not self.entries and self.steps == LOGGED
+
+    def journal(self) -> CallJournal:
+        """Decode the journal."""
+        return journal_of(self.steps, self.entries)
+
+
+class TimelineStep(TypedDict):
+    """A step or a wait of a call, or a call that it awaits."""
+
+    name: str
+    status: Literal["succeeded", "failed", "waiting", "done", "failing"]
+    result: Value | None
+    error: str | None
+    attempts: NotRequired[int]  # Present only if it is failing.
+    retry_ms: NotRequired[int]  # Likewise.
+    continues: NotRequired[int]  # Present only for a call that continues a failed one, whose seq this is.
+    session: NotRequired[str]  # Present only for a call, whose actor this is.
+    seq: NotRequired[int]  # Present only for a call whose seq is known.
+    is_inherited: NotRequired[bool]  # Present only if a continuation has this result from the failed call.
+
+
+class TimelineSteps(TypedDict):
+    """Some of a call's steps, waits and awaited calls. The awaited calls are counted whether or not they are omitted."""
+
+    steps: list[TimelineStep]
+    steps_more: int
+    awaited_calls: int
+    awaited_calls_ended: int
+
+
+def steps_of(
+    work: StoredWork, journal: CallJournal, bytes_max: float, *, has_ended: bool, former: CallJournal | None = None
+) -> TimelineSteps:
+    """Describe `STEPS_MAX` of the requests in the `journal` of this work. `former` is that of the call that it continues.
+
+    Up to half of them are the first that are still open, because those hold up the call. The others are the last ones.
+    """
+    kinds = Kind.CALLED, Kind.WAITING, Kind.JOINED, Kind.RETURNED, *FAILURES
+    subjects = dict.fromkeys(one.subject for one in journal.entries if one.kind in kinds)
+    ended = {one.subject for one in journal.entries if one.kind in (Kind.RETURNED, Kind.WOKEN)} | journal.failures.keys()
+    ended |= {subject for subject in subjects if _is_only_started(journal, subject) or journal.is_void(subject)}
+    waiting = [] if has_ended else [subject for subject in subjects if subject not in ended]
+    shown = {*islice(dict.fromkeys([*waiting[: STEPS_MAX // 2], *islice(reversed(subjects), STEPS_MAX)]), STEPS_MAX)}
+    is_same_run = former is not None and afresh_us_of(former) == afresh_us_of(journal)
+    steps = []
+    for subject in filter(shown.__contains__, subjects):
+        steps.append(step := _request(journal, work.call_seqs, subject, bytes_max))
+        if former is not None and is_same_run and step["status"] == "succeeded" and _has_succeeded(former, subject):
+            step["is_inherited"] = True
+    steps_more = len(subjects) - len(steps)
+    steps = [*_with_last_signals(steps, work.last_signals, bytes_max)]
+    return TimelineSteps(
+        # An event may have ended without the outcome of a request, as when it was skipped.
+        steps=[{**one, "status": "done"} if has_ended and one["status"] == "waiting" else one for one in steps],
+        steps_more=steps_more,
+        awaited_calls=len(journal.calls),
+        awaited_calls_ended=len(journal.calls) - sum(isinstance(subject, int) for subject in waiting),
+    )
+
+
+def with_failing(recorded: TimelineSteps, failing: FailingSteps) -> TimelineSteps:
+    """Add the steps that are being retried, which have no outcome in the journal yet."""
+    names = {one.name for one in failing.steps}
+    steps = [one for one in recorded["steps"] if one["name"] not in names]
+    steps += [
+        TimelineStep(
+            name=one.name, status="failing", result=None, error=one.error, attempts=one.attempts, retry_ms=one.due_us // 1000
+        )
+        for one in failing.steps
+    ]
+    return {**recorded, "steps": steps, "steps_more": recorded["steps_more"] + failing.more}
+
+
+def afresh_us_of(journal: CallJournal) -> int:
+    """Return when the journal's run was started afresh, or 0 for a call's first run."""
+    start = journal.get(Kind.STARTED, "")
+    return 0 if start is None else start_of(start.value).afresh_us
+
+
+def has_compensated(journal: CallJournal) -> bool:
+    """Return whether the call has begun a step or another call since it got its stop."""
+    if (stop := journal.get(Kind.STOPPED, "")) is None:
+        return False
+    later = journal.entries[journal.entries.index(stop) :]
+    return any(one.kind == Kind.REQUESTED and one.place > stop.place and not isinstance(one.subject, bytes) for one in later)
+
+
+def _has_succeeded(journal: CallJournal, subject: Subject) -> bool:
+    has_outcome = journal.get(Kind.RETURNED, subject) or journal.get(Kind.WOKEN, subject)
+    return bool(has_outcome) and _request(journal, (), subject, 0)["status"] == "succeeded"
+
+
+def _with_last_signals(
+    steps: Sequence[TimelineStep], signals: Sequence[CallSignal], bytes_max: float
+) -> Iterator[TimelineStep]:
+    """Give each signal to the first open wait for its name. A wait that found its signal at once has no record."""
+    left = [
+        TimelineStep(name=f"receive {one.name}", status="succeeded", result=value_of(one.value, bytes_max), error=None)
+        for one in signals
+    ]
+    for step in steps:
+        names = [one["name"] for one in left] if step["status"] == "waiting" else []
+        yield left.pop(names.index(step["name"])) if step["name"] in names else step
+    yield from left
+
+
+def _request(journal: CallJournal, call_seqs: Sequence[Any], subject: Subject, bytes_max: float) -> TimelineStep:
+    if isinstance(subject, int):
+        verb = "start" if _is_only_started(journal, subject) else "await"
+        name = f"{verb} {journal.calls[subject].session} {journal.calls[subject].method}"
+        step = _awaited_call(journal, subject, name, bytes_max)
+        if journal.is_void(subject) and step["status"] != "failed":  # Only the called actor has its error.
+            step = {**step, "status": "failed", "result": None}
+        if own_seq := recorded_seq(journal, call_seqs, subject):
+            step["seq"] = own_seq
+        return {**step, "continues": seq} if (seq := _continued_seq(journal, subject)) else step
+    if isinstance(subject, str) and journal.get(Kind.JOINED, subject) is not None:
+        return _awaited_call(journal, subject, subject, bytes_max)
+    return _step(journal, subject, bytes_max) if isinstance(subject, str) else _wait(journal, subject, bytes_max)
+
+
+def _continued_seq(journal: CallJournal, index: int) -> int | None:
+    entry = journal.get(Kind.CONTINUES, index)
+    continuation = None if entry is None else unpack_continuation(argument_of(journal, entry.value))
+    return None if continuation is None else continuation.failed_seq
+
+
+def _is_only_started(journal: CallJournal, subject: Subject) -> bool:
+    return journal.get(Kind.HANDED, subject) is not None and journal.get(Kind.JOINED, subject) is None
+
+
+def _wait(journal: CallJournal, subject: bytes, bytes_max: float) -> TimelineStep:
+    is_sleep, name = wait_named_by(subject)
+    name = f"{'sleep' if is_sleep else 'receive'} {name}"
+    if (woken := journal.get(Kind.WOKEN, subject)) is None:
+        return TimelineStep(name=name, status="done" if subject in journal.failures else "waiting", result=None, error=None)
+    if (value := Woken(*woken.value[: len(Woken._fields)]).value) is not None:
+        return TimelineStep(name=name, status="succeeded", result=value_of(value, bytes_max), error=None)
+    return TimelineStep(
+        name=name, status="succeeded" if is_sleep else "done", result=None, error=None if is_sleep else "timed out"
+    )
+
+
+def _step(journal: CallJournal, name: str, bytes_max: float) -> TimelineStep:
+    error = None
+    if name in journal.failures:
+        failure = journal.failures[name][-1]
+        is_raised = failure.kind == Kind.FAILED
+        classes, text, *_ = failure.value if is_raised else (["CancelledError"], f"after {failure.value:.1f} s")
+        error = f"{next(iter(classes), 'Exception').rpartition(':')[2]}: {text}"
+    if (returned := journal.get(Kind.RETURNED, name)) is None:
+        return TimelineStep(name=name, status="failed", result=None, error=error)
+    if (result := StepResult(*returned.value).packed).startswith(UNSTORABLE):
+        return TimelineStep(name=name, status="failed", result=None, error="its result cannot be stored")
+    return TimelineStep(name=name, status="succeeded", result=value_of(result, bytes_max), error=error)
+
+
+def _awaited_call(journal: CallJournal, subject: Subject, name: str, bytes_max: float) -> TimelineStep:
+    step = TimelineStep(name=name, status="done", result=None, error=None)
+    if isinstance(subject, int):
+        step["session"] = journal.calls[subject].session
+    elif (joined := journal.get(Kind.JOINED, subject)) is not None and joined.value:
+        step["session"], step["seq"], *_ = joined.value
+    returned = journal.get(Kind.RETURNED, subject)
+    outcome = returned and (returned.value if isinstance(subject, int) else unpack(StepResult(*returned.value).packed))
+    if returned is not None and outcome is None and journal.get(Kind.STORED, subject) is not None:
+        return {**step, "status": "succeeded"}  # The result is so large that only the called actor keeps it.
+    if not outcome:
+        is_waiting = returned is None and subject not in journal.failures and not _is_only_started(journal, subject)
+        return {**step, "status": "waiting"} if is_waiting else step
+    if (failure := failure_in(outcome)) is not None:
+        return {**step, "status": "failed", "error": str(failure)}
+    return {**step, "status": "succeeded", "result": result_of(outcome, bytes_max, step.get("session", ""))}

@@ -1,5 +1,6 @@
 """A later round of a move looks only at the sessions that have changed, and misses no kind of change."""
 
+import asyncio
 import shutil
 from collections import Counter
 
@@ -7,6 +8,7 @@ import pytest
 
 from moving import export_to, load
 from trilogue.actors.index.partition import PartitionIndex
+from trilogue.data_tools.export import exporting
 from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.real_clock
@@ -103,3 +105,17 @@ def test_a_run_without_changes_replaces_damaged_notes(old, new, move, tmp_path):
     move(last=True)
     assert contents(new) == contents(old)
     assert new.client.send("room-9", b"0", key="27").duplicate
+
+
+def test_a_row_that_was_too_recent_for_its_round_arrives_with_the_next(old, new, move, monkeypatch):
+    async def send_after(*arguments, begin=exporting.begin_round):
+        begun = await begin(*arguments)
+        await asyncio.to_thread(old.advance, seconds=2)
+        await asyncio.to_thread(old.client.send, "room-1", b"during the export", key="late")
+        return begun
+
+    monkeypatch.setattr(exporting, "begin_round", send_after)
+    assert move().stored == 119
+    monkeypatch.undo()
+    assert move(last=True).stored == 1
+    assert new.client.send("room-1", b"during the export", key="late").duplicate

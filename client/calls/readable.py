@@ -94,14 +94,9 @@ def call_json(body: bytes) -> str | None:
     if ref_of_call(call) is None:
         with suppress(Exception):  # Anyone who may write to the session can store any bytes as an argument.
             stored = without_continuation(call).arguments.items()
-            arguments = {name: parsed_json(one) if isinstance(one, str) else readable(one) for name, one in stored}
+            arguments = {name: _decode(one) if isinstance(one, str) else readable(one) for name, one in stored}
             return _encode(fields | {"arguments": arguments}).encode(errors="backslashreplace").decode()
     return _encode(fields)
-
-
-def parsed_json(text: str) -> Any:
-    """Parse JSON. A number that a float cannot hold becomes text. Raises `ValueError` or `RecursionError`."""
-    return _decode(text)
 
 
 def continuation_in(message: Message) -> Continuation | None:

@@ -235,7 +235,7 @@ class Gateway:
         self._signals: SignalRoute = SignalRoute(self._parts.links, self._checker)
         self._hub = SyncHub(self._client, self._open_client, lambda: self._actors.class_names())
         self._actors: ActorRoutes = ActorRoutes(self._client, self._tasks, self._work, limits)
-        self._writer = Writer(self._parts, self._actors, self._checker, self._system_token, limits)
+        self._writer = Writer(self._parts, self._actors.check_change, self._checker, self._system_token, limits)
         self._calls: CallRoutes = CallRoutes(self._parts, self._actors, self._work)
         self._console: ConsoleRoutes = ConsoleRoutes(self._client, self._tasks, self._work, self._actors)
         self._loop = self._open_in = asyncio.get_running_loop()

@@ -34,7 +34,7 @@ from trilogue.actors.journal.control_records import (
     decode_control,
     encode_control,
 )
-from trilogue.actors.journal.medium import Draft, Identity, Medium, SegmentReader
+from trilogue.actors.journal.medium import Identity, Medium, SegmentDraft, SegmentReader
 from trilogue.actors.journal.summary import intact_headers, record_at, records_in, summary_path
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import FLAG_COMPACTED, encode_at_location, header_of, is_compacted
@@ -142,7 +142,7 @@ class Compaction:
         self._as_span = as_span
         self._release_offsets = release_offsets
         self._merging: dict[int, _Merging] = {}
-        self._draft: Draft | None = None
+        self._draft: SegmentDraft | None = None
         self._at = 0  # The size of the new segment so far.
 
     def write(self) -> Iterator[None]:

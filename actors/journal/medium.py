@@ -72,7 +72,7 @@ class Source(Protocol):
         """Return a `Corrupt` error with a one-line, actionable message. Segment 0 denotes the store's identity."""
 
 
-class Draft(Source, Protocol):
+class SegmentDraft(Source, Protocol):
     """A new version of a closed segment, readable before it replaces the original."""
 
     def write(self, data: bytes) -> None:
@@ -138,7 +138,7 @@ class Medium(Source, Protocol):
         If `offset` is 0, a new segment is created atomically, with room for `following` more bytes.
         """
 
-    def draft(self, segment: int) -> Draft:
+    def draft(self, segment: int) -> SegmentDraft:
         """Start writing a new version of a closed segment. Raises `OSError`."""
 
     def discard_replaced(self) -> None:

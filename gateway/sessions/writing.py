@@ -8,11 +8,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from trilogue.actors.protocol.errors import MessageTooLarge, VersionMismatch
 from trilogue.actors.protocol.ids import POSITIONS
 from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.sequencing.mutations import (
     ANY,
     APPEND,
@@ -28,20 +29,24 @@ from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.client.outbox.outbox import check_size
 from trilogue.client.parts import ClientParts
 from trilogue.gateway.auth.authentication import AdmittedRequest
-from trilogue.gateway.calls.actor_calls import ActorRoutes
 from trilogue.gateway.responses import BadRequest, HttpResponse, problem
 from trilogue.gateway.sessions import batches, rewrites, streams
 from trilogue.gateway.sessions.checks import Checker
 
 
 class Writer:
-    """Writes with one client. `system_token` returns the system's current token."""
+    """Writes with one client. `check_actor` guards the sessions of actors, and `system_token` returns the current token."""
 
     def __init__(
-        self, parts: ClientParts, actors: ActorRoutes, checker: Checker | None, system_token: Callable[[], str], limits: Limits
+        self,
+        parts: ClientParts,
+        check_actor: Callable[[Rights, Mutation], Awaitable[None]],
+        checker: Checker | None,
+        system_token: Callable[[], str],
+        limits: Limits,
     ) -> None:
         self._parts = parts
-        self._actors = actors
+        self._check_actor = check_actor
         self._checker = checker
         self._system_token = system_token
         self._limits = limits
@@ -61,7 +66,7 @@ class Writer:
             check_size(sent.size_bytes, self._limits)
         if sent.session.startswith(POSITIONS):
             return problem(403, "positions are changed by POST /v1/read")
-        await self._actors.check_change(call.rights, sent)
+        await self._check_actor(call.rights, sent)
         if self._checker is not None and sent.batch:  # Its check costs as much as that of single messages.
             call.account.budget.spend(call.rights, asyncio.get_running_loop().time(), requests=len(sent.batch) - 1)
         try:

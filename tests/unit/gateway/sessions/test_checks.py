@@ -197,8 +197,8 @@ async def test_each_checked_message_of_a_batch_counts_towards_the_rate_limit(sys
         assert (await bob("POST", "batch/room", [1] * 100)).status == 200
         waiting = bob("POST", "stream/room", 2)
         assert (await ann("POST", "stream/room", 3)).status == 204
-        await waiting.leave()
-        assert (await system.bodies("room"))[100:] == [b"3"]
+        await waiting
+        assert (await system.bodies("room"))[100:] == [b"3", b"2"]
 
 
 @in_system

@@ -100,20 +100,31 @@ def test_regression_seeds_violate_no_guarantee(name: str) -> None:
 def test_two_copies_suffice_while_a_replica_and_the_spare_store_are_frozen(seeds: int) -> None:
     """Each seed runs with its other faults, for safety, and without them, for the progress during the freeze."""
 
-    def frozen(seed: int, only: set[int] | None) -> tuple[PartitionRun, list[str]]:
+    def frozen(seed: int, only: set[int] | None) -> PartitionRun:
         run, rng = PartitionRun(seed, "joins", only), Random(seed)
-        names = [rng.choice(STORES[:3]), STORES[3]]
-        for name in names:
-            run.at(rng.randrange(100, 400), None, lambda name=name: setattr(run.stores[name], "paused", True))
-        return run, names
+        for name in (rng.choice(STORES[:3]), STORES[3]):
+            run.at(rng.randrange(100, 400), None, freeze, run, name)
+        return run
 
+    def freeze(run: PartitionRun, name: str) -> None:
+        if run.register.value is None:  # Only all of its first stores can show that a log is new.
+            run.at(10, None, freeze, run, name)
+        else:
+            run.stores[name].paused = not run.calm
+
+    def before_the_thaw(run: PartitionRun) -> None:
+        [log] = [one.log for one in run.sessions if one.alive and one.log is not None]
+        assert log.committed == log.last_index, run.seed
+        copies.append(len(log.members))
+
+    copies: list[int] = []
+    thaw_ms = 2 * FAULTS_END_MS
     for seed in range(seeds):
-        assert frozen(seed, None)[0].play().anomalies == [], seed
-        run, names = frozen(seed, {step.number for step in PartitionRun(seed, "joins").steps if step.who})
-        seen = []
-        run.at(FAULTS_END_MS + 1_499, None, lambda run=run, seen=seen: seen.extend(run.register.value.ranges[-1].members))
-        assert run.play(FAULTS_END_MS + 1_500).anomalies == [], seed
-        assert {member.name for member in seen} == set(STORES).difference(names), seed
+        assert frozen(seed, None).play().anomalies == [], seed
+        run = frozen(seed, {step.number for step in PartitionRun(seed, "joins").steps if step.who})
+        run.at(thaw_ms - 1, None, before_the_thaw, run)
+        assert run.play(thaw_ms).anomalies == [], seed
+    assert copies.count(2) > 0.9 * seeds  # A few seeds write nothing during the freeze.
 
 
 def test_removing_steps_from_a_seeded_run_leaves_its_other_steps_unchanged() -> None:

@@ -1,4 +1,4 @@
-"""A `Draft` for storage backends that can replace a segment in one atomic write."""
+"""A `SegmentDraft` for storage backends that can replace a segment in one atomic write."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ from trilogue.client.reading.bulk import SessionBounds
 from trilogue.client.reading.listing import sessions_in
 
 
-class Selection(NamedTuple):
+class SelectedSessions(NamedTuple):
     """Names and patterns of sessions. `unmatched` has those of both that select nothing."""
 
     names: frozenset[str] = frozenset()
@@ -62,7 +62,7 @@ def check_texts(sessions: object) -> list[str]:
     return texts
 
 
-async def select(history: History, texts: Sequence[str]) -> Selection:
+async def select(history: History, texts: Sequence[str]) -> SelectedSessions:
     """Tell the names from the patterns. Raises `UsageError` for a text that is both."""
     heads = await history.heads([text for text in texts if not has_wildcards(text)])
     names, patterns, unmatched = {*heads}, list[str](), [name for name, head in heads.items() if not head]
@@ -79,7 +79,7 @@ async def select(history: History, texts: Sequence[str]) -> Selection:
                 f"{text!r} is the name of a session, and a pattern that matches {other!r}: write "
                 f"{glob.escape(text)!r} for the name, or spell the pattern differently, as with ** for *"
             )
-    return Selection(frozenset(names), (*patterns,), (*unmatched,))
+    return SelectedSessions(frozenset(names), (*patterns,), (*unmatched,))
 
 
 async def is_name(history: History, text: str) -> bool:

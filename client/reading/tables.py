@@ -21,7 +21,7 @@ from trilogue.actors.protocol.ids import check_session, sender_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.client.connection.queries import SEQ_MAX, Start, check_after, check_count
 from trilogue.client.reading.bulk import BulkReader, SeqRange, each
-from trilogue.client.reading.selection import Selection, matches_in
+from trilogue.client.reading.selection import SelectedSessions, matches_in
 
 
 class Tables(BulkReader):
@@ -40,7 +40,7 @@ class Tables(BulkReader):
         spans = [SeqRange(session, after, upto)]
         return await self.with_stores_of(session, lambda stores: _collected(self.runs(stores, each(spans)), None))
 
-    async def of_selection(self, selection: Selection, limit: int | None) -> pa.Table:
+    async def of_selection(self, selection: SelectedSessions, limit: int | None) -> pa.Table:
         """Return up to `limit` untrimmed messages. Those of each session are together, and in order."""
 
         async def spans_in(layout: Layout, log: int) -> list[SeqRange]:

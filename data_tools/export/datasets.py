@@ -36,7 +36,7 @@ from trilogue.client.extras import install_advice
 from trilogue.client.reading.bulk import SessionBounds
 from trilogue.client.reading.cursors import NOW, START, Cursor, SavedPosition, cursor_text, parse_cursor
 from trilogue.client.reading.pattern_source import LogSpan
-from trilogue.client.reading.selection import Selection, check_texts, matches_in, select
+from trilogue.client.reading.selection import SelectedSessions, check_texts, matches_in, select
 from trilogue.cluster.config.placement import machine_name, machine_of
 from trilogue.cluster.terminal import run
 from trilogue.data_tools.export.manifest import ranges_table, rows_of
@@ -104,7 +104,7 @@ def read_sessions(
     return result
 
 
-async def _resolved(texts: list[str] | None) -> tuple[Selection | None, bool]:
+async def _resolved(texts: list[str] | None) -> tuple[SelectedSessions | None, bool]:
     """Return what the texts select, and whether that may be an actor."""
     found = await find(None, None)
     async with Client(address=",".join(found.addresses), token=found.token, tls=found.tls) as client:
@@ -128,7 +128,7 @@ def need_ray_data() -> None:
 
 
 async def plan_after(
-    sessions: Selection | None,
+    sessions: SelectedSessions | None,
     start: Cursor | str | None,
     address: str | None = None,
     token: str | None = None,
@@ -147,7 +147,7 @@ async def plan_after(
 async def _plan_in(
     client: Client,
     found: DiscoveredSystem,
-    sessions: Selection | None,
+    sessions: SelectedSessions | None,
     start: Cursor | str | None,
     skips_trimmed: bool,
     layout: Layout,
@@ -175,7 +175,7 @@ async def _plan_in(
     for p, (span, _, _) in spans.items():
         if span.start.frame < span.last:
             parts.append(SpanPart(located, found.token, p, span, names[p], skips_trimmed, count, tls=found.tls))
-            if ranges := await _internal_ranges(client, logs[p], (names[p] or Selection()).names, span):
+            if ranges := await _internal_ranges(client, logs[p], (names[p] or SelectedSessions()).names, span):
                 parts.append(Part(located, found.token, p, ranges_table(ranges), tls=found.tls))
     stores = {part.partition: await tables.stores_of(logs[part.partition]).addresses() for part in parts}
     return parts, {p: [*map(machine_of, addresses)] for p, addresses in stores.items()}, cursor
@@ -198,14 +198,14 @@ async def _internal_ranges(client: Client, log: int, sessions: Iterable[str], sp
     return [one for one in ranges if one.first_seq <= one.last_seq]
 
 
-def _by_partition(sessions: Selection | None, partitions: int) -> dict[int, Selection | None]:
+def _by_partition(sessions: SelectedSessions | None, partitions: int) -> dict[int, SelectedSessions | None]:
     """Return what is selected in each partition that may have any of it. None means all sessions."""
     if sessions is None:
         return dict.fromkeys(range(partitions))
     names = defaultdict[int, list[str]](list, {partition: [] for partition in range(partitions) if sessions.patterns})
     for name in sessions.names:
         names[partition_of(name, partitions)].append(name)
-    return {partition: Selection(frozenset(names[partition]), sessions.patterns) for partition in sorted(names)}
+    return {partition: SelectedSessions(frozenset(names[partition]), sessions.patterns) for partition in sorted(names)}
 
 
 async def _cut_back(client: Client, log: int, part: Part, end: LogPosition) -> Part:
@@ -225,12 +225,12 @@ async def _cut_back(client: Client, log: int, part: Part, end: LogPosition) -> P
 
 
 async def plan(
-    client: Client, found: DiscoveredSystem, sessions: Selection | None, layout: Layout
+    client: Client, found: DiscoveredSystem, sessions: SelectedSessions | None, layout: Layout
 ) -> tuple[list[Part], dict[int, list[str]]]:
     """Return the input (`Part`) of each read task, and {partition: hosts of its stores}."""
     tables = parts_of(client).tables
 
-    async def planned(partition: int, selected: Selection | None) -> tuple[Part, list[str]]:
+    async def planned(partition: int, selected: SelectedSessions | None) -> tuple[Part, list[str]]:
         log = layout.logs[partition]
         stores = tables.stores_of(log)
         if selected is None:

@@ -39,7 +39,7 @@ from trilogue.client.client import parts_of
 from trilogue.client.connection.routes import Divided
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.reading.pattern_source import LogSpan, PatternSource
-from trilogue.client.reading.selection import Selection
+from trilogue.client.reading.selection import SelectedSessions
 from trilogue.client.reading.tables import SCHEMA, RowCollector
 from trilogue.data_tools.export.manifest import rows_of
 
@@ -69,7 +69,7 @@ class SpanPart(NamedTuple):
     token: str
     partition: int
     span: LogSpan
-    sessions: Selection | None
+    sessions: SelectedSessions | None
     skips_trimmed: bool
     partitions: int  # Their number when the task was planned.
     host: str = ""

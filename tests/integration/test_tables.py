@@ -14,7 +14,7 @@ from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import tuned
 from trilogue.client import Client, HistoryTrimmed, SyncClient, UsageError
 from trilogue.client.client import parts_of
-from trilogue.client.reading.selection import Selection
+from trilogue.client.reading.selection import SelectedSessions
 from trilogue.cluster import read_sessions
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.data_tools.export.comparison import compare
@@ -130,7 +130,7 @@ def test_ray_dataset_survives_a_killed_task(system: Any, tmp_path: Path) -> None
             await asyncio.gather(*(client.send("killed-task", b"%d" % k) for k in range(2000)))
 
     run(talk())
-    [part], *_ = run(plan_after(Selection(frozenset(["killed-task"])), None))
+    [part], *_ = run(plan_after(SelectedSessions(frozenset(["killed-task"])), None))
     mark = tmp_path / "killed"
     rows = ray.data.read_datasource(dying([part], str(mark)), override_num_blocks=1).take_all()
     assert mark.exists()

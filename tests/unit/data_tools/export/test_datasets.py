@@ -21,7 +21,7 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import tuned
 from trilogue.client import Client
 from trilogue.client.connection.discovery import find
-from trilogue.client.reading.selection import Selection
+from trilogue.client.reading.selection import SelectedSessions
 from trilogue.data_tools.export.datasets import assign, nodes_of, plan
 from trilogue.data_tools.export.manifest import RANGES
 from trilogue.data_tools.export.read_tasks import Cutter, Part, read
@@ -51,7 +51,7 @@ async def part_of(actor: FakeSessionActor, sessions: list[str] | None = None) ->
     """Return the planned `Part` for the only read task."""
     async with Client(address=actor.server.address, token=TOKEN) as client:
         [part], _ = await plan(
-            client, await find(actor.server.address, TOKEN), sessions and Selection(frozenset(sessions)), Layout(1)
+            client, await find(actor.server.address, TOKEN), sessions and SelectedSessions(frozenset(sessions)), Layout(1)
         )
     return part
 

@@ -18,9 +18,9 @@ from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.provenance import form_of, form_of_message, shown_time_us, values_of
 from trilogue.actors.protocol.rights import Rights
 from trilogue.client.calls.call_messages import unpack_call
+from trilogue.client.calls.readable import continuation_text
 from trilogue.client.commits.commits import pack
 from trilogue.durable.catalogue.entries import Catalogue
-from trilogue.durable.catalogue.readable import continuation_text
 from trilogue.durable.management.timeline.building import timeline_of
 from trilogue.durable.management.timeline.reading import ActorPast, Page
 from trilogue.durable.management.timeline.values import Value, summary_of, value_of

@@ -17,7 +17,7 @@ from urllib.parse import urlencode
 import msgpack
 
 from trilogue.actors.protocol.provenance import no_constant
-from trilogue.durable.catalogue.readable import readable
+from trilogue.client.calls.readable import readable
 from trilogue.durable.management.timeline.values import Detached, Value, returned_in
 from trilogue.gateway.responses import JSON, NO_STORE, BadRequest, HttpResponse, json_of, json_response
 from trilogue.values.collections.references import SplitState

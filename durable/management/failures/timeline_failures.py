@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.calls.continuations import Continuation
+from trilogue.client.calls.readable import continuation_in
 from trilogue.client.commits.chunked_log import manifest_of
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.commits.failures.kept import log_time_us, read_work
@@ -33,7 +34,6 @@ from trilogue.client.commits.failures.notes import (
 )
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.reading.bulk import SeqRange
-from trilogue.durable.catalogue.readable import continuation_in
 from trilogue.durable.management.failures.parents import Parents
 from trilogue.durable.management.timeline.evidence import Firing
 

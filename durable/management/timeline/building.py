@@ -20,10 +20,10 @@ from trilogue.client.calls.call_messages import unpack_call
 from trilogue.client.calls.cancellations import cancelled_outcome, is_cancellation
 from trilogue.client.calls.outcomes import failure_in
 from trilogue.client.calls.pending_schedules import PendingSchedule, by_due_time, method_of, pending_schedule, schedule_name_of
+from trilogue.client.calls.readable import continuation_in, duration_text
 from trilogue.client.commits.commits import NO_LOGS
 from trilogue.client.commits.failures.notes import SKIPPED, FailedWork
 from trilogue.client.commits.signals import STOP, stop_of
-from trilogue.durable.catalogue.readable import continuation_in, duration_text
 from trilogue.durable.management.failures.timeline_failures import KeptFailure, firing_of
 from trilogue.durable.management.statuses import CallStatus
 from trilogue.durable.management.timeline.evidence import (

@@ -17,7 +17,7 @@ from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE
 from trilogue.client.calls.continuations import without_continuation
 from trilogue.client.calls.large_values import ValueRef, ref_of_call, ref_of_outcome
 from trilogue.client.calls.outcomes import JSON
-from trilogue.durable.catalogue.readable import may_shorten, readable, schedule_text
+from trilogue.client.calls.readable import may_shorten, readable, schedule_text
 from trilogue.values.collections.references import State
 
 DEPTH_MAX: Final = 100

@@ -48,7 +48,7 @@ _KIND: Final = "class", "method", "error_type"
 Query = dict[str, str]
 
 
-class Route(NamedTuple):
+class _Route(NamedTuple):
     """A route, and the only query parameters that it takes."""
 
     respond: Callable[[AdmittedRequest, Query], Awaitable[HttpResponse]]
@@ -67,22 +67,22 @@ class ConsoleRoutes:
         self._system = SystemView(client, tasks)
         self._large_value = asyncio.Lock()
         self._listing = asyncio.Lock()
-        self._reads: dict[str, Route] = {
-            "me": Route(self._me),
-            "system": Route(self._health, needs_watch=True),
-            "doctor": Route(self._findings, needs_watch=True),
-            "classes": Route(self._classes),
-            "marks": Route(self._marks, _ACTOR),
-            "calls": Route(self._calls, ("class", "status", "waits_for"), needs_watch=True),
-            "failures": Route(partial(self._failures, failed_calls.kinds_report, ()), needs_watch=True),
-            "failure": Route(partial(self._failures, failed_calls.kind_report, _KIND), _KIND, needs_watch=True),
-            "selection": Route(partial(self._failures, failed_calls.selection_report, _KIND), _KIND, needs_watch=True),
-            "timeline": Route(self._timeline, (*_ACTOR, "before", "limit", WHOLE)),
-            "events": Route(self._events, (*_ACTOR, "seq", "after", "upto", WHOLE)),
-            "state": Route(self._state, (*_ACTOR, "large", WHOLE)),
-            "messages": Route(self._messages, ("session", "before", "after", "limit", WHOLE)),
+        self._reads: dict[str, _Route] = {
+            "me": _Route(self._me),
+            "system": _Route(self._health, needs_watch=True),
+            "doctor": _Route(self._findings, needs_watch=True),
+            "classes": _Route(self._classes),
+            "marks": _Route(self._marks, _ACTOR),
+            "calls": _Route(self._calls, ("class", "status", "waits_for"), needs_watch=True),
+            "failures": _Route(partial(self._failures, failed_calls.kinds_report, ()), needs_watch=True),
+            "failure": _Route(partial(self._failures, failed_calls.kind_report, _KIND), _KIND, needs_watch=True),
+            "selection": _Route(partial(self._failures, failed_calls.selection_report, _KIND), _KIND, needs_watch=True),
+            "timeline": _Route(self._timeline, (*_ACTOR, "before", "limit", WHOLE)),
+            "events": _Route(self._events, (*_ACTOR, "seq", "after", "upto", WHOLE)),
+            "state": _Route(self._state, (*_ACTOR, "large", WHOLE)),
+            "messages": _Route(self._messages, ("session", "before", "after", "limit", WHOLE)),
         }
-        self._changes = {"action": Route(self._act), "resume": Route(self._resume)}
+        self._changes = {"action": _Route(self._act), "resume": _Route(self._resume)}
 
     async def serve(self, call: AdmittedRequest) -> HttpResponse:
         """Respond to a request, whose name is the rest of its path."""

@@ -23,7 +23,7 @@ from trilogue.client.commits.commits import pack
 from trilogue.durable.catalogue.entries import Catalogue
 from trilogue.durable.management.timeline.building import timeline_of
 from trilogue.durable.management.timeline.reading import ActorPast, Page
-from trilogue.durable.management.timeline.values import Value, summary_of, value_of
+from trilogue.durable.management.timeline.values import ShownValue, summary_of, value_of
 from trilogue.gateway.console.visibility import ActorRights
 from trilogue.gateway.console.whole_values import link_values
 from trilogue.gateway.sessions.message_json import needs_text
@@ -102,7 +102,7 @@ def _end_of(stored: Stored, bytes_max: int) -> tuple[Stored, int]:
 
 def state_report(version: str, size_bytes: int, state: State | None, is_abridged: bool) -> dict[str, Any]:
     """Return an actor's state. `state` is None if it was too large to load, and empty if the actor has none."""
-    value = Value(omitted_bytes=size_bytes) if state is None else value_of(state, STATE_SHOWN_BYTES_MAX) if state else None
+    value = ShownValue(omitted_bytes=size_bytes) if state is None else value_of(state, STATE_SHOWN_BYTES_MAX) if state else None
     is_whole = value is None or (isinstance(state, bytes) and value.stored is None)  # Collections may hold large arrays.
     return {"version": version, "size_bytes": size_bytes, "state": value, "abridged": is_abridged, "is_whole": is_whole}
 

@@ -18,7 +18,7 @@ import msgpack
 
 from trilogue.actors.protocol.provenance import no_constant
 from trilogue.client.calls.readable import readable
-from trilogue.durable.management.timeline.values import Detached, Value, returned_in
+from trilogue.durable.management.timeline.values import Detached, ShownValue, returned_in
 from trilogue.gateway.responses import JSON, NO_STORE, BadRequest, HttpResponse, json_of, json_response
 from trilogue.values.collections.references import SplitState
 
@@ -79,8 +79,8 @@ def _json_of(stored: object) -> bytes:
     raise BadRequest(422, "this value cannot be decoded")
 
 
-def _incomplete(part: object) -> Iterator[tuple[Value, bytes | str | Detached]]:
-    if isinstance(part, Value):
+def _incomplete(part: object) -> Iterator[tuple[ShownValue, bytes | str | Detached]]:
+    if isinstance(part, ShownValue):
         if isinstance(part.stored, bytes | str | Detached):
             yield part, part.stored
     elif isinstance(part, dict | list):

@@ -37,7 +37,7 @@ from trilogue.durable.management.timeline.evidence import (
 from trilogue.durable.management.timeline.parking import Error, Obstacle, error_in, obstacle_of
 from trilogue.durable.management.timeline.reading import ActorPast
 from trilogue.durable.management.timeline.steps import (
-    StoredWork,
+    StoredJournal,
     TimelineSteps,
     afresh_us_of,
     has_compensated,
@@ -388,8 +388,8 @@ def _without_arguments(entry: TimelineEntry) -> TimelineEntry:
     return {**entry, "notes": ["its arguments are not available", *entry["notes"]]}
 
 
-def _work_of(work: FailedWork) -> StoredWork:
-    return StoredWork(work.steps, work.entries, work.call_seqs)
+def _work_of(work: FailedWork) -> StoredJournal:
+    return StoredJournal(work.steps, work.entries, work.call_seqs)
 
 
 def _with_failure(record: EventEvidence, failure: KeptFailure | None) -> EventEvidence:

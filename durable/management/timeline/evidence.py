@@ -21,7 +21,7 @@ from trilogue.client.commits.commits import NO_LOGS, HandlerCommit, Parked
 from trilogue.client.commits.signals import STOP
 from trilogue.client.commits.trails import trail_of
 from trilogue.durable.management.statuses import CallStatus
-from trilogue.durable.management.timeline.steps import StoredWork
+from trilogue.durable.management.timeline.steps import StoredJournal
 from trilogue.durable.replay.journal_ends import with_end
 from trilogue.durable.retries import LETTER_START, DeadLetter
 
@@ -42,7 +42,7 @@ class EventEvidence:
     """What is known about one event. `cursor` and `body` are set for a timer: the seq that it followed, and its call."""
 
     ending: CallStatus | None = None
-    work: StoredWork = field(default_factory=StoredWork)
+    work: StoredJournal = field(default_factory=StoredJournal)
     is_seen: bool = False  # Whether the commits cover the event's end, so that `work` has all that it has recorded.
     reason: str = ""  # The traceback of the last failed attempt.
     failures: dict[int, int] = field(default_factory=dict)  # By the first one's time, because a retry command resets the count.
@@ -108,7 +108,7 @@ class Evidence:
             return
         record = self._timer_record(commit, key) if isinstance(key, Firing) else self._records.setdefault(key, EventEvidence())
         if commit.steps:
-            record.work = StoredWork(commit.steps, (commit.logs or NO_LOGS).entries, commit.call_seqs)
+            record.work = StoredJournal(commit.steps, (commit.logs or NO_LOGS).entries, commit.call_seqs)
         if (parked := commit.parked) is not None and has_failed(parked):
             record.reason = parked.reason
             record.failures[parked.since_us] = parked.attempts

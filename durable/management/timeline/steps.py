@@ -28,7 +28,7 @@ from trilogue.durable.replay.waits import Woken
 STEPS_MAX: Final = 200
 
 
-class StoredWork(NamedTuple):
+class StoredJournal(NamedTuple):
     """A call's journal, as a commit or a kept failure has it."""
 
     steps: Mapping[str, bytes] = {}
@@ -71,7 +71,7 @@ class TimelineSteps(TypedDict):
 
 
 def steps_of(
-    work: StoredWork, journal: CallJournal, bytes_max: float, *, has_ended: bool, former: CallJournal | None = None
+    work: StoredJournal, journal: CallJournal, bytes_max: float, *, has_ended: bool, former: CallJournal | None = None
 ) -> TimelineSteps:
     """Describe `STEPS_MAX` of the requests in the `journal` of this work. `former` is that of the call that it continues.
 

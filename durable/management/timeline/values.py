@@ -36,14 +36,16 @@ class Detached(NamedTuple):
 
 Stored = State | str | Detached
 """A value of the value codec, JSON text, or a reference."""
+Value = dict[str, Any]
+"""``{"json": the value}``, or ``{"omitted_bytes": its stored size}``."""
 
 
-class Value(dict[str, Any]):
-    """``{"json": the value}``, or ``{"omitted_bytes": its stored size}``. Only an incomplete one has `stored`."""
+class ShownValue(dict[str, Any]):
+    """A `Value` that, unless it is whole, keeps in `stored` what it stands for."""
 
     stored: Stored | None = None
 
-    def standing_for(self, stored: Stored) -> Value:
+    def standing_for(self, stored: Stored) -> ShownValue:
         """Return this description, marked as incomplete."""
         self.stored = stored
         return self
@@ -58,7 +60,7 @@ class CallSummary(TypedDict):
     detail: str
 
 
-def value_of(stored: Any, bytes_max: float) -> Value:
+def value_of(stored: Any, bytes_max: float) -> ShownValue:
     """Describe JSON text, or a value of the value codec."""
     size_bytes = len(stored) if isinstance(stored, str | bytes) else 0
     fits, is_for_people = size_bytes <= bytes_max, bytes_max < math.inf
@@ -70,8 +72,8 @@ def value_of(stored: Any, bytes_max: float) -> Value:
             else:
                 value = readable(stored, shortens=is_for_people, names_members=is_for_people)
             if _is_shallow(value) and (fits or len(json.dumps(value)) <= bytes_max):
-                return Value(json=value).standing_for(stored) if is_shortened else Value(json=value)
-    return Value(omitted_bytes=size_bytes).standing_for(stored)
+                return ShownValue(json=value).standing_for(stored) if is_shortened else ShownValue(json=value)
+    return ShownValue(omitted_bytes=size_bytes).standing_for(stored)
 
 
 def _parsed_json(text: str, *, is_exact: bool) -> Any:
@@ -93,10 +95,10 @@ def _is_shallow(value: Any) -> bool:
     return False
 
 
-def result_of(outcome: bytes, bytes_max: float, child: str = "") -> Value:
+def result_of(outcome: bytes, bytes_max: float, child: str = "") -> ShownValue:
     """Describe the return value in a successful outcome, which may be that of the actor `child`."""
     if (ref := ref_of_outcome(outcome)) is not None:
-        return Value(omitted_bytes=ref.size_bytes).standing_for(Detached(ref, True, child))
+        return ShownValue(omitted_bytes=ref.size_bytes).standing_for(Detached(ref, True, child))
     return value_of(returned_in(outcome), bytes_max)
 
 
@@ -108,7 +110,7 @@ def returned_in(outcome: bytes) -> bytes | str:
 def arguments_of(call: CallMessage, bytes_max: float) -> dict[str, Value]:
     """Describe a call's arguments. Large ones are stored together, and appear as one."""
     if (ref := ref_of_call(call)) is not None:
-        return {"arguments": Value(omitted_bytes=ref.size_bytes).standing_for(Detached(ref, False))}
+        return {"arguments": ShownValue(omitted_bytes=ref.size_bytes).standing_for(Detached(ref, False))}
     arguments = [*without_continuation(call).arguments.items()][:ARGUMENTS_MAX]
     return {str(name)[:NAME_CHARACTERS_MAX]: value_of(stored, bytes_max) for name, stored in arguments}
 

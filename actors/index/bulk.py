@@ -15,8 +15,9 @@ from typing import Any, Final
 import numpy as np
 from zlib_ng.zlib_ng import crc32
 
-from trilogue.actors.index.chains import NONE, Chains
+from trilogue.actors.index.chains import NONE
 from trilogue.actors.index.entries import ENTRY_BYTES
+from trilogue.actors.index.groups import Groups, extend, stable_order, view
 from trilogue.actors.index.recent_keys import KEY_BYTES
 from trilogue.actors.index.recent_sessions import (
     PAIR_BYTES,
@@ -32,54 +33,7 @@ SLICE_ENTRIES = 4096
 
 _ENTRY: Final = np.dtype("<u8, <u8, <u8, <u4, <u4, <u4, <u4")
 _PACKED_ENTRY: Final = np.dtype(f"V{ENTRY_BYTES}")
-_LOW_BITS: Final = 32
 assert _ENTRY.itemsize == ENTRY_BYTES
-
-
-def _view(column: array[int]) -> Column:
-    return np.frombuffer(column, column.typecode)
-
-
-def _extend(column: array[int], values: Column) -> None:
-    column.frombytes(values.astype(column.typecode).tobytes())
-
-
-def _stable_order(numbers: Column) -> Column:
-    """Like a stable `argsort`, but several times as fast."""
-    marked = numbers.astype(np.int64) << _LOW_BITS
-    marked |= np.arange(len(numbers))
-    marked.sort()
-    marked &= (1 << _LOW_BITS) - 1
-    return marked
-
-
-class _Groups:
-    """Groups new items by their session's number."""
-
-    def __init__(self, owners: Column) -> None:
-        self.order = _stable_order(owners)
-        ordered = owners[self.order]
-        self.starts = np.flatnonzero(np.concatenate(([True], ordered[1:] != ordered[:-1])))  # Positions in `order`.
-        self.owners = ordered[self.starts]
-        self.firsts = self.order[self.starts]
-        self.lasts = self.order[np.concatenate((self.starts[1:], [0])) - 1]
-
-    def shifted(self, values: Column, initial: Column) -> Column:
-        """For each item, return the value of the previous item in its group. `initial` has those of the first items."""
-        found = np.empty_like(values)
-        found[self.order[1:]] = values[self.order[:-1]]
-        found[self.firsts] = initial
-        return found
-
-    def link(self, chains: Chains) -> None:
-        items = np.arange(len(chains.previous), len(chains.previous) + len(self.order))
-        _extend(chains.previous, self.shifted(items, _view(chains.newest)[self.owners]))
-        _view(chains.newest)[self.owners] = items[self.lasts]
-
-
-def link(chains: Chains, items: array[int], mask: int) -> None:
-    """Do what `Chains.append` does for each item. Its owner is what the mask leaves of it."""
-    _Groups(_view(items).astype(np.int64) & mask).link(chains)
 
 
 def add_runs(sessions: RecentSessions, runs: RunColumns, *, is_first: bool) -> bool:
@@ -89,11 +43,11 @@ def add_runs(sessions: RecentSessions, runs: RunColumns, *, is_first: bool) -> b
     """
     numbers, known = sessions.numbers, len(sessions.numbers)
     owners = _numbered(numbers, runs.sessions, known)
-    groups = _Groups(owners)
+    groups = Groups(owners)
     old = len(groups.owners) - (len(numbers) - known)  # The groups of new sessions come last.
     last_seqs = runs.first_seqs + runs.messages - 1
     before = runs.first_seqs[groups.firsts] - 1
-    before[:old] = _view(sessions.last_seqs)[groups.owners[:old]]
+    before[:old] = view(sessions.last_seqs)[groups.owners[:old]]
     is_late = is_first and before[old:].any()
     if is_late or (groups.shifted(last_seqs, before) + 1 != runs.first_seqs).any():
         while len(numbers) > known:
@@ -101,14 +55,14 @@ def add_runs(sessions: RecentSessions, runs: RunColumns, *, is_first: bool) -> b
         return False
     senders = np.broadcast_to(_sender_numbers(sessions, runs.sender_ids), owners.shape)
     _begin(sessions, before[old:], senders[groups.firsts[old:]])
-    _view(sessions.last_seqs)[groups.owners] = last_seqs[groups.lasts]
-    _view(sessions.last_times_us)[groups.owners] = runs.stored_at_us[groups.lasts]
+    view(sessions.last_seqs)[groups.owners] = last_seqs[groups.lasts]
+    view(sessions.last_times_us)[groups.owners] = runs.stored_at_us[groups.lasts]
     _note_last_ns(sessions, groups, owners, senders, runs.first_ns + runs.messages - 1)
     groups.link(sessions.entry_chains)
-    _extend(sessions.owners, owners)
-    _extend(sessions.senders, senders)
+    extend(sessions.owners, owners)
+    extend(sessions.senders, senders)
     entries = np.empty(len(owners), _ENTRY)
-    crcs = _view(sessions.sender_crcs)[senders]
+    crcs = view(sessions.sender_crcs)[senders]
     columns = runs.first_seqs, runs.first_ns, runs.frame_indexes, runs.offsets, runs.sizes, runs.crcs, crcs
     for field, values in enumerate(columns):
         entries[f"f{field}"] = values
@@ -127,23 +81,23 @@ def _numbered(numbers: defaultdict[Any, int], items: list[Any], first_new: int) 
     return found
 
 
-def _note_last_ns(sessions: RecentSessions, groups: _Groups, owners: Column, senders: Column, last_ns: Column) -> None:
-    if (_view(sessions.first_senders)[owners] == senders).all():
-        _view(sessions.last_ns)[groups.owners] = last_ns[groups.lasts]
+def _note_last_ns(sessions: RecentSessions, groups: Groups, owners: Column, senders: Column, last_ns: Column) -> None:
+    if (view(sessions.first_senders)[owners] == senders).all():
+        view(sessions.last_ns)[groups.owners] = last_ns[groups.lasts]
         return
     # Reversed, so that the first occurrence of a session and a sender is their last run.
     codes, places = np.unique((owners << SENDER_BITS | senders)[::-1], return_index=True)
     owners, senders, last_ns = (column[len(owners) - 1 - places] for column in (owners, senders, last_ns))
-    is_pair = _view(sessions.first_senders)[owners] != senders
-    _view(sessions.last_ns)[owners[~is_pair]] = last_ns[~is_pair]
+    is_pair = view(sessions.first_senders)[owners] != senders
+    view(sessions.last_ns)[owners[~is_pair]] = last_ns[~is_pair]
     known = len(sessions.pair_senders)
     pairs = _numbered(sessions.pair_numbers, codes[is_pair].tolist(), known)
     if len(new := np.flatnonzero(is_pair)[pairs >= known]):
-        _extend(sessions.pair_senders, senders[new])
-        _extend(sessions.pair_last_ns, last_ns[new])
-        _Groups(owners[new]).link(sessions.pair_chains)
+        extend(sessions.pair_senders, senders[new])
+        extend(sessions.pair_last_ns, last_ns[new])
+        Groups(owners[new]).link(sessions.pair_chains)
         sessions.size_bytes += PAIR_BYTES * len(new)
-    _view(sessions.pair_last_ns)[pairs] = last_ns[is_pair]
+    view(sessions.pair_last_ns)[pairs] = last_ns[is_pair]
 
 
 def _sender_numbers(sessions: RecentSessions, sender_ids: list[str]) -> Column:
@@ -155,11 +109,11 @@ def _sender_numbers(sessions: RecentSessions, sender_ids: list[str]) -> Column:
 
 def _begin(sessions: RecentSessions, last_seqs: Column, senders: Column) -> None:
     """Do what `RecentSessions.begin` does, for the last names in `numbers`."""
-    _extend(sessions.first_seqs, last_seqs + 1)
-    _extend(sessions.last_seqs, last_seqs)
-    _extend(sessions.first_senders, senders)
+    extend(sessions.first_seqs, last_seqs + 1)
+    extend(sessions.last_seqs, last_seqs)
+    extend(sessions.first_senders, senders)
     for column in sessions.last_times_us, sessions.last_ns:
-        _extend(column, np.zeros_like(senders))
+        extend(column, np.zeros_like(senders))
     for chains in sessions.entry_chains, sessions.pair_chains:
         chains.make_room(len(sessions.numbers))
     sessions.size_bytes += SESSION_BYTES * len(senders) + sum(map(len, islice(reversed(sessions.numbers), len(senders))))
@@ -178,7 +132,7 @@ def _add_keys(sessions: RecentSessions, runs: RunColumns, owners: Column) -> Non
     hashes = np.fromiter(map(crc32, map(str.encode, keys), starts.tolist()), np.uint32, len(keys))  # As `key_hashes` has them.
     seqs = runs.first_seqs[run_of] + within.astype(np.uint64)
     for column, values in zip(sessions.keyed.columns, (owners[run_of], hashes, seqs, runs.stored_at_us[run_of]), strict=True):
-        _extend(column, values)
+        extend(column, values)
     sessions.size_bytes += KEY_BYTES * len(keys)
 
 
@@ -200,7 +154,7 @@ def slices_by_rank(ranks: Column, ranks_end: int, slice_items: int) -> Iterator[
     A slice has its first rank, the rank after its last, the positions of its items, and the bounds of each rank among those.
     """
     bounds = np.concatenate(([0], np.cumsum(np.bincount(ranks, minlength=ranks_end))))
-    order = _stable_order(ranks)
+    order = stable_order(ranks)
     first = 0
     while first < ranks_end:
         end = min(ranks_end, int(np.searchsorted(bounds, bounds[first] + slice_items)))
@@ -213,17 +167,17 @@ def in_name_order(
 ) -> Iterator[dict[str, tuple[Any, ...]]]:
     """Yield a few sessions at a time, each with the fields of `SessionEntries`. `names` has all names, in order."""
     sender_ids = np.array(sessions.sender_ids, object)
-    for first, end, rows, cuts in slices_by_rank(ranks[_view(sessions.owners)], len(names), SLICE_ENTRIES):
+    for first, end, rows, cuts in slices_by_rank(ranks[view(sessions.owners)], len(names), SLICE_ENTRIES):
         own = numbers[first:end]
         packed = np.frombuffer(sessions.entries, _PACKED_ENTRY)[rows].tobytes()
         ends = (cuts * ENTRY_BYTES).tolist()
         entries = [packed[start:stop] for start, stop in pairwise(ends)]
-        senders = sender_ids[_view(sessions.first_senders)[own]].tolist()
-        if several := np.flatnonzero(_view(sessions.pair_chains.newest)[own] != NONE).tolist():
-            each, ends = sender_ids[_view(sessions.senders)[rows]].tolist(), cuts.tolist()
+        senders = sender_ids[view(sessions.first_senders)[own]].tolist()
+        if several := np.flatnonzero(view(sessions.pair_chains.newest)[own] != NONE).tolist():
+            each, ends = sender_ids[view(sessions.senders)[rows]].tolist(), cuts.tolist()
             for at in several:
                 senders[at] = each[ends[at] : ends[at + 1]]
-        last = (_view(column)[own].tolist() for column in (sessions.last_seqs, sessions.last_times_us))
+        last = (view(column)[own].tolist() for column in (sessions.last_seqs, sessions.last_times_us))
         yield dict(zip(names[first:end], zip(entries, *last, senders, strict=True), strict=True))
 
 
@@ -239,4 +193,4 @@ def widened(packed: bytes) -> Column:
 
 def set_bits(words: array[int], at: Column, bits: Column) -> None:
     """Set the bits in the words at these positions, which may repeat."""
-    np.bitwise_or.at(_view(words), at, bits.view(np.uint64))
+    np.bitwise_or.at(view(words), at, bits.view(np.uint64))

@@ -72,6 +72,6 @@ def _link(chains: Chains, column: array[int], mask: int) -> None:
         for item in new:
             chains.append(item & mask)
     else:
-        from trilogue.actors.index import bulk
+        from trilogue.actors.index import groups
 
-        bulk.link(chains, new, mask)
+        groups.link(chains, new, mask)

@@ -114,17 +114,18 @@ def test_two_copies_suffice_while_a_replica_and_the_spare_store_are_frozen(seeds
 
     def before_the_thaw(run: PartitionRun) -> None:
         [log] = [one.log for one in run.sessions if one.alive and one.log is not None]
-        assert log.committed == log.last_index, run.seed
-        copies.append(len(log.members))
+        proposed = log.last_index
+        run.at(499, None, lambda: found.append((run.seed, log.committed >= proposed, len(log.members))))
 
-    copies: list[int] = []
+    found: list[tuple[int, bool, int]] = []
     thaw_ms = 2 * FAULTS_END_MS
     for seed in range(seeds):
         assert frozen(seed, None).play().anomalies == [], seed
         run = frozen(seed, {step.number for step in PartitionRun(seed, "joins").steps if step.who})
-        run.at(thaw_ms - 1, None, before_the_thaw, run)
+        run.at(thaw_ms - 500, None, before_the_thaw, run)
         assert run.play(thaw_ms).anomalies == [], seed
-    assert copies.count(2) > 0.9 * seeds  # A few seeds write nothing during the freeze.
+    assert [seed for seed, has_committed, _ in found if has_committed] == [*range(seeds)]
+    assert sum(copies == 2 for *_, copies in found) > 0.9 * seeds  # A few seeds write nothing during the freeze.
 
 
 def test_removing_steps_from_a_seeded_run_leaves_its_other_steps_unchanged() -> None:

@@ -15,7 +15,7 @@ from trilogue.cluster.metrics.alerts import SYSTEM_LABELS, alert_rules
 from trilogue.cluster.metrics.definitions import PREFIX
 
 SOURCE: Final = {"type": "prometheus", "uid": "${datasource}"}
-ONE_SYSTEM: Final = 'job="$job",system="$system",system_id=~"$system_id|"'  # Series of 0.8.0 have no id.
+ONE_SYSTEM: Final = ",".join(f'{label}="${label}"' for label in SYSTEM_LABELS)
 GRID_WIDTH, PANEL_HEIGHT = 24, 7
 
 

@@ -3,7 +3,7 @@
 1. A system that the benchmark started is stopped when the `with` block exits, and so is a Ray cluster that was started for it.
 2. On an existing Ray cluster, the system has a name and a directory of its own (``cluster_machines``).
 3. Signals are sent only to processes of the Ray cluster that was started for the system.
-4. The loads keep to a `Budget` of disk space. On a system that was running before, their sessions are deleted on exit.
+4. The loads keep to a `DiskBudget` of disk space. On a system that was running before, their sessions are deleted on exit.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from trilogue.bench.harness.cleanup import temporary_sessions
 from trilogue.bench.harness.clients import Clients, LocalClients
 from trilogue.bench.harness.cluster_machines import ClusterClients, ClusterMachines, cluster_machines
 from trilogue.bench.harness.scratch import temporary_directory
-from trilogue.bench.load.budget import Budget
+from trilogue.bench.load.budget import DiskBudget
 from trilogue.bench.load.driver import LoadTarget
 from trilogue.bench.load.machine import cpu_s_of, largest_memory_mib
 from trilogue.bench.output.report import Progress
@@ -226,7 +226,7 @@ def running_system(options: SystemOptions, progress: Progress) -> Iterator[Measu
         # A client can measure only the processes of its own machine. It reports no CPU time instead of a partial one.
         pids = {role: [] if is_spread else pids_of(status, role) for role in ROLES}
         yield MeasuredSystem(
-            target=LoadTarget(cluster.address, cluster.token, limits.COPIES, pids, budget=Budget.of(status)),
+            target=LoadTarget(cluster.address, cluster.token, limits.COPIES, pids, budget=DiskBudget.of(status)),
             partitions=options.partitions,
             nodes=options.nodes,
             scratch=directory,
@@ -277,7 +277,7 @@ def _existing_system(address: str, scratch: Path) -> MeasuredSystem:
         if len(pids[role]) < expected or is_one_process:
             pids[role] = []  # report no CPU time, instead of one that lacks remote processes or includes another role
     return MeasuredSystem(
-        target=LoadTarget(address, known.token, copies, pids, known.tls, Budget.of(status)),
+        target=LoadTarget(address, known.token, copies, pids, known.tls, DiskBudget.of(status)),
         partitions=len(status["partitions"]),
         nodes=len({store["address"].rpartition(":")[0] for store in status["stores"]}),
         scratch=scratch,

@@ -13,14 +13,14 @@ from trilogue.cluster.terminal import size
 
 
 @dataclass(frozen=True, slots=True)
-class Budget:
+class DiskBudget:
     """One copy of the benchmark's messages may take `bytes_max`. `bound` says why."""
 
     bytes_max: int
     bound: str
 
     @classmethod
-    def of(cls, status: SystemStatus) -> Budget:
+    def of(cls, status: SystemStatus) -> DiskBudget:
         """Return half of the room on the fullest store. The stores of a machine are taken to share one disk.
 
         A retention limit on the size counts too, because exceeding it would delete other people's messages early.
@@ -58,10 +58,10 @@ class Budget:
                 f"only {most:,} fit, so send fewer or smaller ones, or measure a system with more room"
             )
 
-    def share(self, processes: int, sessions: int) -> Budget:
+    def share(self, processes: int, sessions: int) -> DiskBudget:
         """Return the budget for the messages of one of several client processes, which create this many sessions in all."""
         bytes_max = max(0, self.bytes_max - sessions * limits.STORED_SESSION_BYTES) // processes
-        return Budget(bytes_max, f"a client's share of {self.bound}")
+        return DiskBudget(bytes_max, f"a client's share of {self.bound}")
 
     def used_up(self) -> Unavailable:
         """Return the error for a load of unknown size that has reached the budget."""

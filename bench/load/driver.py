@@ -26,7 +26,7 @@ import numpy.typing as npt
 from trilogue.actors.protocol.errors import Overloaded, Unavailable
 from trilogue.actors.runtime.tasks import for_each
 from trilogue.bench import limits
-from trilogue.bench.load.budget import Budget
+from trilogue.bench.load.budget import DiskBudget
 from trilogue.bench.load.checker import Acks, Anomalies, Ledger, MessageColumns, ReadChecker, rows_of
 from trilogue.bench.load.machine import CpuMeter, add_cpu_s
 from trilogue.bench.load.subprocesses import Parent
@@ -43,7 +43,7 @@ class LoadTarget:
     copies: int
     pids: Mapping[str, Sequence[int]]
     tls: str = ""
-    budget: Budget | None = None  # for all that one load sends
+    budget: DiskBudget | None = None  # for all that one load sends
 
     def client(self, outbox: str | None = None, sender: str = SENDER) -> Client:
         """Return a new client of the system."""

@@ -18,7 +18,7 @@ from trilogue.actors.protocol.errors import Overloaded, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.tasks import for_each
 from trilogue.bench import limits
-from trilogue.bench.load.budget import Budget
+from trilogue.bench.load.budget import DiskBudget
 from trilogue.bench.load.driver import LoadTarget, pages_of, post_many_when_room
 from trilogue.bench.load.traffic import SENDER_LABEL
 from trilogue.client import Ack, Client
@@ -114,7 +114,7 @@ class _TrilogueConnection(LogConnection):
     burst_messages = limits.BURST_MESSAGES
     bursts_in_flight = DEFAULT_LIMITS.outbox_messages_max // limits.BURST_MESSAGES
 
-    def __init__(self, client: Client, copies: int, budget: Budget | None = None) -> None:
+    def __init__(self, client: Client, copies: int, budget: DiskBudget | None = None) -> None:
         self._client, self._copies = client, copies
         self._budget = budget
         self._sent_bytes = 0

@@ -13,7 +13,7 @@ from trilogue.actors.protocol.errors import UsageError
 from trilogue.bench import limits
 from trilogue.bench.harness.measure import Bench, MeasuredRun, warm_up_count
 from trilogue.bench.limits import BODY_BYTES
-from trilogue.bench.load.budget import Budget
+from trilogue.bench.load.budget import DiskBudget
 from trilogue.bench.load.driver import CLIENT_CALLS, Report, send_all
 from trilogue.bench.load.workload import Floats, Workload, at_random
 from trilogue.bench.output import plots
@@ -67,7 +67,7 @@ def throughput(
 
 
 def _extent(
-    budget: Budget, messages: int | None, seconds: int | None, rate: int | None, body_bytes: int, sessions: int
+    budget: DiskBudget, messages: int | None, seconds: int | None, rate: int | None, body_bytes: int, sessions: int
 ) -> tuple[int, int, float]:
     """Return the messages of the warm-up, and the most messages and seconds of the run. Raises `UsageError`."""
     if messages is None:

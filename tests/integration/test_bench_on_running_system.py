@@ -16,7 +16,7 @@ from trilogue.bench import limits
 from trilogue.bench.harness import measure
 from trilogue.bench.harness.baseline import HardwareBaseline
 from trilogue.bench.load import driver
-from trilogue.bench.load.budget import Budget
+from trilogue.bench.load.budget import DiskBudget
 from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.load.workload import at_random
 from trilogue.bench.scenarios.loads.throughput import SendingPlan, send_planned
@@ -85,7 +85,7 @@ def test_a_stall_shows_in_every_message_that_was_due_during_it(system, monkeypat
 
 @pytest.fixture
 def small_budget(monkeypatch):
-    monkeypatch.setattr(Budget, "of", lambda _: Budget(100_000, "a test"))
+    monkeypatch.setattr(DiskBudget, "of", lambda _: DiskBudget(100_000, "a test"))
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from functools import cache
-from random import Random
+from hashlib import blake2b
 from typing import Final
 
 from zlib_ng.zlib_ng import adler32, crc32
@@ -25,8 +25,8 @@ _MASKS: Final = 4093  # A prime, so that all bits of a checksum count.
 @cache
 def _masks() -> list[int]:
     """Return words with eight bits. A key takes two of them, because a table is many times as fast as shifting."""
-    sample = Random(0).sample
-    return [sum(1 << bit for bit in sample(range(_WORD_BITS), 8)) for _ in range(_MASKS)]
+    digests = (blake2b(b"%d" % one, digest_size=16).digest() for one in range(_MASKS))
+    return [sum({1 << int.from_bytes(digest[at : at + 2]) % _WORD_BITS for at in range(0, 16, 2)}) for digest in digests]
 
 
 class EvictedKeys:

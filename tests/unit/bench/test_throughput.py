@@ -7,7 +7,7 @@ import pytest
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.bench.harness.baseline import HardwareBaseline
-from trilogue.bench.load.budget import Budget
+from trilogue.bench.load.budget import DiskBudget
 from trilogue.bench.load.workload import at_random
 from trilogue.bench.scenarios.loads.throughput import ArrivalChecker
 from trilogue.cli.main import run
@@ -80,13 +80,13 @@ APART = [("10.0.0.1", "", 60 * GIB), ("10.0.0.2", "", 12 * GIB), ("10.0.0.3", ""
     ],
 )
 def test_the_budget_is_half_of_the_room_on_the_fullest_store(found, gib, named):
-    budget = Budget.of(found)
+    budget = DiskBudget.of(found)
     assert budget.bytes_max == gib * GIB
     assert named in budget.text
 
 
 def test_small_messages_and_new_sessions_count_with_their_overhead():
-    budget = Budget(1_000_000, "a test")
+    budget = DiskBudget(1_000_000, "a test")
     budget.check(900, 1000, sessions=1)
     budget.check(100, 8, sessions=1_000_000)
     for messages, body_bytes, sessions in (1000, 1000, 1), (100_000, 8, 1), (2000, 8, 2000):

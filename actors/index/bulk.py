@@ -17,7 +17,7 @@ from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.index.chains import NONE
 from trilogue.actors.index.entries import ENTRY_BYTES
-from trilogue.actors.index.groups import Groups, extend, stable_order, view
+from trilogue.actors.index.groups import OwnerGroups, extend, stable_order, view
 from trilogue.actors.index.recent_keys import KEY_BYTES
 from trilogue.actors.index.recent_sessions import (
     PAIR_BYTES,
@@ -43,7 +43,7 @@ def add_runs(sessions: RecentSessions, runs: RunColumns, *, is_first: bool) -> b
     """
     numbers, known = sessions.numbers, len(sessions.numbers)
     owners = _numbered(numbers, runs.sessions, known)
-    groups = Groups(owners)
+    groups = OwnerGroups(owners)
     old = len(groups.owners) - (len(numbers) - known)  # The groups of new sessions come last.
     last_seqs = runs.first_seqs + runs.messages - 1
     before = runs.first_seqs[groups.firsts] - 1
@@ -81,7 +81,7 @@ def _numbered(numbers: defaultdict[Any, int], items: list[Any], first_new: int) 
     return found
 
 
-def _note_last_ns(sessions: RecentSessions, groups: Groups, owners: Column, senders: Column, last_ns: Column) -> None:
+def _note_last_ns(sessions: RecentSessions, groups: OwnerGroups, owners: Column, senders: Column, last_ns: Column) -> None:
     if (view(sessions.first_senders)[owners] == senders).all():
         view(sessions.last_ns)[groups.owners] = last_ns[groups.lasts]
         return
@@ -95,7 +95,7 @@ def _note_last_ns(sessions: RecentSessions, groups: Groups, owners: Column, send
     if len(new := np.flatnonzero(is_pair)[pairs >= known]):
         extend(sessions.pair_senders, senders[new])
         extend(sessions.pair_last_ns, last_ns[new])
-        Groups(owners[new]).link(sessions.pair_chains)
+        OwnerGroups(owners[new]).link(sessions.pair_chains)
         sessions.size_bytes += PAIR_BYTES * len(new)
     view(sessions.pair_last_ns)[pairs] = last_ns[is_pair]
 

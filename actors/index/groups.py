@@ -35,7 +35,7 @@ def stable_order(numbers: Column) -> Column:
     return marked
 
 
-class Groups:
+class OwnerGroups:
     """Groups new items by their owner's number."""
 
     def __init__(self, owners: Column) -> None:
@@ -62,4 +62,4 @@ class Groups:
 
 def link(chains: Chains, items: array[int], mask: int) -> None:
     """Do what `Chains.append` does for each item. Its owner is what the mask leaves of it."""
-    Groups(view(items).astype(np.int64) & mask).link(chains)
+    OwnerGroups(view(items).astype(np.int64) & mask).link(chains)

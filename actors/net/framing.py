@@ -15,7 +15,7 @@ from zlib_ng.zlib_ng import crc32, crc32_combine
 
 from trilogue.actors.protocol.errors import ProtocolError, VersionMismatch
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, payload_bytes_in, payload_crc_in
-from trilogue.actors.protocol.format.wire_messages import APPEND, SUBMIT
+from trilogue.actors.protocol.format.wire_messages import APPEND
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
 MAGIC: Final = 0x4C54  # b"TL"
@@ -65,9 +65,9 @@ def pack_large(message: list[Any]) -> bytes:
         return b"".join((pack_prefix(MARK, len(payload), crc32(payload)), payload))
 
 
-def pack_submit(runs: list[list[Any]]) -> bytes:
-    """Like `pack_large`, for a SUBMIT. Its many small items take msgspec a quarter of the time."""
-    _encode_into([SUBMIT, runs], payload := _buffer.submission)
+def pack_runs(message: list[Any]) -> bytes:
+    """Like `pack_large`, for a SUBMIT or an ACKED. Their many small items take msgspec a quarter of the time."""
+    _encode_into(message, payload := _buffer.submission)
     return b"".join((pack_prefix(MARK, len(payload), crc32(payload)), payload))
 
 

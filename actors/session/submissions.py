@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 from trilogue.actors.net.connection import Connection
+from trilogue.actors.net.framing import pack_runs
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.wire_messages import ACKED, Code, MessageType
 from trilogue.actors.protocol.ids import sender_of
@@ -175,7 +176,7 @@ class Submissions:
             message = [ACKED, log.epoch, log.copies, effect.acks, log.machines]
             if log.pacer.pace_us:
                 message.append(log.pacer.pace_us)
-            source.send(message)
+            source.send_packed(pack_runs(message))
         elif isinstance(source, PendingWrite):
             self._add_to_write(source, effect)
 

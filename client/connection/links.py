@@ -31,7 +31,7 @@ from operator import attrgetter
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from trilogue.actors.net.connection import Connection, Refused
-from trilogue.actors.net.framing import pack_submit
+from trilogue.actors.net.framing import pack_runs
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.fan_out import cost_bytes
 from trilogue.actors.protocol.errors import ProtocolError, TrilogueError, Unavailable
@@ -205,7 +205,7 @@ class PartitionLink:
                 break
             runs, given_up = taken
             if runs:
-                connection.send_packed(pack_submit(runs))
+                connection.send_packed(pack_runs([SUBMIT, runs]))
             if given_up:
                 connection.send([MessageType.GIVE_UP, given_up])
             if self._window.is_on:  # The other partitions get their turns first.

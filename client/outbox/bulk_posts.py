@@ -52,10 +52,11 @@ def report_stored(runs: list[StoredRun], waiters: list[Any], tickets: list[int],
                 others -= messages
         if not others:
             return
+        waiters = [None if type(waiter) is BulkPost else waiter for waiter in waiters]
     waiters.reverse()
     for ack in _acks_of(runs, details):
         waiter = waiters.pop()  # A future that nobody holds is freed at once, which spares garbage collections.
-        if type(waiter) is not BulkPost and waiter is not None and not waiter.done():
+        if waiter is not None and not waiter.done():
             waiter.set_result(ack)
 
 

@@ -108,6 +108,7 @@ class Outbox:
         self.bytes = 0
         self.last_ticket = 0  # Also the number of messages that have ever been enqueued.
         self.bulk_calls = 0  # The number of `post_many` calls that have ever been enqueued.
+        self.has_extras = self.durable  # False only while no message has had a key or headers.
         self.refusal: TrilogueError | None = None  # If set, new messages are refused with this error.
         self.trouble = ""  # The reason why saving currently fails, or "".
         self.rights: Callable[[], Rights | None] = lambda: None  # Returns the rights of the client's token.
@@ -159,7 +160,11 @@ class Outbox:
         else:
             body, headers = (body.body, body.headers) if type(body) is HeadedBody else (as_bytes(body), b"")
             size = len(body) + len(headers) + MESSAGE_OVERHEAD_BYTES
-        taken = size if key is None else size + len(key.encode())
+            self.has_extras = True
+        taken = size
+        if key is not None:
+            taken += len(key.encode())
+            self.has_extras = True
         messages, all_bytes = self.messages + 1, self.bytes + taken
         if size > self._size_bytes_max or messages > self._messages_max or all_bytes > self._bytes_max:
             self.check_room(0, 0, size - MESSAGE_OVERHEAD_BYTES, taken - size)
@@ -211,6 +216,7 @@ class Outbox:
             return
         self.last_ticket += len(numberings)
         self.bulk_calls += 1
+        self.has_extras |= bool(many.keys or many.headers)
         self.messages += len(numberings)
         self.bytes += many.size_bytes + MESSAGE_OVERHEAD_BYTES * len(numberings)
         dirty = self.dirty
@@ -391,8 +397,11 @@ class Outbox:
             queue.saved = len(queue.fields) // WIDTH
             if (flow := queue.flow) is not None:
                 flow.pacer.has_grown = True
-                if not queue.queued or queue.urgent > queue.submitted:
+                if queue.urgent > queue.submitted:
                     flow.ready(queue)
+                elif not queue.queued and queue.saved > queue.sent:  # This is `ready`, inlined.
+                    queue.queued = True
+                    flow.waiting.append(queue)
 
     def wake(self) -> None:
         """Request a call of `save`, because there are messages to save or submit."""

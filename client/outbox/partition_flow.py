@@ -65,8 +65,10 @@ from trilogue.client.outbox.drains import Drains
 from trilogue.client.outbox.failures import PostFailures
 from trilogue.client.outbox.heads import Heads
 from trilogue.client.outbox.session_queue import (
+    BODY,
     GIVEN_UP_BEFORE,
     NUMBERING,
+    SENT_AT,
     SIZE,
     TICKET,
     WAITER,
@@ -79,7 +81,7 @@ from trilogue.client.outbox.session_queue import (
     message_in,
     messages_in,
 )
-from trilogue.client.outbox.submissions import add_runs, with_short_keyed_runs, without_predecessor
+from trilogue.client.outbox.submissions import add_runs, with_extras, with_short_keyed_runs, without_predecessor
 from trilogue.client.outbox.submit_pacing import EXTENDED_MESSAGES_MIN, PIPELINE_MESSAGES_MIN, Pacer
 
 Submission = tuple[list[list[Any]], list[list[Any]]]
@@ -103,6 +105,7 @@ class FlowOwner(Protocol):
     messages: int
     bytes: int
     bulk_calls: int
+    has_extras: bool
     drains: Drains
     new_pacer: Callable[[], Pacer]
     window: BulkWindow
@@ -285,7 +288,8 @@ class PartitionFlow:
         runs: list[list[Any]] = []
         given_up: list[list[Any]] = []
         unfinished: dict[SessionQueue, None] = {}
-        is_plain = self.has_predecessors
+        is_plain, has_extras = self.has_predecessors, self._outbox.has_extras
+        short_max = min(self._limits.keyed_run_messages_max, self._limits.run_messages_max)
         is_urgent_first, self._is_urgent_first = self._is_urgent_first, True
         for queues in (self._urgent, self.waiting) if is_urgent_first else (self.waiting, self._urgent):
             is_urgent = queues is self._urgent
@@ -305,6 +309,21 @@ class PartitionFlow:
                 if queue.refusals or queue.is_careful or queue.held or queue.conflicted or queue.attachments or not is_plain:
                     upto = self._submittable_upto(queue)
                     if upto <= first:
+                        continue
+                elif not first and upto <= short_max and upto <= messages_left:
+                    # Most queues have one short run, and nothing in flight. The calls of the general path would cost more.
+                    fields, stop = queue.fields, upto * WIDTH
+                    numbering, n, last = fields[NUMBERING], fields[N], stop - WIDTH
+                    size = sum(fields[SIZE:stop:WIDTH])
+                    if fields[last + NUMBERING] is numbering and fields[last + N] - n == upto - 1 and size <= bytes_left:
+                        run = [queue.session, numbering.sender_id, n, fields[SENT_AT:stop:WIDTH], fields[BODY:stop:WIDTH]]
+                        runs.append(with_extras(run, fields, 0, stop) if has_extras else run)
+                        if n + upto > numbering.submitted_n:
+                            numbering.submitted_n = n + upto - 1
+                        self._mark_sent(queue, upto, size, now)
+                        bytes_left -= size + numbering.overhead_bytes
+                        messages_left -= upto
+                        turns_left -= 1
                         continue
                 if upto > first + messages_left:
                     upto = first + messages_left

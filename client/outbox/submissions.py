@@ -32,23 +32,16 @@ def add_runs(runs: list[list[Any]], fields: Fields, first: int, end: int, is_one
     session = numbering.session
     times = fields[start + SENT_AT : stop : WIDTH]
     bodies = fields[start + BODY : stop : WIDTH]
-    keys: list[Any] | None = column if any(column := fields[start + KEY : stop : WIDTH]) else None
-    headers: list[Any] | None = column if any(column := fields[start + HEADERS : stop : WIDTH]) else None
     after = None
     if first and (before := fields[start - WIDTH + NUMBERING]) is not numbering:
         after = before.sender_id, fields[start - WIDTH + N]
     if is_one_run:
-        run = [session, numbering.sender_id, fields[start + N], times, bodies]
-        if after:
-            run += keys, headers, after
-        elif headers:
-            run += keys, headers
-        elif keys:
-            run.append(keys)
-        runs.append(run)
+        runs.append(with_extras([session, numbering.sender_id, fields[start + N], times, bodies], fields, start, stop, after))
         if (last_n := fields[stop - WIDTH + N]) > numbering.submitted_n:
             numbering.submitted_n = last_n
         return
+    keys = _if_used(fields[start + KEY : stop : WIDTH])
+    headers = _if_used(fields[start + HEADERS : stop : WIDTH])
     numberings = fields[start + NUMBERING : stop : WIDTH]
     numbers = fields[start + N : stop : WIDTH]
     if (not keys or all(keys)) and sum(map(is_not, numberings, numberings[1:])) * MIXED_RUN_LENGTH_MAX >= end - first:
@@ -71,6 +64,19 @@ def add_runs(runs: list[list[Any]], fields: Fields, first: int, end: int, is_one
         own_headers = headers and _if_used(headers[at:upto])
         runs.append([session, sender_id, numbers[at], times[at:upto], bodies[at:upto], own_keys, own_headers, after])
         at = upto
+
+
+def with_extras(run: list[Any], fields: Fields, start: int, stop: int, after: tuple[str, int] | None = None) -> list[Any]:
+    """Append to a run what it has of keys, headers and a predecessor. Its messages are `fields[start:stop]`."""
+    keys = column if any(column := fields[start + KEY : stop : WIDTH]) else None
+    headers = column if any(column := fields[start + HEADERS : stop : WIDTH]) else None
+    if after:
+        run += keys, headers, after
+    elif headers:
+        run += keys, headers
+    elif keys:
+        run.append(keys)
+    return run
 
 
 def with_short_keyed_runs(runs: list[list[Any]], messages_max: int) -> Iterator[list[Any]]:

@@ -236,9 +236,11 @@ def optional_items(run: list[Any]) -> list[Any]:
 def check_runs(runs: list[Any], limits: Limits, *, may_be_mixed: bool = True) -> None:
     """Validate the shape of submitted runs, but not their names. Raises `ProtocolError`.
 
-    This is the hot path, so it makes no call for a run, and checks the keys and headers of all runs together.
+    This is the hot path, so it makes no call for a run, and checks the columns of all runs together.
     """
     run_messages_max = limits.run_messages_max
+    all_bodies: list[Any] = []
+    all_times: list[Any] = []
     all_keys: list[Any] = []
     all_headers: list[Any] = []
     for run in runs:
@@ -266,13 +268,10 @@ def check_runs(runs: list[Any], limits: Limits, *, may_be_mixed: bool = True) ->
             raise ProtocolError(_UNKNOWN_SHAPE)
         if type(sent_at_us) is not list or type(bodies) is not list:
             raise ProtocolError(_UNKNOWN_SHAPE)
-        if not (count := len(bodies)) == len(sent_at_us) <= run_messages_max:
+        if not 0 < (count := len(bodies)) == len(sent_at_us) <= run_messages_max:
             raise ProtocolError(_UNKNOWN_SHAPE)
-        if count == 1:  # three times as fast as the sets below
-            if type(bodies[0]) is not bytes or type(sent_at_us[0]) is not int:
-                raise ProtocolError(_UNKNOWN_SHAPE)
-        elif {*map(type, bodies)} != _BYTES or {*map(type, sent_at_us)} != _INTS:  # An empty run fails here too.
-            raise ProtocolError(_UNKNOWN_SHAPE)
+        all_bodies += bodies
+        all_times += sent_at_us
         if fields == SUBMITTED_FIELDS:
             continue
         if keys is not None:
@@ -283,6 +282,8 @@ def check_runs(runs: list[Any], limits: Limits, *, may_be_mixed: bool = True) ->
             if type(headers) is not list or len(headers) != count:
                 raise ProtocolError(_UNKNOWN_SHAPE)
             all_headers += headers
+    if all_bodies and ({*map(type, all_bodies)} != _BYTES or {*map(type, all_times)} != _INTS):
+        raise ProtocolError(_UNKNOWN_SHAPE)
     if all_keys:
         _check_keys(all_keys if all(all_keys) else [key for key in all_keys if key is not None])
     if all_headers:

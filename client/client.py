@@ -505,8 +505,8 @@ class Client:
         """Return up to `limit` messages as a `pyarrow.Table`. `session` is a name, a pattern such as "order-*", or a list.
 
         Columns: session, seq, sender, sender_id, n, sent_at and stored_at (timestamps, µs, UTC), body (binary; null if erased)
-        and headers (a map). Names are dictionary-encoded. If any message is a call to an actor, a further column `call` has
-        each call as JSON. The table ends at each session's last message at the time of the call, and its size has no bound.
+        and headers (a map). Names are dictionary-encoded. The last column, `call`, has each call to an actor as JSON, and
+        is otherwise null. The table ends at each session's last message at the time of the call, and its size has no bound.
 
         With one name, the rows begin after seq `after`, and deleted messages and errors are as for `history`. With a pattern or
         a list, each session's rows are together and in order, and trimmed messages are omitted. `UsageError` is then raised for

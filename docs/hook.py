@@ -27,7 +27,7 @@ PAGES_OUTSIDE_DOCS = {
 }
 """Maps paths in the repository to paths in the site."""
 
-LANGUAGES = {".py": "python", ".html": "html", ".mjs": "javascript"}
+LANGUAGES = {".py": "python", ".html": "html", ".js": "javascript", ".mjs": "javascript"}
 EXAMPLES = {path.relative_to(ROOT).as_posix() for path in ROOT.glob("examples/**/*") if path.suffix in LANGUAGES}
 _source_copy = tempfile.TemporaryDirectory(prefix="trilogue-docs-")
 

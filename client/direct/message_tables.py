@@ -19,7 +19,7 @@ CALLS_DECODED_IN_LOOP_MAX: Final = 1_000
 
 
 async def table_of(history: History, tables: Tables, sessions: str | Iterable[str], after: int, limit: int | None) -> pa.Table:
-    """Return the selected messages, with the column `call` if any is a call."""
+    """Return the selected messages, with the column `call`."""
     if isinstance(sessions, str) and not has_wildcards(sessions):
         return await _with_calls(await tables.table(sessions, after, limit))
     texts, limit = check_texts(sessions), None if limit is None else check_count("limit", limit, 1, SEQ_MAX)
@@ -33,7 +33,6 @@ async def table_of(history: History, tables: Tables, sessions: str | Iterable[st
 
 
 async def _with_calls(messages: pa.Table) -> pa.Table:
-    if not (count := pc.sum(may_be_calls(messages)).as_py()):
-        return messages
+    count = pc.sum(may_be_calls(messages)).as_py() or 0
     calls = calls_of(messages) if count <= CALLS_DECODED_IN_LOOP_MAX else await asyncio.to_thread(calls_of, messages)
-    return messages.append_column(CALL_FIELD, calls) if calls.null_count < len(calls) else messages
+    return messages.append_column(CALL_FIELD, calls)

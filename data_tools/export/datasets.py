@@ -25,10 +25,9 @@ from itertools import starmap
 from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.protocol.delivery.pattern_pages import LogPosition
-from trilogue.actors.protocol.errors import Forbidden, HistoryTrimmed, UsageError
+from trilogue.actors.protocol.errors import HistoryTrimmed, UsageError
 from trilogue.actors.protocol.ids import HIDDEN, partition_of
 from trilogue.actors.protocol.layout import Layout
-from trilogue.actors.protocol.pattern_relations import may_overlap
 from trilogue.client import Client
 from trilogue.client.client import parts_of
 from trilogue.client.connection.discovery import DiscoveredSystem, find
@@ -40,8 +39,7 @@ from trilogue.client.reading.selection import SelectedSessions, check_texts, mat
 from trilogue.cluster.config.placement import machine_name, machine_of
 from trilogue.cluster.terminal import run
 from trilogue.data_tools.export.manifest import ranges_table, rows_of
-from trilogue.data_tools.export.read_tasks import PLAIN, WITH_CALLS, AnyPart, Part, SpanPart, source_of
-from trilogue.durable.catalogue.entries import read_catalogue
+from trilogue.data_tools.export.read_tasks import WITH_CALLS, AnyPart, Part, SpanPart, source_of
 
 if TYPE_CHECKING:
     import ray.data
@@ -59,11 +57,10 @@ def read_sessions(
 ) -> ray.data.Dataset:
     """Return the sessions with these names or patterns, or all sessions, as a Ray dataset. It has each message once.
 
-    The columns are those of `Client.table`, but names are plain strings. `columns` selects a subset. By default, the dataset
-    has `call` if the selection may include actors. This function finds the system as a client does. The dataset holds the
-    messages acked before this call, even if Ray executes the dataset later. Each partition is read by one task, preferably on
-    a node that has one of the partition's stores. Ray keeps each task's rows, and so each session's, in order. Its
-    `preserve_order` execution option also orders the tasks.
+    The columns are those of `Client.table`, but names are plain strings. `columns` selects a subset. This function finds the
+    system as a client does. The dataset holds the messages acked before this call, even if Ray executes the dataset later. Each
+    partition is read by one task, preferably on a node that has one of the partition's stores. Ray keeps each task's rows, and
+    so each session's, in order. Its `preserve_order` execution option also orders the tasks.
 
     The returned dataset has the attribute `cursor`, a short text. Pass it as `after`, with the same `sessions`, to get exactly
     the messages stored since. If some of those were trimmed, expired or deleted, executing the dataset fails unless you pass
@@ -92,31 +89,22 @@ def read_sessions(
 
     from trilogue.data_tools.export.datasource import dataset, refused_dataset
 
-    selection, may_have_calls = run(_resolved(texts))
+    selection = None if texts is None else run(_selected(texts))
     parts, hosts, cursor = run(plan_after(selection, start, skips_trimmed=skip_trimmed))
     nodes = nodes_of(ray.nodes()) if ray.is_initialized() else {}  # type: ignore[no-untyped-call]
     if selection is not None and selection.unmatched:  # A program may take a cursor before its sessions exist.
         result = refused_dataset(f"{selection.problem_of(selection.unmatched[0])}: correct it, or leave it out of `sessions`")
     else:
-        named = named or (WITH_CALLS if may_have_calls else PLAIN).names
+        named = named or WITH_CALLS.names
         result = dataset([(nodes.get(host, ""), mine) for host, mine in assign(parts, hosts, nodes).items()], named)
     result.cursor = cursor  # type: ignore[attr-defined]
     return result
 
 
-async def _resolved(texts: list[str] | None) -> tuple[SelectedSessions | None, bool]:
-    """Return what the texts select, and whether that may be an actor."""
+async def _selected(texts: list[str]) -> SelectedSessions:
     found = await find(None, None)
     async with Client(address=",".join(found.addresses), token=found.token, tls=found.tls) as client:
-        selection = None if texts is None else await select(parts_of(client).history, texts)
-        try:
-            classes = (await read_catalogue(client)).entries
-        except Forbidden:
-            return selection, False
-    if selection is None:
-        return None, bool(classes)
-    names_actor = any(name.partition("/")[0] in classes for name in selection.names if "/" in name)
-    return selection, names_actor or any(may_overlap(f"{name}/*", one) for name in classes for one in selection.patterns)
+        return await select(parts_of(client).history, texts)
 
 
 def need_ray_data() -> None:

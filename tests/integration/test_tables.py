@@ -102,7 +102,7 @@ def test_ray_dataset_has_each_message_of_a_session_once_and_in_order(system: Any
     assert {name: found[name] for name in NAMES} == said
     rows = read_sessions(sessions=NAMES[:2]).take_all()
     assert sorted((row["session"], row["seq"]) for row in rows) == [(name, seq) for name in NAMES[:2] for seq in range(1, 41)]
-    assert [*rows[0]] == ["session", "seq", "sender", "sender_id", "n", "sent_at", "stored_at", "body", "headers"]
+    assert [*rows[0]] == ["session", "seq", "sender", "sender_id", "n", "sent_at", "stored_at", "body", "headers", "call"]
     assert read_sessions(after=dataset.cursor).count() == 0
     assert read_sessions(after="now").schema().names == [*rows[0]]
     assert read_sessions(f"{NAMES[0][:-1]}[{NAMES[0][-1]}]", ["seq", "call"]).count() == read_sessions(NAMES[:1]).count()

@@ -86,6 +86,7 @@ async def test_calls_are_json_whatever_was_stored(system):
         None,
         None,
     ]
+    assert table.schema == (await system.client.table("without calls")).schema
     await system.client.erase("Order/1", 1)
     assert (await system.client.table("Order/1"))["call"][0].as_py() is None
     assert len(await system.client.post_many(table.slice(3))) == 4

@@ -66,7 +66,7 @@ async def test_a_starting_worker_deletes_the_results_that_an_earlier_removal_lef
     await call_old_app(system)
     await as_in_earlier_release(operator_commands.remove(system.client, "shop"))
     assert await archived(system) == 3
-    await begin_group(system.client, shop("new")[0].group)
+    await begin_group(system.client, shop("new")[0].group, print)
     assert await archived(system) == 0
 
 
@@ -85,7 +85,7 @@ async def test_a_worker_that_starts_slowly_keeps_the_results_of_a_faster_one(sys
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(PartitionAccess, "named", slowly)
-        slow = asyncio.create_task(begin_group(system.client, app.group))
+        slow = asyncio.create_task(begin_group(system.client, app.group, print))
         await asyncio.sleep(1)
     async with system.working(app):
         await system.client.actor(cls, "1").answer()
@@ -102,7 +102,7 @@ async def test_results_that_an_earlier_release_left_in_the_archive_are_never_ret
     await call_old_app(system)
     app, cls = shop("new", begins_now=begins_now)
     await as_in_earlier_release(operator_commands.remove(system.client, "shop"))
-    await as_in_earlier_release(begin_group(system.client, app.group))
+    await as_in_earlier_release(begin_group(system.client, app.group, print))
     answer = system.client.actor(cls, "1").answer
     async with system.working(app):
         for _ in range(2):

@@ -56,7 +56,7 @@ def _delete_or_report(target: LoadTarget, prefix: str, progress: Progress) -> No
 
 
 async def _delete_all(target: LoadTarget, prefix: str, progress: Progress) -> None:
-    """Delete until nothing is left after a pause, because the last messages of a killed client may still be on their way."""
+    """Delete until nothing is left after a pause, because the last messages of a killed client may still be in flight."""
     deleted = 0
 
     def show(done: int) -> None:

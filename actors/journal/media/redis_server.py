@@ -102,7 +102,7 @@ class RedisConnection:
     def wait_for_disks(self, replicas: int, timeout_s: float) -> Any:
         """Wait until the server and `replicas` replicas have synced this connection's writes. Return WAITAOF's last response.
 
-        One WAITAOF is not enough. A replica answers it before it has synced, and next reports by itself a second later. A short
+        One WAITAOF is not enough. A replica answers it before it has synced, and next reports, unasked, a second later. A short
         timeout is not enough either, because an idle server notices it only after 100 ms. So the command is sent again without
         waiting for its response, which wakes the server and makes it ask the replicas again.
         """

@@ -1,7 +1,7 @@
 """A Bloom filter of the idempotency keys that cached sessions have used, but that are not in the cache. Pure.
 
 It shows that a new key is unused without a query to a store, also in a session with more keys than the cache holds. A full
-filter is emptied, which begins a new *round*. It says nothing about a session that has added keys in an earlier round.
+filter is emptied, which begins a new *round*. It excludes no key of a session that has added keys in an earlier round.
 
 Each key sets sixteen bits in one word. The words are wide, so a key costs one read and one write, and yet only one new key in
 a million seems used while a word has eight keys. A CRC has too few bits for that, so a second checksum adds some.

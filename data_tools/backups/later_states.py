@@ -4,6 +4,7 @@
 2. A log never loses an erasure, so the newest whole state of each copy of the system (``succession``) stands for its others.
 3. A state that cannot be read is passed over with a warning, because its damage may be the reason for the restore.
 4. A data directory is read without a lock, because its system may be running.
+5. The token that was changed most often is the present one. A drill has a token of its own, which does not count.
 """
 
 from __future__ import annotations
@@ -13,10 +14,12 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
+from typing import NamedTuple
 
 from trilogue.actors.protocol.errors import Corrupt, DataError, ProtocolError, Unavailable, UsageError
 from trilogue.cluster.files import ClusterRecord, read_record, store_names
-from trilogue.cluster.restoring.manifest import BackupManifest, manifests_in, time_of
+from trilogue.cluster.machines import system_in
+from trilogue.cluster.restoring.manifest import TOKEN, BackupManifest, manifests_in, time_of
 from trilogue.cluster.restoring.pieces import read_piece
 from trilogue.cluster.restoring.places import BackupPlace, Directory, is_backup, read_manifest
 from trilogue.cluster.terminal import Bars
@@ -26,11 +29,23 @@ from trilogue.data_tools.backups.later_removals import LaterRemovals
 _UNREADABLE = DataError, Unavailable, ProtocolError, OSError
 
 
+class RotatedToken(NamedTuple):
+    """The text of a later state's token file, the number of changes to that file, and the name of the state."""
+
+    text: str
+    changes: int
+    state: str
+
+
 class LaterStates:
-    """Reads the later states for one restore. `warnings` says what could not be read."""
+    """Reads the later states for one restore.
+
+    `warnings` says what could not be read. `token` is the present token, if it was rotated after the restored state.
+    """
 
     def __init__(self, restored: BackupManifest, bars: Bars) -> None:
         self.warnings: list[str] = []
+        self.token: RotatedToken | None = None
         self._restored = restored
         self._cluster = restored.record.cluster
         self._bars = bars
@@ -62,13 +77,21 @@ class LaterStates:
             record = manifest.record
             if record.cluster != self._cluster or manifest.made_ms <= self._restored.made_ms:
                 return
+            name = f"the state of {time_of(manifest.made_ms)} in {place.name}"
+            self._note_token(record, manifest.files.get(TOKEN, ""), name)
             if record.restore_id not in copies:
-                state = LaterRemovals(f"the state of {time_of(manifest.made_ms)} in {place.name}")
+                state = LaterRemovals(name)
                 if self._read_pieces(place, manifest, state):
                     copies.add(record.restore_id)
                 else:
                     state.grants.clear()  # A part of a member's changes proves nothing.
                 yield manifest.made_ms, state
+
+    def _note_token(self, record: ClusterRecord, text: str, state: str) -> None:
+        restored = self._restored.record
+        known_changes = restored.token_changes if self.token is None else self.token.changes
+        if text.strip() and record.token_changes > known_changes and record.drill_id == restored.drill_id:
+            self.token = RotatedToken(text.strip() + "\n", record.token_changes, state)
 
     def _read_pieces(self, place: BackupPlace, manifest: BackupManifest, state: LaterRemovals) -> bool:
         """Return whether all pieces are intact."""
@@ -95,6 +118,11 @@ class LaterStates:
             except _UNREADABLE as error:
                 self.warnings.append(f"{state.name} was passed over: {error}")
                 return
+            try:
+                if (system := system_in(str(data))) is not None:
+                    self._note_token(record, system.token, state.name)
+            except _UNREADABLE as error:
+                self.warnings.append(f"the token of {state.name} was passed over: {error}")
             if not (stores := [*self._stores_in(data, record, opened)]):
                 return
             held = {log for store in stores for log in store.held.partitions()}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
@@ -13,7 +14,7 @@ from trilogue.cluster.config.settings import FILE
 from trilogue.cluster.file_owners import other_owner, refuse_root, user_word
 from trilogue.cluster.files import read_record, store_name
 from trilogue.cluster.restoring.first_start import retention_danger
-from trilogue.cluster.restoring.manifest import APPS, FOLDER, RECORD, BackupManifest, manifests_in, time_of
+from trilogue.cluster.restoring.manifest import APPS, FOLDER, RECORD, TOKEN, BackupManifest, manifests_in, time_of
 from trilogue.cluster.restoring.pieces import bad_copies, bad_pieces
 from trilogue.cluster.restoring.places import BackupPlace, Directory, is_backup, read_file, read_manifest
 from trilogue.cluster.restoring.unpacking import OF_A_REFUSED_START, building, finish_move, not_whole, unpack
@@ -21,7 +22,7 @@ from trilogue.cluster.terminal import Bars, shell_word
 from trilogue.data_tools.backups import old_backups
 from trilogue.data_tools.backups.checking import verify_backup
 from trilogue.data_tools.backups.later_removals import LaterRemovals
-from trilogue.data_tools.backups.later_states import LaterStates
+from trilogue.data_tools.backups.later_states import LaterStates, RotatedToken
 from trilogue.data_tools.backups.repeating import Repetition
 
 ITEMS_NAMED_MAX: Final = 20
@@ -36,7 +37,7 @@ def restore_backup(
 ) -> dict[str, Any]:
     """Restore the newest state up to `at` into the new or empty directory `data`. Return the `--json` report.
 
-    Later erasures and revocations are repeated (``later_states``). `later` has further places that know them.
+    Later erasures, revocations and rotations are repeated (``later_states``). `later` has further places that know them.
     If `data` has just that state, from an attempt that was killed at its end, this succeeds too. Raises `DataError`.
     """
     files = place.files()
@@ -45,12 +46,11 @@ def restore_backup(
     if not (has_manifest := is_backup(place, files)):
         old_backups.check_restore(place, files, "--at" if at is not None else "--later" if later else "")
     warnings = [_check_user(place, data)]
-    if at is not None and at > datetime.now(UTC):
-        warnings.append(f"--at {at.isoformat()} is in the future, so it selects the newest state: check its time zone")
     path, manifest = _chosen_state(place, files, at, warnings) if has_manifest else ("", None)
     size = manifest.size if manifest is not None else old_backups.size_of(files)
     target = Directory(data)
     states: list[LaterRemovals] = []
+    token: RotatedToken | None = None
     with target.lock():
         finish_move(data)
         is_restored = _is_restored(
@@ -62,8 +62,10 @@ def restore_backup(
             reader = LaterStates(manifest, bars)
             states = reader.read(place, later, data)
             warnings += (warning for warning in reader.warnings if warning not in warnings)
+            if (token := reader.token) is not None:
+                manifest = _with_token(manifest, token)
         repetition = Repetition(states)
-        if states or not is_restored:  # They may know more than at the earlier attempt.
+        if states or token or not is_restored:  # They may know more than at the earlier attempt.
             with building(data) as directory:
                 if manifest is None:
                     old_backups.copy(place, files, directory, bars)
@@ -82,6 +84,7 @@ def restore_backup(
         "later_states": [state.name for state in states],
         "erased": repetition.erased,
         "revoked": repetition.revoked,
+        "token_from": token.state if token is not None else None,
         "undeleted": sorted(repetition.undeleted),
         "may_run_twice": [*MAY_RUN_TWICE],
         "warnings": [*filter(None, warnings)],
@@ -91,8 +94,11 @@ def restore_backup(
 def repetition_lines(report: dict[str, Any]) -> list[str]:
     """Describe what the restore with this report has repeated, and what it cannot know."""
     again = "erase, revoke, delete and forget that again"
+    source = report["token_from"]
+    rotated = [f"the token was rotated since that backup, so it is taken from {source}"] if source else []
     if not report["later_states"]:
         return [
+            *rotated,
             f"no later state was found, so whatever was removed since that backup is back: {again}",
             "  if the former data directory or a newer backup has survived, repeat this command with `--later PLACE` instead",
         ]
@@ -104,6 +110,7 @@ def repetition_lines(report: dict[str, Any]) -> list[str]:
     ]
     deleted = [*map(repr, report["undeleted"])]
     return [
+        *rotated,
         f"it was compared with {' and '.join(report['later_states'])}:",
         f"  repeated {_listed(erased, 'erasure')}",
         f"  repeated {_listed(revoked, 'revocation')}",
@@ -142,7 +149,6 @@ def _chosen_state(
     """Return the path and the manifest of the newest state up to `at`, if all its pieces exist. Raises `DataError`."""
     paths = manifests_in(files)
     made_ms: dict[str, int] = {}
-    token_changes = 0
     # States are listed in whole seconds, and a listed time must select its state.
     until_ms = None if at is None else int(1000 * at.timestamp()) + (0 if at.microsecond else 999)
     for path in paths or [""]:
@@ -157,13 +163,11 @@ def _chosen_state(
             warnings.append(f"a later state was passed over: {error}")
             continue
         made_ms |= {state.manifest: state.made_ms for state in manifest.earlier} | {path: manifest.made_ms}
-        token_changes = max(token_changes, manifest.record.token_changes)
         if until_ms is None or manifest.made_ms <= until_ms:
-            if manifest.record.token_changes < token_changes:
-                warnings.append("the token was rotated after this state: copy the present `token` file over the restored one")
             if problems := [f"{one} {problem}" for one, problem in bad_pieces(manifest, files)]:
                 raise not_whole(place, problems)
             if path == paths[0]:
+                _check_past(at, manifest)
                 warnings += [f"{one} {problem}, but the manifest has it too" for one, problem in bad_copies(place, manifest)]
             return path, manifest
     times = [made_ms[path] for path in paths if path in made_ms]
@@ -171,10 +175,28 @@ def _chosen_state(
     raise DirectoryUnusable(f"{place.name} has no state up to {time_of(until_ms or 0)}: {oldest}")
 
 
+def _check_past(at: datetime | None, newest: BackupManifest) -> None:
+    """A wrong time zone must not select the state after a mistake. A state's own time is valid, even if its clock was ahead."""
+    if at is not None and at > datetime.now(UTC) and int(at.timestamp()) > newest.made_ms // 1000:
+        raise UsageError(f"--at {at.isoformat()} is in the future: check its time zone, or leave it out for the newest state")
+
+
+def _with_token(manifest: BackupManifest, token: RotatedToken) -> BackupManifest:
+    """Return the state with the present token, because a retired one must not become valid again."""
+    record = json.dumps(json.loads(manifest.files[RECORD]) | {"token_changes": token.changes})
+    return manifest._replace(files=manifest.files | {RECORD: record, TOKEN: token.text})
+
+
+def _without_rotations(record: bytes | None) -> object:
+    with contextlib.suppress(ValueError, TypeError):
+        return json.loads(record or b"") | {"token_changes": 0}
+    return record
+
+
 def _is_restored(target: Directory, record: bytes | None) -> bool:
     """Return whether the directory has the restored data with this record, which moves in last, and changes at a start."""
     files = target.files()
-    if f"{FOLDER}/store.json" not in files or read_file(target, RECORD) != record:
+    if f"{FOLDER}/store.json" not in files or _without_rotations(read_file(target, RECORD)) != _without_rotations(record):
         return False
     found = read_record(target.path)
     return found is not None and found.places is None

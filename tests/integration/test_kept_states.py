@@ -12,7 +12,8 @@ from backed_up import in_process
 from backed_up.in_process import NO_BARS, bodies_of, contents, fill, flip, history_at, restored, started
 from local_system.waiting import eventually
 from trilogue.cli import main as cli
-from trilogue.client import DirectoryUnusable
+from trilogue.client import DirectoryUnusable, NotAuthorized, SyncClient
+from trilogue.cluster import launch
 from trilogue.cluster.files import RayRun, RunFile, read_run_file, writable_user_run_file
 from trilogue.cluster.restoring.places import Directory
 from trilogue.cluster.running.locate import locate
@@ -258,15 +259,36 @@ def test_a_system_that_is_set_back_continues_its_place_which_keeps_the_later_sta
         before = now()
         undone = fill(client, "room", 3)
     with started("data"):
-        trilogue("tokens", "rotate", "--data", "data")
-        trilogue("tokens", "retire", "--data", "data")
         back_up()
     after = now()
     shutil.rmtree("data")
-    assert "future" in trilogue("restore", "backup", "--data", "x", "--at", "2999-01-01")["warnings"][0]
-    assert "rotated" in trilogue("restore", "backup", "--data", "data", "--at", before)["warnings"][0]
+    assert "future" in trilogue("restore", "backup", "--data", "data", "--at", "2999-01-01", fails=True)
+    trilogue("restore", "backup", "--data", "data", "--at", before)
     with started("data") as client:
         assert bodies_of(client, "room") == first
         new = fill(client, "room", 1)
         assert len(back_up()["states"]) == 3
     assert (history_at(trilogue, "backup", after), restored(trilogue, "backup")) == (first + undone, first + new)
+
+
+@pytest.mark.parametrize("survivor", ["later state", "data directory"])
+def test_a_restore_does_not_revive_a_retired_token(trilogue, back_up, tmp_path, survivor):
+    with started("data") as client:
+        fill(client, "room", 1)
+        back_up()
+    before, retired = now(), (tmp_path / "data/token").read_text().strip()
+    with started("data"):
+        trilogue("tokens", "rotate", "--data", "data")
+        trilogue("tokens", "retire", "--data", "data")
+        if survivor == "later state":
+            back_up()
+    present = (tmp_path / "data/token").read_text().strip()
+    if survivor == "later state":
+        shutil.rmtree("data")
+    for _ in range(2):  # A restore can be repeated.
+        assert trilogue("restore", "backup", "--data", "restored", "--at", before)["token_from"]
+    with launch(data="restored", in_process=True, allow_tmpfs=True) as system:
+        with SyncClient(sender="ann", address=system.address, token=present) as client:
+            assert len(bodies_of(client, "room")) == 1
+        with pytest.raises(NotAuthorized), SyncClient(sender="eve", address=system.address, token=retired) as client:
+            bodies_of(client, "room")

@@ -250,7 +250,7 @@ class HandlerWorker:
         group, parts = self.group, parts_of(self.client)
         links = parts.links
         layout = await links.layout()
-        self.permits = Permits(group, links, self.token, links.limits, self.tasks, self.notices.warn)
+        self.permits = Permits(group, links, self.token, links.limits, self.tasks)
         self.turns = PartitionTurns(links.limits.worker_turn_ms / 1000)
         self.holds = StopHolds(self.client, group.name, self.tasks)
         self.outcomes = self._new_outcomes(parts)

@@ -102,13 +102,10 @@ class Permits:
     `token` identifies the worker to the permit table.
     """
 
-    def __init__(
-        self, group: Group, links: Links, token: bytes, limits: Limits, tasks: Tasks, warn: Callable[[str, str], None]
-    ) -> None:
+    def __init__(self, group: Group, links: Links, token: bytes, limits: Limits, tasks: Tasks) -> None:
         self._links = links
         self._token = token
         self._limits = limits
-        self._warn = warn
         self._by_pattern = {
             one.pattern: _CappedClass(
                 f"{group.name}/{one.runner.interface.name}", one.runner.concurrency, one.runner.lend_permits
@@ -176,7 +173,7 @@ class Permits:
                 yield f"further work of the sender {path[-1]!r} for {pattern}, whose begun calls have reached the class's cap"
 
     def uses_of(self, settings: LimitSettings) -> LimitUses:
-        """Return this worker's uses of a named limit."""
+        """Return this worker's uses of a named limit. Raises `UsageError` if it has used other settings under that name."""
         name = settings.name
         if self._is_closed:
             raise ClientClosed("the worker has stopped")
@@ -186,7 +183,7 @@ class Permits:
             silent_s = (self._limits.feed_silent_ms - self._limits.feed_tick_ms) / 1000
             uses = self._named[name] = LimitUses(settings, silent_s, partial(self._note_use, name))
         elif uses.settings != settings:
-            self._warn(f"limit {name}", f"the limit {name} has two definitions, of which the first in use applies: rename one")
+            raise UsageError(f"the limit {name} has two definitions: rename one, or restart the worker if you have changed it")
         return uses
 
     def close(self) -> None:

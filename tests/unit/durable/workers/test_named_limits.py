@@ -12,7 +12,7 @@ import pytest
 
 from in_process_system import in_system
 from trilogue import App, Context, RetryPolicy, read_only, retried
-from trilogue.client import InvalidRange, UsageError
+from trilogue.client import CallFailed, InvalidRange, UsageError
 from trilogue.durable.management import group_status
 from trilogue.durable.workers.limits.permits import Permits
 from trilogue.durable.workers.rules.scheduling import scheduler
@@ -289,6 +289,17 @@ def test_an_invalid_setting_is_named(name, value):
 def test_an_invalid_or_impossible_cost_is_refused(cost):
     with pytest.raises(InvalidRange, match="cost="):
         App("job").limit("service", rate=10)(cost)
+
+
+@in_system
+async def test_a_second_definition_is_not_served_under_the_settings_of_the_first(system):
+    service = Service(rate=1_000)
+    async with system.working(service.app):
+        await system.client.actor(service.Question, "lax").ask()
+        service.limit = service.app.limit("service", rate=1, per=60)
+        with pytest.raises(CallFailed, match="job/service has two definitions"):
+            await system.client.actor(service.Question, "strict").ask()
+    assert service.names == ["lax"]
 
 
 @in_system

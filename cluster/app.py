@@ -51,16 +51,16 @@ Item = TypeVar("Item")
 
 
 class App:
-    """A group of actor classes and handlers. Each call or message affects its session's state exactly once, in seq order.
+    """A set of actor classes and handlers. Each call or message affects its session's state exactly once, in seq order.
 
     Args:
-        name: The group's name. Several groups may handle the same sessions, each with its own states.
+        name: The app's name. Several apps may handle the same sessions, each with its own states.
         begin: Where the app begins at its first start. "first" handles all existing messages, and "now" skips them. A
             `datetime` with a time zone skips those that were stored before it. Without `begin`, the app handles all, but its
             workers refuse to start if that might repeat the past: if a new app finds messages that another one has handled, or
             if a new pattern finds any.
-        retired: The names of actor classes that the group no longer has. A worker refuses to start if it lacks any other class
-            of its group that has actors, unless it is a rollback. The states of a retired class are kept.
+        retired: The names of actor classes that the app no longer has. A worker refuses to start if it lacks any other class
+            of the app that has actors, unless it is a rollback. The states of a retired class are kept.
     """
 
     def __init__(
@@ -196,9 +196,9 @@ class App:
         """Start the workers and return once they are running. They locate the system as a `Client` does.
 
         Ray workers run on the Ray that this program is connected to, or else on the system's. They outlive this program unless
-        their Ray ends with it, and Ray restarts them. They replace the group's previous Ray workers one by one, so
+        their Ray ends with it, and Ray restarts them. They replace the app's previous Ray workers one by one, so
         calling `start` again deploys new code or changes the number of workers. A new worker thread stops this program's other
-        threads of the same group if their code differs. In a notebook, all workers that earlier cells have started stop.
+        threads of the same app if their code differs. In a notebook, all workers that earlier cells have started stop.
         A worker keeps the classes, handlers and resources that the app had at its start.
 
         Args:

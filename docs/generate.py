@@ -179,7 +179,7 @@ def problems() -> Iterator[str]:
     yield "| Kind and alert | Problem and remedy | Severity | Must last | Exit code 1 of |"
     yield "|---|---|---|---|---|"
     for kind in KINDS.values():
-        text = re.sub(r"{(\w+)}", lambda label: label[1].upper(), f"{kind.summary}: {kind.remedy}")
+        text = re.sub(r"{(\w+)}", lambda label: label[1].replace("group", "app").upper(), f"{kind.summary}: {kind.remedy}")
         cells = f"`{kind.name}`<br>`{alert_name(kind)}`", _help(text), kind.severity, kind.lasts
         yield f"| {' | '.join(cells)} | {', '.join(f'`{command}`' for command in kind.fails) or '–'} |"
 

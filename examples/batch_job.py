@@ -135,7 +135,7 @@ def run_job(path: Path, url: str, workers: int, stop_options: str = "") -> None:
     """Start the file's job, or follow its unfinished call. Print the results, and exit with 1 if any row has failed."""
     folder, pieces, rows = split(path)
     with app.start(workers), SyncClient() as client:
-        print(f"To stop: trilogue handlers skip --stop documents Job/{folder.name}{stop_options}", flush=True)
+        print(f"To stop: trilogue handlers skip --stop Job/{folder.name}{stop_options}", flush=True)
         run, reasons = client.actor(Job, folder.name).run.options(timeout_s=None), None
         with Progress() as progress:
             bar = progress.add_task(path.name, total=pieces)

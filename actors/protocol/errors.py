@@ -93,7 +93,7 @@ class InvalidKey(UsageError, ValueError):
 
 
 class InvalidBatch(UsageError, ValueError):
-    """The batch is empty, or has more than 1,000 messages. For `post_many`, even an empty outbox cannot hold the messages."""
+    """The batch is empty, or has more than 1,000 messages. Or the messages of a `post_many` exceed the outbox's capacity."""
 
 
 class InvalidHeaders(UsageError, ValueError):
@@ -101,7 +101,7 @@ class InvalidHeaders(UsageError, ValueError):
 
 
 class InvalidRange(UsageError, ValueError):
-    """`after`, `limit`, `last` or `credit` is out of range, or a cursor is not valid here, as after a restore or a move."""
+    """`after`, `limit`, `last` or `credit` is out of range, or a cursor is invalid, for example after a restore or a move."""
 
 
 class NumberTooHigh(UsageError, ValueError):
@@ -175,7 +175,7 @@ class OutboxUnusable(TrilogueError):
 
 
 class OutboxDiskFull(OutboxUnusable):
-    """The outbox file's disk is full or over quota. The message was not stored. Sending resumes once space is freed."""
+    """The outbox file's disk is full or over quota. The message was not stored. Sending continues once space is freed."""
 
 
 class ClientClosed(TrilogueError):
@@ -262,7 +262,7 @@ class Unavailable(TrilogueError):
 class CallTimeout(Unavailable, TimeoutError):
     """A call to a durable actor has not returned in time. It may still run, but takes effect at most once.
 
-    `seq` identifies the call, so that its result can be fetched later. It is None if the call was not acked yet, or is
+    `seq` identifies the call, so its handle can fetch the result later. It is None if the call was not acked yet, or is
     read-only.
     """
 
@@ -272,10 +272,11 @@ class CallTimeout(Unavailable, TimeoutError):
 
 
 class CallStalled(CallTimeout):
-    """A call has done work, and has then raised an error. It is not over: it is retried, and then parked until it can go on.
+    """A call has raised an error after it had done some work. It has not ended: it is retried, and parked if that fails too.
 
-    A new call would repeat that work. Ask for the result of `seq` later, or repeat the call with its idempotency key.
-    `type_name` and `message` describe the error, which may be that of a child. A restricted caller gets no message.
+    A new call would repeat that work. Get the handle of `seq` and await its `result()` later, or repeat the call with its
+    idempotency key. `type_name` and `message` describe the error, which may be that of a child. A restricted caller gets no
+    message.
     """
 
     def __init__(self, text: str, seq: int | None = None, type_name: str = "", message: str = "") -> None:
@@ -287,8 +288,10 @@ class CallStalled(CallTimeout):
 class ProofOfLoss(TrilogueError):
     """The system has lost data that it had acked, or was restored from a backup while the client was open.
 
-    After a restore, the client has closed itself: open a new one. An outbox file that is ahead of the backup raises this once
-    per session and sender: send the message again. In any other case, stop sending and run `trilogue verify`.
+    After a restore, the client has closed itself: open a new one. If your outbox file is newer than the backup, a send raises
+    this once for each session and sender: send that message again.
+
+    If there was no restore, stop sending and run `trilogue verify`.
     """
 
 
@@ -331,8 +334,8 @@ class CallFailed(TrilogueError):
     """A method of a durable actor has raised an exception. The actor's state is unchanged, and nothing was sent.
 
     If the exception's class is loaded in the caller's program, this error is also an instance of that class. `type_name`,
-    `message` and `traceback` describe the original. If you have asked for the result of a call that was resumed, `resumed_as`
-    is the seq that has, or will have, its new outcome. It is None otherwise.
+    `message` and `traceback` describe the original. If the failed call has since been resumed, `resumed_as` is the seq of the
+    new call. It is None otherwise.
     """
 
     # These attributes must have no defaults. Ray wraps a task's error in a subclass that forwards attributes through
@@ -346,7 +349,7 @@ class CallFailed(TrilogueError):
 class NoResult(TrilogueError):
     """A call has no result: it was one-way, an operator skipped it, its actor was forgotten, or the result has expired.
 
-    `resumed_as` is as in `CallFailed`.
+    If the call has since been resumed, `resumed_as` is the seq of the new call. It is None otherwise.
     """
 
     resumed_as: int | None = None

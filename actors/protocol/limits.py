@@ -271,8 +271,8 @@ class Limits(FixedLimits):
     outbox_messages_max: int = 65_536  # Maximum number of unacknowledged messages in an outbox.
     outbox_bytes_max: int = 64 * MIB  # Maximum size of the unacknowledged messages in an outbox.
     send_linger_ms: int = 25  # A busy client batches `send` messages, and those with a deadline, for up to this long.
-    # A busy client batches `post` messages for up to this long. If it posts to several partitions without a pause, it takes
-    # this long for each of them, up to 16.
+    # A busy client batches `post` messages for up to this long. If it keeps posting to N partitions, it batches for up
+    # to N times as long, but at most 16 times.
     post_linger_ms: int = 100
     settle_ms: int = 1_000  # How long a client waits for an abandoned message's outcome before it raises `GivenUp`.
     # Target size of a submission.
@@ -285,7 +285,8 @@ class Limits(FixedLimits):
     writes_at_once_max: int = 8  # Concurrent WRITE requests to one partition.
     outbox_commit_bytes_max: int = 4 * MIB  # Target total size of the messages in one outbox file transaction.
     outbox_tidy_ms: int = 1_000  # An idle outbox deletes acked and refused messages from its file after this delay.
-    lanes_max: int = 131_072  # An outbox numbers each sender in each session. At this many, it evicts the idle ones.
+    # Number of pairs of a sender and a session whose message numbers an outbox tracks, before it evicts the idle pairs.
+    lanes_max: int = 131_072
 
     # Reading
     history_messages_max: int = 10_000  # Maximum number of messages in a page of history.
@@ -300,7 +301,7 @@ class Limits(FixedLimits):
     positions_sessions_max: int = 65_536  # Maximum number of sessions with a read position per user.
     positions_kept_max: int = 500_000  # Maximum number of read positions that a client caches across all users.
     positions_messages_max: int = 256  # After this many updates, a client compacts a user's read positions into a snapshot.
-    # Maximum number of read positions per message. They must fit even if JSON needs six bytes for each byte of a session name.
+    # Maximum number of read positions per message. They must fit into a body, at six bytes per byte of a session's name.
     positions_message_sessions_max: int = 512
 
     # Connections
@@ -329,7 +330,7 @@ class Limits(FixedLimits):
 
     # A gateway's limits for each user
     http_requests_per_s: int = 500  # Request rate limit per user, unless the user's token sets another.
-    # For rate limiting, a request counts once more for each group of this many sessions that it names.
+    # For rate limiting, a request counts as one more request for every this many sessions that it names.
     http_request_sessions_max: int = 100
     http_bytes_per_s: int = 8 * MIB  # Byte rate limit per user, unless the token sets one.
     http_burst_ms: int = 5_000  # In one burst, a user may send as much as its rate limits allow in this time.

@@ -23,7 +23,7 @@ from trilogue.actors.runtime.process import spawn
 
 REPORT_WAIT_MS: Final = 1_000
 ASK_AGAIN_S: Final = 2.0
-ADVICE: Final = "delete or trim sessions, set a retention limit, or add space; sending then resumes"
+ADVICE: Final = "delete or trim sessions, set a retention limit, or add space; sending then continues"
 
 
 class BacklogReport(NamedTuple):

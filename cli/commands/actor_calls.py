@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 app = Commands()
 WAITS_SHOWN_MAX: Final = 3
 
-Actor = Annotated[str, typer.Argument(metavar="ACTOR", help="The actor as CLASS/ID, such as Order/4, or as two words.")]
+Actor = Annotated[str, typer.Argument(metavar="ACTOR", help="The actor as CLASS/ID, such as Order/4.")]
 Shifted = Annotated[str | None, typer.Argument(metavar="", hidden=True)]
 """The further word of a command whose actor is written as two words."""
 Timeout = Annotated[float, seconds_option("How long to wait, such as 10 (seconds), 500ms or 2m.", least=0.001, most=86_400)]
@@ -102,7 +102,7 @@ def result(
 def state(
     name: Annotated[str, typer.Argument(metavar="ACTOR|SESSION", help="An actor such as Order/4, or a session's id.")],
     actor_id: Shifted = None,
-    group: Annotated[str | None, option("GROUP", "The app, if several handle the session.", "--group")] = None,
+    group: Annotated[str | None, option("APP", "The app, if several handle the session.", "--group")] = None,
     address: Address = None,
     data: Data = None,
     json: Json = False,
@@ -138,7 +138,7 @@ def timeline(
 
 @app.command(help="List the first unfinished call of each actor and what it waits for, or the calls that have failed.")
 def calls(
-    class_name: Annotated[str | None, typer.Argument(metavar="[CLASS]", help="Only this class.")] = None,
+    only: Annotated[str | None, typer.Argument(metavar="[CLASS|ACTOR]", help="Only this class, or this actor.")] = None,
     status: Annotated[
         str | None,
         option(
@@ -163,13 +163,17 @@ def calls(
     from trilogue.cli.operations import actor_calls
     from trilogue.durable.management.unfinished_calls import FAILED, CallQuery
 
+    actor = only if only and "/" in only else None
+    class_name = actor.partition("/")[0] if actor else only
     selection = CallOptions(class_name, method, error_type, since, until)
     need_failed_status([name for name in selection.options() if name not in ("--class", "--method")], status)
-    query = CallQuery({}, status, waits_for, method=method, error_type=error_type, since=since, until=until)
+    query = CallQuery(
+        {}, status, waits_for, None, lambda _, session: actor in (None, session), method, error_type, since, until
+    )
     with reporting_interruption("listing the calls"):
         report = run(actor_calls.calls(locate(address, data), class_name, query, limit))
     if status == FAILED:
-        show = partial(print_failed_calls, selection=selection, named=named_by(address, data))
+        show = partial(print_failed_calls, selection=selection, named=named_by(address, data), actor=actor)
         end_with(report, json, show if report["calls"] else "no failed call matches")
     end_with(report, json, _print_calls if report["calls"] else "no unfinished call matches")
 

@@ -10,9 +10,7 @@ from trilogue.cli.commands.options import Address, Data
 from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import reporting_interruption, run
 
-AppOrActor = Annotated[
-    str, typer.Argument(metavar="APP|ACTOR", help="The app's name, or an actor such as Order/4, whose app is then found.")
-]
+AppOrActor = Annotated[str, typer.Argument(metavar="ACTOR|APP", help="An actor such as Order/4, or an app's name.")]
 
 
 def app_and_sessions(first: str, sessions: list[str] | None, address: Address, data: Data) -> tuple[str, list[str]]:

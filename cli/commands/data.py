@@ -51,7 +51,7 @@ def export(
     everything: Annotated[bool, flag("Export everything (the default).", "--all")] = False,
     last: Annotated[bool, flag("The last round of a move: first close this system to writers and workers.", "--last")] = False,
     abandon: Annotated[
-        bool, flag("Undo --last, and export nothing. First stop the new system permanently.", "--abandon")
+        bool, flag("Undo --last, and export nothing. Stop the new system for good before that.", "--abandon")
     ] = False,
     address: Address = None,
     data: Data = None,
@@ -117,7 +117,8 @@ def _print_exported_messages(report: dict[str, Any]) -> None:
 @app.command(
     help="""Back up all data while the system runs. Later runs to the same place add only what is new.
 
-    `trilogue restore` restores the backup. Exit code 1: the backup has failed, or is doubtful.
+    `trilogue restore` restores the backup. Exit code 1: the backup has failed or lacks the apps, or it may be
+    inconsistent or still hold erased text.
     """
 )
 def backup(
@@ -132,7 +133,7 @@ def backup(
         option(
             "TIME",
             "Keep only the states that cover the last TIME (7d, 36h). Stays in force until changed. Default: `forever`. "
-            "`none` removes all earlier states, once.",
+            "`none` keeps only the newest state, and applies to this run only.",
         ),
     ] = None,
 ) -> None:
@@ -192,7 +193,7 @@ def restore(
     ] = None,
     later: Annotated[
         list[str] | None,
-        option("PLACE", "Also repeat the erasures and revocations that this newer backup or data directory knows; repeatable."),
+        option("PLACE", "A newer backup or data directory, whose erasures and revocations are applied too; repeatable."),
     ] = None,
 ) -> None:
     from trilogue.data_tools.backups.restore import restore_backup
@@ -297,7 +298,7 @@ def _print_problems(report: dict[str, Any]) -> None:
     help="""Recover a running system after the permanent loss of its metadata quorum.
 
     Changes nothing while a majority of the quorum's stores responds: lost stores are then replaced automatically.
-    If the system is down, discard the frames that no store has instead.
+    If the system is down, the command instead discards the frames that no store has.
     """
 )
 def rescue(
@@ -375,7 +376,7 @@ def _print_plan(facts: RescueFacts) -> None:
         "an earlier rescue was interrupted; this run completes it:" if facts.resumed else "the rescue will do the following:",
         f"  1. make {', '.join(facts.left)} reject all previous writers of {counted(facts.partitions, 'partition')}",
         "  2. form a new metadata quorum from the surviving stores, and permanently disable the old one",
-        "  3. resume each partition from the longest surviving log, as soon as enough stores are available",
+        "  3. continue each partition from the longest surviving log, as soon as enough stores are available",
         "a lost store that later returns with its old data is treated as empty, and its old votes are ignored",
         harmless if facts.whole else f"MESSAGES MAY BE LOST: {describe_possible_loss(facts)}",
         stderr=True,
@@ -386,7 +387,7 @@ def _print_rescued(report: dict[str, Any], named: Sequence[object]) -> None:
     print_lines(f"rescued: the metadata quorum is now {', '.join(report['keepers'])} (voter set {report['charter']})")
     for one in report["partitions"]:
         where = f"partition {one['partition']}"
-        print_lines(f"  {where}: resumes from {one['from']}, with {counted(one['frames'], 'frame')}")
+        print_lines(f"  {where}: continues from {one['from']}, with {counted(one['frames'], 'frame')}")
         for first, last in one["lost"]:
             text = f"  {where} STAYS CLOSED: no surviving store has its frames {first}-{last}"
             print_lines(f"{text}; try to recover the lost stores' disks")

@@ -1,4 +1,4 @@
-"""`trilogue handlers …`: run a group of handlers, show its status, and manage its sessions."""
+"""`trilogue handlers …`: run an app, show its status, and manage its actors and sessions."""
 
 from __future__ import annotations
 
@@ -44,33 +44,39 @@ from trilogue.durable.management import operator_commands
 from trilogue.durable.management.failures.resuming import Included
 from trilogue.durable.management.unfinished_calls import FAILED
 
-app = Commands(help="Run a group of handlers, show its status, and manage its sessions.", no_args_is_help=True)
+app = Commands(help="Run an app, show its status, and manage its actors and sessions.", no_args_is_help=True)
 
 GroupName = Annotated[str, typer.Argument(metavar="APP", help="The app's name.")]
 Target = Annotated[str, typer.Argument(metavar="MODULE:APP", help="shop:app is the App named `app` in shop.py.")]
-Sessions = Annotated[list[str] | None, typer.Argument(metavar="SESSION…", help="The sessions' ids.")]
-AllEligible = Annotated[bool, typer.Option("--all", help="All eligible sessions (not for `pause`).")]
+Sessions = Annotated[
+    list[str] | None, typer.Argument(metavar="SESSION…", help="More actors or, after an app, the sessions of its handlers.")
+]
+AllEligible = Annotated[bool, typer.Option("--all", help="All of the app's eligible sessions (not for `pause`).")]
 ORDERS: Final[dict[operator_commands.Order, tuple[str, str, str]]] = {
     "retry": (
-        "Retry parked or retrying sessions and failing steps now, or replay suspended calls. "
-        "With `--status failed` or --seq, resume failed calls instead, after a count and a confirmation. "
-        "With --anyway or --afresh, --all shows the parked calls that ask for a choice, and retries only those. "
-        "Exit code 1: a call could not be resumed.",
+        "Make the next attempt now, for a parked or retrying session or a failing step. A suspended call is replayed.\n\n"
+        "With `--status failed` or --seq, resume failed calls instead. The command counts them and asks first. "
+        "Exit code 1: a call could not be resumed.\n\n"
+        "If --all is combined with --anyway or --afresh, only the parked calls that need such a choice are shown and retried.",
         "is being retried",
         "is not parked",
     ),
-    "skip": ("Skip the failed, hung or suspended event of each session, and continue.", "has resumed", "is not parked"),
-    "pause": ("Stop handling these sessions until `resume`. Messages are still stored.", "is paused", "is already waiting"),
+    "skip": (
+        "Skip the failed, hung or suspended event of each session, and continue.",
+        "has skipped the event",
+        "is not parked",
+    ),
+    "pause": ("Stop handling these sessions until `unpause`. Messages are still stored.", "is paused", "is already waiting"),
     "resume": (
-        "Resume paused sessions. An actor that an import has paused runs its imported calls again, with their steps.",
-        "has resumed",
+        "Let paused sessions continue. An actor that an import has paused runs its imported calls again, with their steps.",
+        "is unpaused",
         "is not paused",
     ),
 }
 """For each command: its help text, its output for a changed session, and its output for an unchanged session."""
 
 
-@app.command("run", help="Run the handlers of an App until Ctrl-C, or until they are stopped or replaced.")
+@app.command("run", help="Run the workers of an app until Ctrl-C, or until they are stopped or replaced.")
 def run_group(
     target: Target,
     workers: Annotated[int, typer.Option(metavar="N", help="Number of Ray actors; 0 runs in this process.")] = 0,
@@ -103,7 +109,7 @@ def run_group(
     "an app has no worker, or its workers have different patterns."
 )
 def status(
-    group: Annotated[str | None, typer.Argument(metavar="[APP|ACTOR]", help="Only this app, or this actor's.")] = None,
+    group: Annotated[str | None, typer.Argument(metavar="[ACTOR|APP]", help="Only this app, or this actor's app.")] = None,
     address: Address = None,
     data: Data = None,
     json: Json = False,
@@ -120,8 +126,8 @@ def status(
     end_with({"groups": groups, "problems": listed}, json, lambda _: print_groups(groups, named, problems), ok)
 
 
-def _add_order(what: operator_commands.Order) -> None:
-    @app.command(what, help=ORDERS[what][0])
+def _add_order(name: str, what: operator_commands.Order) -> None:
+    @app.command(name, help=ORDERS[what][0])
     def order(
         group: AppOrActor,
         sessions: Sessions = None,
@@ -149,14 +155,14 @@ def _warn_if_remembered(group: str, address: Address, data: Data) -> None:
 def _point_to_failed_calls(
     group: str, done: dict[str, bool], address: Address, data: Data, choice: Choice | None = None
 ) -> None:
-    """An operator who has retried or resumed an actor in vain may have meant its failed calls."""
+    """An operator who has retried or unpaused an actor in vain may have meant its failed calls."""
     if unchanged := [session for session, is_changed in done.items() if not is_changed]:
         with reporting_interruption("looking for failed calls"):
             failed = run(resuming.having_failures(locate(address, data), group, unchanged[:PROBLEMS_SHOWN]))
         for session in failed:
             words = "handlers", "retry", *named_by(address, data), "--status", "failed"
             chosen = [] if choice is None else [f"--{choice.name.lower()}"]
-            command = shell_command_line(*words, *chosen, names=(group, session))
+            command = shell_command_line(*words, *chosen, names=[session])
             print_lines(f"{session} has failed calls: to resume them, run `{command}`", stderr=True)
 
 
@@ -183,18 +189,18 @@ def retry(
     sessions: Sessions = None,
     everything: AllEligible = False,
     status: Annotated[
-        str | None, option("STATUS", "With failed: resume the failed calls of the sessions, or of all actors.", "--status")
+        str | None, option("STATUS", "With failed: resume the failed calls of the named actors, or of the app.", "--status")
     ] = None,
     seq: Annotated[
-        int | None, option("SEQ", "Resume this failed or parked call of the one session.", min=1, max=SEQ_MAX)
+        int | None, option("SEQ", "Resume this failed or parked call. Name exactly one actor.", min=1, max=SEQ_MAX)
     ] = None,
     class_name: Annotated[str | None, option("CLASS", "Only failed calls of this class.", "--class")] = None,
     method: Method = None,
     error_type: ErrorType = None,
     since: Since = None,
     until: Until = None,
-    include_closed: Annotated[bool, flag("Also resume failed calls that are closed.", "--include-closed")] = False,
-    include_refusals: Annotated[bool, flag("Also resume refusals, as --error-type does.", "--include-refusals")] = False,
+    include_closed: Annotated[bool, flag("Also resume closed calls, such as cancelled ones.", "--include-closed")] = False,
+    include_refusals: Annotated[bool, flag("Also resume refusals. --error-type implies this.", "--include-refusals")] = False,
     anyway: Annotated[bool, flag("Let each call go on, although its recorded past may no longer hold.", "--anyway")] = False,
     afresh: Annotated[bool, flag("Run each call from its first line under a new key. Its steps repeat.", "--afresh")] = False,
     yes: Annotated[bool, flag("Skip the confirmation prompt.", "--yes")] = False,
@@ -207,7 +213,7 @@ def retry(
     if status not in (None, FAILED):
         raise UsageError(f"--status {status!r:.100}: only failed selects calls here; omit it to retry parked sessions")
     if seq is not None and (len(sessions) != 1 or everything or selection.options()):
-        raise UsageError("--seq names one call: give exactly one session, and no other selection")
+        raise UsageError("--seq names one call: give exactly one actor, such as Order/4, and no other selection")
     need_failed_status([*selection.options()], status)
     flags = {"--include-closed": include_closed, "--include-refusals": include_refusals}
     need_failed_status([name for name, is_given in flags.items() if is_given and seq is None], status)
@@ -271,9 +277,18 @@ def skip(
     end_with({"group": group, "changed": done}, json, _changes_in_words(done, *words))
 
 
-_add_order("pause")
-_add_order("resume")
+_add_order("pause", "pause")
+_add_order("unpause", "resume")
 app.command(help=discarding.HELP)(discarding.discard)
+
+
+@app.command(hidden=True, add_help_option=False, context_settings={"ignore_unknown_options": True, "allow_extra_args": True})
+def resume() -> None:
+    """Name the right command, because "resume" may mean either of two."""
+    raise UsageError(
+        "there is no command `handlers resume`, so nothing was changed: `trilogue handlers unpause` ends a pause, "
+        "and `trilogue handlers retry --status failed` resumes failed calls"
+    )
 
 
 @app.command(help="Stop the app's workers on all machines after their pending commits. States and timers are kept.")
@@ -287,8 +302,8 @@ def stop(group: GroupName, address: Address = None, data: Data = None, json: Jso
 
 
 @app.command(
-    help="Delete the states and timers of a stopped app. Messages are kept, so the next app with its classes or patterns "
-    'needs begin="now" to skip them, or begin="first" or a time to run them again, with their steps and sends.'
+    help="Delete the states and timers of a stopped app.\n\nIts messages are kept, so a later app with the same classes or "
+    'patterns needs `begin`. "now" skips those messages. "first" or a time runs them again, with their steps and sends.'
 )
 def remove(group: GroupName, address: Address = None, data: Data = None, json: Json = False) -> None:
     warning = (
@@ -306,8 +321,8 @@ def remove(group: GroupName, address: Address = None, data: Data = None, json: J
 
 
 @app.command(
-    help="Before a deploy, try the App's code on all unfinished calls, and group those that would park by their reason. "
-    "No step runs, and nothing is stored or sent. Exit code 1: a call would park."
+    help="Before a deploy, try the app's code on all unfinished calls, and list the reasons why any would be parked. "
+    "No step runs, and nothing is stored or sent. Exit code 1: a call would be parked."
 )
 def check(
     target: Target,
@@ -330,13 +345,13 @@ def check(
 
 
 @app.command(
-    help="Replace states by replaying their messages through the App's code. Nothing is sent again and no step runs, but "
+    help="Replace states by replaying their messages through the app's code. Nothing is sent again and no step runs, but "
     "side effects outside of steps are repeated. Exit code 1: a session cannot be replayed, and keeps its state."
 )
 def rebuild(
     target: Target,
-    what: Annotated[list[str] | None, typer.Argument(metavar="WHAT…", help="Actor classes, patterns or sessions.")] = None,
-    everything: Annotated[bool, typer.Option("--all", help="All actor classes and patterns of the App.")] = False,
+    what: Annotated[list[str] | None, typer.Argument(metavar="WHAT…", help="Classes, actors, patterns or sessions.")] = None,
+    everything: Annotated[bool, typer.Option("--all", help="All actor classes and patterns of the app.")] = False,
     address: Address = None,
     data: Data = None,
     json: Json = False,

@@ -19,7 +19,7 @@ from trilogue.cluster.health.kinds import HealthProblem
 from trilogue.cluster.terminal import duration, shell_command_line
 from trilogue.durable.management.backlog import BacklogStatus
 from trilogue.durable.management.failing_calls import FailingSession
-from trilogue.durable.management.group_status import GroupStatus, HungSession, ParkedSession
+from trilogue.durable.management.group_status import GroupStatus, HungSession, ParkedSession, command_names
 from trilogue.durable.management.statuses import CallStatus
 
 _SHOWN_IN_DETAIL: Final = (
@@ -58,7 +58,7 @@ def print_groups(groups: Sequence[GroupStatus], named: Sequence[object], problem
             write(f"  warning {warning}", "yellow")
         # A call that blocks its worker may be the reason why the others hang.
         for hung in sorted(one["hung"], key=lambda hung: "blocks_worker" not in hung)[:PROBLEMS_SHOWN]:
-            for line, style in _hung_in_words(one["group"], hung, named):
+            for line, style in _hung_in_words(command_names(one, hung["session"]), hung, named):
                 write(line, style)
         if (more := len(one["hung"]) - PROBLEMS_SHOWN) > 0:
             write(f"  hung    {more:,} more: --json lists them")
@@ -79,11 +79,12 @@ def _stuck_in_words(status: GroupStatus, named: Sequence[object]) -> Lines:
     retry = f"; `{shell_command_line('handlers', 'retry', *named, group, '--all')}` retries all"
     failing = _alike(status.get("failing", ()), lambda one: [(it["name"], it["error"].split(":")[0]) for it in one["steps"]])
     for first, *others in failing[:PROBLEMS_SHOWN]:
-        lines += _failing_in_words(group, first, named) + _others_in_words(others, retry)
+        lines += _failing_in_words(command_names(status, first["session"]), first, named) + _others_in_words(others, retry)
     parked = _alike(status["parked"], lambda one: [one["status"], one.get("needs_choice"), *_error_of(one["reason"])])
     for one, *more in parked[:PROBLEMS_SHOWN]:
         is_retried = one["status"] != CallStatus.PAUSED and "needs_choice" not in one
-        lines += _parked_in_words(group, one, named) + _others_in_words(more, retry if is_retried else "")
+        lines += _parked_in_words(command_names(status, one["session"]), one, named)
+        lines += _others_in_words(more, retry if is_retried else "")
     left_out: list[Sequence[FailingSession | ParkedSession]] = [*failing[PROBLEMS_SHOWN:], *parked[PROBLEMS_SHOWN:]]
     counts = Counter(session["status"] for alike in left_out for session in alike)
     return lines + [
@@ -127,12 +128,12 @@ def _event_in_words(one: HungSession | ParkedSession | FailingSession) -> str:
     return f" at timer {one['timer']!r}" if one["timer"] else f" at message {one['seq']}" if one["seq"] else ""
 
 
-def _hung_in_words(group: str, hung: HungSession, named: Sequence[object]) -> Lines:
-    skip, pause = (shell_command_line("handlers", what, *named, names=(group, hung["session"])) for what in ("skip", "pause"))
+def _hung_in_words(names: Sequence[str], hung: HungSession, named: Sequence[object]) -> Lines:
+    skip, pause = (shell_command_line("handlers", what, *named, names=names) for what in ("skip", "pause"))
     heading = f"  hung    {hung['session']}{_event_in_words(hung)}: its call has been"
     since = f"{hung['worker']} for {duration(hung['for_s'])}, with {counted(hung['waiting'], 'message')} waiting"
     if hung.get("blocks_worker"):
-        advice = f"if it does not end, `{pause}` and restart the worker; then `resume` or `skip` the session"
+        advice = f"if it does not end, `{pause}` and restart the worker; then `unpause` or `skip` the session"
         return [(f"{heading} blocking {since}", "red"), (f"          {advice}", None)]
     return [
         (f"{heading} running without progress on {since}", "yellow"),
@@ -140,7 +141,7 @@ def _hung_in_words(group: str, hung: HungSession, named: Sequence[object]) -> Li
     ]
 
 
-def _failing_in_words(group: str, failing: FailingSession, named: Sequence[object]) -> Lines:
+def _failing_in_words(names: Sequence[str], failing: FailingSession, named: Sequence[object]) -> Lines:
     session = failing["session"]
     since = f"for {duration(failing['for_s'])}, with {counted(failing['waiting'], 'message')} waiting"
     lines: Lines = [(f"  {failing['status']} {session}{_event_in_words(failing)}, {since}", "yellow")]
@@ -150,22 +151,20 @@ def _failing_in_words(group: str, failing: FailingSession, named: Sequence[objec
         lines += [(f"          | {line}", "dim") for line in step["error"].split("\n")]
     if failing["steps_more"]:
         lines.append((f"          and {counted(failing['steps_more'], 'other step')}", None))
-    retry, skip = (shell_command_line("handlers", what, *named, names=(group, session)) for what in ("retry", "skip"))
+    retry, skip = (shell_command_line("handlers", what, *named, names=names) for what in ("retry", "skip"))
     return [*lines, (f"          to try now, `{retry}`; or `{skip}`", None)]
 
 
-def _parked_in_words(group: str, parked: ParkedSession, named: Sequence[object]) -> Lines:
+def _parked_in_words(names: Sequence[str], parked: ParkedSession, named: Sequence[object]) -> Lines:
     session = parked["session"]
     since = f"for {duration(parked['for_s'])}, with {counted(parked['waiting'], 'message')} waiting"
-    retry, skip, resume = (
-        shell_command_line("handlers", what, *named, names=(group, session)) for what in ("retry", "skip", "resume")
-    )
+    retry, skip, unpause = (shell_command_line("handlers", what, *named, names=names) for what in ("retry", "skip", "unpause"))
     reason = [(f"          | {line}", "dim") for line in parked["reason"].split("\n")]
     if parked["status"] == CallStatus.PAUSED:
-        return [(f"  paused  {session} {since}: `{resume}`", "yellow"), *reason]
+        return [(f"  paused  {session} {since}: `{unpause}`", "yellow"), *reason]
     at = _event_in_words(parked)
     if parked["status"] == CallStatus.PARKED:
-        remedy = f"choose {choices_in_words(group, session, named)}" if "needs_choice" in parked else f"fix it, then `{retry}`"
+        remedy = f"choose {choices_in_words(names, named)}" if "needs_choice" in parked else f"fix it, then `{retry}`"
         return [(f"  parked  {session}{at}, {since}", "red"), *reason, (f"          {remedy}; or `{skip}`", None)]
     when = f"is in {duration(parked['retry_in_s'])}" if parked["retry_in_s"] else "is due or running"
     heading = f"  {parked['status']:7} {session}{at}, {since}; attempt {parked['attempts'] + 1} {when}"

@@ -33,7 +33,7 @@ app = Commands()
     help="""Import an export, or JSON, Parquet or CSV files with session, sender and body.
 
     Everything is checked before anything is stored. A repeated import stores only the messages that are missing.
-    The export of another system begins a move, which keeps this system closed until the last round.
+    Importing another system's export begins a move. This system then stays closed until you import the last round.
     """,
 )
 def import_(
@@ -53,12 +53,12 @@ def import_(
     default: Annotated[
         list[str] | None, option("FIELD=VALUE", "The session, sender or body of the rows that have none; repeatable.")
     ] = None,
-    dialect: Annotated[str | None, option("NAME", "What wrote delimited text: csv, pandas, spark, plain or postgres.")] = None,
+    dialect: Annotated[str | None, option("NAME", "The dialect of a CSV file: csv, pandas, spark, plain or postgres.")] = None,
     time_format: Annotated[
         str | None, option("FORMAT", "The strptime format of the times, such as '%d/%m/%Y %H:%M'; or s, ms, us or ns.")
     ] = None,
     revive: Annotated[
-        list[str] | None, option("PATTERN", "Store the rows of these deleted sessions, even if they had them; repeatable.")
+        list[str] | None, option("PATTERN", "Import all rows of these deleted sessions, even those deleted before; repeatable.")
     ] = None,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Check everything and show the first rows; store nothing.")
@@ -68,7 +68,7 @@ def import_(
     json: Json = False,
     time_zone: Annotated[str | None, option("ZONE", "The zone of times without one, such as UTC or Europe/Paris.")] = None,
     clock_change: Annotated[
-        str | None, option("before|after", "The offset of a time that occurs twice or never, because the clocks change.")
+        str | None, option("before|after", "Which UTC offset to use for a time that a change of the clocks repeats or skips.")
     ] = None,
     reverse: Annotated[bool, typer.Option("--reverse", help="The input lists its newest messages first.")] = False,
     messages_only: Annotated[

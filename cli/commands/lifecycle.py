@@ -32,7 +32,9 @@ app = Commands()
 
 Partitions = Annotated[
     int | None,
-    option("N", "Number of partitions; can grow by a whole factor. Default: one for each machine, or each four cores."),
+    option(
+        "N", "Number of partitions; can grow by a whole factor. Default: one per machine, or per four cores if that is more."
+    ),
 ]
 Copies = Annotated[int | None, option("N", "Number of stores that hold each message. Default: 3.")]
 Stores = Annotated[
@@ -85,7 +87,7 @@ Move = Annotated[
     bool, flag("Move the running system to the Ray at --ray-address, machine by machine. Repeat it to continue.", "--move")
 ]
 DataMoved = Annotated[
-    bool, flag("The data directory replaces the one from which it was copied, and takes over its stores.", "--data-moved")
+    bool, flag("The data directory is a copy that replaces its original, and takes over the original's stores.", "--data-moved")
 ]
 SystemName = Annotated[str | None, option("NAME", "System name; needed for a second system on the same Ray cluster.")]
 NodeFilters = Annotated[
@@ -95,7 +97,10 @@ NodeFilters = Annotated[
 Cpus = Annotated[float | None, option("N", "CPUs that Ray reserves for each store and SessionActor. Default: 0.")]
 MemoryText = Annotated[str | None, option("SIZE", "Memory that Ray reserves per store and SessionActor. Default: 1MiB.")]
 TlsDirectory = Annotated[
-    str | None, option("on|off|DIR", "Encrypt beyond loopback (default for new data), never, or with the certificates in DIR.")
+    str | None,
+    option(
+        "on|off|DIR", "`on` encrypts traffic beyond loopback, and is the default for new data. DIR holds your certificates."
+    ),
 ]
 Mutual = Annotated[bool | None, flag("Require client certificates (mutual TLS).", "--mutual/--no-mutual")]
 HttpAddress = Annotated[
@@ -108,10 +113,12 @@ Apps = Annotated[
 ForgottenApps = Annotated[
     list[str] | None, option("APP", "No longer start this app, given as MODULE:APP or by its name; repeatable.")
 ]
-AppWorkers = Annotated[int | None, option("N", "Workers of each --app. Default: as before, or 1.", min=1, max=WORKERS_MAX)]
+AppWorkers = Annotated[
+    int | None, option("N", "Workers of each --app. Default: its previous number, or 1.", min=1, max=WORKERS_MAX)
+]
 AllowTmpfs = Annotated[bool, flag("Allow a data directory in RAM, which a power cut erases.", "--allow-tmpfs")]
 StartTimeout = Annotated[
-    float, seconds_option("Time limit of the start, and of each app's, such as 90 (seconds) or 5m.", least=1)
+    float, seconds_option("Time limit for starting the system, and for starting each app, such as 90 (seconds) or 5m.", least=1)
 ]
 
 Keys = Annotated[
@@ -121,7 +128,11 @@ Keys = Annotated[
 Origins = Annotated[list[str] | None, option("URL", "Allow web pages from this origin to use the gateway (CORS); repeatable.")]
 Certificate = Annotated[
     Path | None,
-    option("FILE", "Serve HTTPS with this PEM certificate chain. Beyond loopback, give one or `off`.", parser=named_path),
+    option(
+        "FILE",
+        "Serve HTTPS with this PEM certificate chain. Required beyond loopback; `off` serves plain HTTP.",
+        parser=named_path,
+    ),
 ]
 CertificateKey = Annotated[
     Path | None, option("FILE", "The certificate's PEM private key. Default: in the certificate's file.", parser=named_path)

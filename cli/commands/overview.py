@@ -40,7 +40,7 @@ SECTIONS: Final = {
             "List the first unfinished call of each actor and what it waits for, or the calls that have failed.",
         ),
         ListedCommand("classes", "actor_calls", "List the actor classes and their methods."),
-        ListedCommand("handlers", "", "Run a group of handlers, show its status, and manage its sessions."),
+        ListedCommand("handlers", "", "Run an app, show its status, and manage its actors and sessions."),
     ),
     "Messages": (
         ListedCommand("send", "sessions", "Send one message and wait until all its copies are stored."),

@@ -21,7 +21,7 @@ _NEXT_COMMANDS: Final = {
     CallStatus.RETRYING: ("retry", "skip"),
     CallStatus.FAILING: ("retry", "skip"),
     CallStatus.HUNG: ("skip",),
-    CallStatus.PAUSED: ("resume",),
+    CallStatus.PAUSED: ("unpause",),
 }
 
 
@@ -44,10 +44,10 @@ def timeline_lines(timeline: Timeline, named: Sequence[object]) -> list[str]:
         lines.append(f"{timeline['schedules_more']:,} later schedules are not shown")
     reason = f" ({timeline['reason']})" if timeline["reason"] else ""
     worker = f", and {group} has no worker" if timeline["has_worker"] is False else ""
-    commands = [shell_command_line("handlers", what, *named, names=(group, session)) for what in _NEXT_COMMANDS.get(status, ())]
+    commands = [shell_command_line("handlers", what, *named, names=[session]) for what in _NEXT_COMMANDS.get(status, ())]
     advice = ": " + " or ".join(f"`{command}`" for command in commands) if commands else ""
     if status == CallStatus.PARKED and timeline["needs_choice"]:
-        advice = f": choose {choices_in_words(group, session, named)}; or `{commands[-1]}`"
+        advice = f": choose {choices_in_words([session], named)}; or `{commands[-1]}`"
     return [*lines, f"{session} is {status}{reason}{worker}{advice}"]
 
 

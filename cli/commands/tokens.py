@@ -119,7 +119,8 @@ def rotate(address: Address = None, data: Data = None, json: Json = False) -> No
 
 
 @app.command(
-    help="Revoke the older system token and all tokens derived from it, also those of `tokens http`, even on open connections."
+    help="Revoke the older system token and all tokens derived from it, including those of `tokens http`. "
+    "This also applies to open connections."
 )
 def retire(address: Address = None, data: Data = None, json: Json = False) -> None:
     _rotate(address, data, json, "only the newest token is valid", is_new=False)

@@ -1,4 +1,4 @@
-"""`trilogue handlers`: load an App, and inspect, change, rebuild, stop or remove a group of handlers.
+"""`trilogue handlers`: load an App, and inspect, change, rebuild, stop or remove an app.
 
 Naming a group that does not exist raises `UsageError`.
 """
@@ -52,7 +52,7 @@ async def groups_named(client: Client, only: str | None) -> list[str]:
     """Return all groups, or only the one that is named, which must exist."""
     groups = await operator_commands.groups(client)
     if only is not None and only not in groups:
-        raise UsageError(f"there is no group {only!r}; existing groups: {', '.join(groups) or 'none'}")
+        raise UsageError(f"there is no app {only!r}; existing apps: {', '.join(groups) or 'none'}")
     return groups if only is None else [only]
 
 

@@ -12,10 +12,10 @@ class CallEvent(NamedTuple):
     """A value that a call has emitted (`Context.emit`), or a notice that earlier events no longer count.
 
     Attributes:
-        position: Grows with each event of the call, from 1. Pass it as `after` to resume.
+        position: Grows with each event of the call, from 1. Pass it as `after` to continue.
         value: The emitted value as JSON data. It is None if the event has `discards`.
         step: The name of the step that has emitted the value, or "" outside of steps.
-        discards: The positions of earlier events whose work is repeated. A resumed reader may not have seen all of them.
+        discards: The positions of earlier events whose work is repeated. A late reader may not have seen all of them.
     """
 
     position: int

@@ -120,11 +120,7 @@ class ActorMethod(Generic[P, R]):
         return self._start(self._body(CALL, args, kwargs))
 
     async def result(self, seq: int) -> R:
-        """Wait for the result of the call with this seq, even if another process made the call.
-
-        A result is kept for at least 24 hours. Raises `CallFailed`, `CallTimeout`, or `NoResult`. `NoResult` is also raised
-        if that call was to another method, which can be checked until retention deletes the call.
-        """
+        """Short for `handle` with this seq, followed by `CallHandle.result`."""
         return await self._result((await self.handle(check_count("seq", seq, 1, SEQ_MAX))).seq)
 
     async def handle(self, seq: int = _UNCHANGED) -> CallHandle[R]:
@@ -133,7 +129,8 @@ class ActorMethod(Generic[P, R]):
         Without a seq, return a handle for this method's oldest unfinished call, which is running or waits for its turn.
         Scheduled calls have no handle. That form raises `Forbidden` if the token may not read the actor's commits.
 
-        Raises `NoResult` if that call was to another method, or if none is unfinished.
+        Raises `NoResult` if no call is unfinished, or if the call with this seq was to another method. The method can be
+        checked only until retention deletes the call.
         """
         self._use()
         if (wanted := seq_or_none(seq)) is None:
@@ -259,8 +256,10 @@ class ActorMethod(Generic[P, R]):
 
 
 class CallHandle(Generic[R]):
-    """A call that is stored. Another process can fetch its result with ``actor.method.result(seq)``, or get a handle
-    with ``actor.method.handle(seq)``. If the call was resumed, `done`, `signal` and `cancel` reach its continuation."""
+    """A call that is stored. Another process gets its handle with ``actor.method.handle(seq)``, and then its `result`.
+
+    If the call was resumed, `done`, `signal` and `cancel` reach its continuation.
+    """
 
     def __init__(self, method: ActorMethod[..., R], seq: int) -> None:
         self._method = method
@@ -268,7 +267,10 @@ class CallHandle(Generic[R]):
         """The seq of the call's message in the actor's session."""
 
     async def result(self, timeout_s: float | None = _UNCHANGED) -> R:
-        """Wait for the result, like `ActorMethod.result`. By default, the timeout with which the call was started applies."""
+        """Wait for the call's result, which is kept for at least 24 hours. Raises `CallFailed`, `CallTimeout` or `NoResult`.
+
+        By default, the timeout with which the call was started applies.
+        """
         return await self._method.options(timeout_s=timeout_s)._result(self.seq)
 
     async def done(self) -> bool:
@@ -368,7 +370,7 @@ class SyncActorMethod(Generic[P, R]):
         return SyncCallHandle(self._run, self._run(lambda: self._async.start(*args, **kwargs)))
 
     def result(self, seq: int) -> R:
-        """Wait for the result of the call with this seq, like `ActorMethod.result`."""
+        """Short for `handle` with this seq, followed by `SyncCallHandle.result`."""
         return self._run(lambda: self._async.result(seq))
 
     def handle(self, seq: int = _UNCHANGED) -> SyncCallHandle[R]:

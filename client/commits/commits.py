@@ -468,7 +468,7 @@ def rank_of(identity: int) -> int:
 def check_group(group: object) -> str:
     """Return `group` if it is a valid group name, and raise `UsageError` otherwise."""
     if not isinstance(group, str) or not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}", group):
-        raise UsageError(f"{group!r} cannot name a group of handlers: use up to 64 letters, digits, '-', '_' and '.'")
+        raise UsageError(f"{group!r} cannot name an app: use up to 64 letters, digits, '-', '_' and '.'")
     return group
 
 

@@ -130,7 +130,7 @@ class _Forgetting:
             await amend_commit(access, names[group], session, partial(_end_hold, group, hold, upto))
         await self._delete_values()
         if await access.groups() != groups:
-            raise Unavailable("a group of handlers was started or removed concurrently")
+            raise Unavailable("an app was started or removed concurrently")
         return upto
 
     async def _delete_values(self) -> None:

@@ -7,6 +7,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from typing import Any, Final
 
@@ -36,7 +37,7 @@ async def check_deletable(parts: ClientParts, session: str) -> None:
                 parts, names, session
             ):
                 if commit.steps or commit.has_begun(commit.cursor + 1):
-                    raise _refusal(names.group, session, commit, "deleted", "it has a call that has begun")
+                    raise await _refusal(parts, names, session, commit, "deleted", "it has a call that has begun")
                 advice = "cancel them first, or use `forget`, which also deletes them and the state"
                 raise UsageError(f"{session!r} cannot be deleted, because its schedules would go on: {advice}")
 
@@ -54,27 +55,31 @@ async def check_forgettable(access: PartitionAccess, session: str) -> None:
 async def check_commit(
     access: PartitionAccess, names: GroupSessionNames, session: str, commit: HandlerCommit, verb: str
 ) -> None:
-    """Apply rules 1 and 2 to one group's commit."""
+    """Raise `UsageError` if this commit has an actor's running call, or if a call or a failed call has an unfinished child."""
     if commit.call_seqs:
         if (entries := await journal_of(access, names, session, commit)) is None and commit.claim is not None:
             raise Unavailable(f"a worker kept changing {session!r} concurrently")
         if (child := await _unfinished_child(access.parts, commit.steps, entries or (), commit.call_seqs)) is not None:
-            raise _refusal(names.group, session, commit, verb, f"its call to {child!r} would go on")
+            raise await _refusal(access.parts, names, session, commit, verb, f"its call to {child!r} would go on")
     if commit.claim is not None and await _is_actor(access.parts, names, session):
-        raise _refusal(names.group, session, commit, verb, "it is running a call")
+        raise await _refusal(access.parts, names, session, commit, verb, "it is running a call")
     actor = await failures_of(access, names, session)
     for failure in filter(None, map(actor.newest_failure, actor.chains())):
         work = await read_work(access, names, session, failure) if failure.has_children else None
         if work and (child := await _unfinished_child(access.parts, work.steps, work.entries, work.call_seqs)) is not None:
-            stop = f"`handle({failure.seq}).cancel(running=True)`, or the child with `trilogue handlers skip --stop`"
-            text = f"{session!r} cannot be {verb}, because the call of its failed call to {child!r} would go on"
+            skip = f"trilogue handlers skip --stop {shlex.quote(child)}"
+            stop = f"`handle({failure.seq}).cancel(running=True)`, or the child with `{skip}`"
+            text = f"{session!r} cannot be {verb}, because the child that a failed call has started in {child!r} would go on"
             raise UsageError(f"{text}: stop the failed call with {stop}")
 
 
-def _refusal(group: str, session: str, commit: HandlerCommit, verb: str, reason: str) -> UsageError:
-    remedy = f"stop the call with `trilogue handlers skip --stop {group} {session}` or `cancel(running=True)`"
+async def _refusal(
+    parts: ClientParts, names: GroupSessionNames, session: str, commit: HandlerCommit, verb: str, reason: str
+) -> UsageError:
+    target = shlex.join([session] if await _is_actor(parts, names, session) else [names.group, session])
+    remedy = f"stop the call with `trilogue handlers skip --stop {target}` or `cancel(running=True)`"
     if commit.unfinished_timer:
-        remedy = f"a scheduled call cannot be stopped, so stop its children, and use `trilogue handlers skip {group} {session}`"
+        remedy = f"a scheduled call cannot be stopped, so stop its children, and use `trilogue handlers skip {target}`"
     return UsageError(f"{session!r} cannot be {verb}, because {reason}: {remedy}, and repeat this once it has ended")
 
 

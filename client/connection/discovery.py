@@ -139,7 +139,7 @@ async def find(
         tls = tls or str(run.get("tls", ""))
         return DiscoveredSystem(run["addresses"], token, str(path), tls)
     raise Unavailable(
-        "no trilogue system was named or found: start one with `trilogue up` (or trilogue.cluster.launch), "
+        "no trilogue system was named or found: start one with `trilogue up` (or trilogue.launch), "
         'or give address="HOST:PORT" and token=, or set TRILOGUE_ADDRESS and TRILOGUE_TOKEN_FILE'
         + (_ON_RAY if ray_job() else "")
     )

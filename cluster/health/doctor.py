@@ -275,5 +275,5 @@ def of_actors(actors: Mapping[str, AnyActorStatus]) -> Iterator[Finding]:
     found = tls if is_open else f"{tls}, and only this machine can connect"
     yield _check(kinds.NO_TLS, "", found, advice if is_open and tls == "off" else "")
     tokens = max(one["tokens"] for one in actors.values())
-    advice = "once all clients have the new token: `trilogue tokens retire`"
+    advice = "once all clients have the new token, run `trilogue tokens retire`"
     yield _check(kinds.ROTATION_UNFINISHED, "", counted(tokens, "valid token"), advice if tokens > 1 else "")

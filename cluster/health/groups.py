@@ -22,7 +22,7 @@ from trilogue.cluster.terminal import duration, shell_command_line, size
 from trilogue.durable.management import group_status, operator_commands
 from trilogue.durable.management.failing_calls import FailingSession
 from trilogue.durable.management.failures.failure_counts import failure_counts
-from trilogue.durable.management.group_status import FailedCounts, GroupStatus, HungSession, ParkedSession
+from trilogue.durable.management.group_status import FailedCounts, GroupStatus, HungSession, ParkedSession, command_names
 from trilogue.durable.management.statuses import CallStatus
 
 LOOK_S_MAX: Final = 3.0
@@ -175,7 +175,7 @@ def problems_of_group(status: GroupStatus, named: Sequence[object] = (), *, is_u
     elif delayed is not None and delayed["for_s"] > 60 * BACKLOG_AGE_MINUTES_MAX:
         sentence = f"work has been waiting for {group} for {duration(delayed['for_s'])}, in {delayed['session']!r}"
         yield kinds.BACKLOG_OLD.problem(sentence, f"add workers, or see `{details}` for a limit that holds it back", group)
-    yield from (_of_stuck(stuck, named) for stuck in stuck_sessions(status))
+    yield from (_of_stuck(stuck, command_names(status, stuck["sessions"][0]), named) for stuck in stuck_sessions(status))
     if status["patterns_differ"]:
         yield kinds.PATTERNS_DIFFER.problem(f"the workers of {group} have different patterns", subject=group)
     if count := len(status["warnings"]) - status["patterns_differ"]:
@@ -183,7 +183,7 @@ def problems_of_group(status: GroupStatus, named: Sequence[object] = (), *, is_u
         yield kinds.WORKER_WARNING.problem(sentence, f"`{details}` shows them", group)
     if signals := [one for one in status.get("unreceived_signals", ()) if one["reported_s"] < UNRECEIVED_REPORTED_S]:
         named_ones = [f"{one['name']!r} for {one['session']!r}" for one in signals[:SESSIONS_NAMED_MAX]]
-        sentence = f"in the last day, no wait of {group} has got {counted(len(signals), 'signal')}"
+        sentence = f"in the last day, {counted(len(signals), 'signal')} for calls of {group} went unreceived"
         remedy = f"`{details}` shows why: do what each was sent for, or tell its sender"
         yield kinds.SIGNALS_UNRECEIVED.problem(f"{sentence} ({_listed(named_ones, len(signals))})", remedy, group)
     if "failed" in status:
@@ -223,10 +223,10 @@ def _failed_in_words(counts: FailedCounts) -> str:
     return f"{many} ({', '.join(named)}{', and other kinds' if errors[KINDS_NAMED_MAX:] else ''}), and keeps {kept}"
 
 
-def choices_in_words(group: str, session: str, named: Sequence[object]) -> str:
-    """Name the two commands for a parked call that needs a choice. The options in `named` name the system."""
+def choices_in_words(names: Sequence[str], named: Sequence[object]) -> str:
+    """Name the two commands for a parked call that needs a choice. `names` name its session, and `named` the system."""
     anyway, afresh = (
-        shell_command_line("handlers", "retry", *named, option, names=(group, session)) for option in ("--anyway", "--afresh")
+        shell_command_line("handlers", "retry", *named, option, names=names) for option in ("--anyway", "--afresh")
     )
     return f"`{anyway}` to go on, or `{afresh}` to run the call again under a new key"
 
@@ -249,10 +249,10 @@ def _unserved(group: str, waiting: int | None, named: Sequence[object], *, is_up
     return kinds.NO_WORKER.problem(f"{group} has no worker for its waiting calls and messages ({many})", remedy, group)
 
 
-def _of_stuck(stuck: StuckSessions, data: Sequence[object]) -> HealthProblem:
-    group, count, first = stuck["group"], stuck["count"], stuck["sessions"][0]
+def _of_stuck(stuck: StuckSessions, first: Sequence[str], data: Sequence[object]) -> HealthProblem:
+    group, count = stuck["group"], stuck["count"]
     details = shell_command_line("handlers", "status", *data, group)
-    pause, retry = (shell_command_line("handlers", what, *data, names=(group, first)) for what in ("pause", "retry"))
+    pause, retry = (shell_command_line("handlers", what, *data, names=first) for what in ("pause", "retry"))
     what, advice = {
         "blocking": (
             "whose call has been blocking a worker",
@@ -265,7 +265,7 @@ def _of_stuck(stuck: StuckSessions, data: Sequence[object]) -> HealthProblem:
     }[stuck["kind"]]
     if stuck.get("needs_choice"):
         what = "whose parked call has been waiting for a choice"
-        advice = f"`{details}` shows why; then choose {choices_in_words(group, first, data)}"
+        advice = f"`{details}` shows why; then choose {choices_in_words(first, data)}"
     kind = _KIND_OF_STUCK[stuck["kind"]]
     if stuck.get("has_failed"):
         kind, what = kinds.SESSIONS_PARKED, "whose call has failed, and whose retry has made no progress"

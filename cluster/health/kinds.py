@@ -314,13 +314,13 @@ WORKER_WARNING: Final = _add(ProblemKind(
     about="group", topic="workers", fails=(),
 ))
 FAILED_CALLS_DROPPED: Final = _add(ProblemKind(
-    "failed_calls_dropped", "warning", "5m", "failed calls of {group} have expired or lacked room, and cannot be resumed",
+    "failed_calls_dropped", "warning", "5m", "failed calls of {group} were dropped for age or space, and cannot be resumed",
     "fix the error, and resume or discard the other failed calls; or raise `--keep-bytes`",
     about="group", topic="calls", fails=(),
 ))
 SIGNALS_UNRECEIVED: Final = _add(ProblemKind(
-    "signals_unreceived", "warning", "5m", "in the last day, calls of {group} have ended without a signal, or have refused one",
-    "`trilogue handlers status` lists those signals: do what each was sent for, or tell its sender",
+    "signals_unreceived", "warning", "5m", "in the last day, signals for calls of {group} went unreceived",
+    "`trilogue handlers status` lists them; do by hand what each was sent for, or tell its sender",
     about="group", topic="calls", fails=(),
 ))
 CALLS_FAILED: Final = _add(ProblemKind(
@@ -378,7 +378,7 @@ NO_TLS: Final = _add(ProblemKind(
 ))
 ROTATION_UNFINISHED: Final = _add(ProblemKind(
     "rotation_unfinished", "info", "6h", "a former token of the system is still valid",
-    "once all clients have the new token: `trilogue tokens retire`",
+    "once all clients have the new token, run `trilogue tokens retire`",
     topic="tokens",
 ))
 # fmt: on

@@ -156,7 +156,7 @@ OF_THE_LEADER: Final[tuple[Metric[SupervisorStatus], ...]] = (
 )
 _RETRIED: Final = CallStatus.RETRYING, CallStatus.HUNG
 OF_GROUPS: Final[tuple[Metric[GroupStatus], ...]] = (
-    Metric("handler_workers", "Workers of the group", lambda s: len(s["workers"])),
+    Metric("handler_workers", "Workers of the app", lambda s: len(s["workers"])),
     Metric("handler_behind_sessions", "Sessions with unhandled messages or overdue work", lambda s: s["behind"]["sessions"]),
     Metric("handler_behind_messages", "Unhandled messages and overdue timers", lambda s: s["behind"]["messages"]),
     Metric("handler_oldest_seconds", "How long the oldest of those has been waiting", lambda s: s["behind"]["oldest_s"]),

@@ -42,7 +42,7 @@ async def until_move_is_due(
             if group_to_spread is not None and time.monotonic() - looked_s >= SPREAD_LOOK_S:
                 looked_s = time.monotonic()
                 if await asyncio.to_thread(_is_crowded, node, reserved, namespace, group_to_spread, preferred, avoided):
-                    return "all workers of the group are on this machine, and Ray restarts this one elsewhere"
+                    return "all workers of the app are on this machine, and Ray restarts this one elsewhere"
 
 
 def must_leave(node: str, reserved: Mapping[str, float]) -> bool:

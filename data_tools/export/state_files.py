@@ -26,8 +26,8 @@ BUSY: Final = "busy"
 CROWDED: Final = "crowded"
 PARTIAL: Final = "partial"
 PAUSES: Final = {
-    BUSY: "workers of the old system were still working on it during the export, so resuming it may repeat finished calls",
-    CROWDED: "it had too many waiting calls for an export, so resuming it runs the later ones without their sends",
+    BUSY: "workers of the old system were still working on it during the export, so unpausing it may repeat finished calls",
+    CROWDED: "it had too many waiting calls for an export, so unpausing it runs the later ones without their sends",
     PARTIAL: "its unfinished call has called actors that may not have moved with it",
 }
 """Why a state does not continue automatically. The keys are stored."""

@@ -79,7 +79,7 @@ async def publish_classes(client: Client, group: Group, is_new: bool = False) ->
                 logger.warning("%s cannot be called with JSON: %s", name, _NO_ROOM)
                 entries[name] = [group.name, brief.compressed(), own]
         if len(pack(entries)) > CATALOGUE_BYTES_MAX:
-            advice = "remove the groups that will never run again, because a removed group repeats its stored calls"
+            advice = "remove apps with `trilogue handlers remove`, but only those that will never run again"
             raise UsageError(f"{group.name} cannot start, because the system has too many actor classes: {advice}")
         return entries
 

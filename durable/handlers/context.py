@@ -82,7 +82,7 @@ class Context:
     def sender(self) -> str:
         """The sender of the event: a client's name or a gateway's user.
 
-        If the event comes from a handler, an actor or a handler's timer, the sender is "@GROUP/SESSION". The sender of a
+        If the event comes from a handler, an actor or a handler's timer, the sender is "@APP/SESSION". The sender of a
         scheduled call is whoever has set the schedule.
         """
         return self._call.event.sender
@@ -158,7 +158,7 @@ class Context:
         return self._call.has_newer()
 
     def send(self, session: str, body: bytes, *, headers: Headers | None = None) -> None:
-        """Send a message as "@GROUP/SESSION" when this event commits. It is stored exactly once.
+        """Send a message as "@APP/SESSION" when this event commits. It is stored exactly once.
 
         Messages to the same session are stored in the order of the `send` calls. `headers` works as in `Client.post`. The
         event's own headers are not passed on.

@@ -123,6 +123,7 @@ class GroupStatus(TypedDict):
     parked_more: NotRequired[int]  # An estimate of how many were left out because of `parked_max`. Present only if not 0.
     warnings: list[str]
     patterns_differ: bool
+    classes: NotRequired[list[str]]  # The names of its actor classes. Present only if there are any.
     limits: NotRequired[list[LimitStatus]]  # The named limits that are in use. Present only if there are any.
     held_back: NotRequired[list[str]]  # The work that waits because of a worker's bound. Likewise.
     failing: NotRequired[list[FailingSession]]  # The calls whose steps are retried under their own policies. Likewise.
@@ -167,6 +168,8 @@ async def _status(group: str, parked_max: int | None, partitions: list[Partition
         warnings=[f"{group}: {text}" for text in warnings],
         patterns_differ=conflict is not None,
     )
+    if classes:
+        found["classes"] = sorted(classes)
     if failing := sorted((item for one in parts for item in one.failing), key=lambda item: -item["for_s"]):
         found["failing"] = failing
     if unreceived := sorted((item for one in parts for item in one.unreceived), key=lambda item: item["reported_s"]):
@@ -180,6 +183,12 @@ async def _status(group: str, parked_max: int | None, partitions: list[Partition
     if more := sum(one.parked_more for one in parts):
         found["parked_more"] = more
     return found
+
+
+def command_names(status: GroupStatus, session: str) -> tuple[str, ...]:
+    """Return the words that name a session in `trilogue handlers`: an actor alone, and a handler's session after its app."""
+    class_name, slash, _ = session.partition("/")
+    return (session,) if slash and class_name in status.get("classes", ()) else (status["group"], session)
 
 
 class _PartitionSurvey:

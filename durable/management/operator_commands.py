@@ -90,7 +90,7 @@ async def _remove(client: Client, group: str, partitions: list[Partition]) -> in
         single = [names.renamed(prefix) for prefix in prefixes if prefix.endswith("~")]
         heads = await access.heads(single)
         if not await access.write_next(names.checkpoints, heads[names.checkpoints] + 1, REMOVED):
-            raise UsageError(f"a worker of {group} has started meanwhile: stop it, and remove the group again")
+            raise UsageError(f"a worker of {group} has started meanwhile: stop it, and remove the app again")
         for session in filter(heads.get, heads):
             await access.history.trim(session, heads[session] + 1)
     return removed
@@ -241,7 +241,7 @@ def _changed(commit: HandlerCommit, what: Order, head: int) -> HandlerCommit | N
         raise UsageError(f"the session cannot run yet, because {parked.reason}")
     if what == "skip" and parked.is_paused and not parked.timer:
         if head <= commit.cursor:
-            raise UsageError("the session is paused, and has no pending message to skip: `resume` it")
+            raise UsageError("the session is paused, and has no pending message to skip: `unpause` it")
         commit = commit._replace(parked=parked._replace(seq=commit.cursor + 1))
     return commit.skipped() if what == "skip" else commit.retried()
 

@@ -20,7 +20,7 @@ _RESPONSES: Final = {
     "retry": ("The call is being retried.", "Nothing is failing any more."),
     "skip": ("The call is skipped.", "That call has already ended, or is not failing, hung or suspended."),
     "pause": ("The actor is paused.", "The actor already waits for an operator."),
-    "resume": ("The actor has resumed.", "The actor is not paused."),
+    "resume": ("The actor is unpaused.", "The actor is not paused."),
     "cancel": ("The call is cancelled.", "The call has already begun."),
     "stop": ("The call has got its stop. The timeline shows what it compensates.", "The call has already ended."),
     "unschedule": ("The schedule is cancelled.", "The schedule no longer exists."),

@@ -105,7 +105,7 @@ export interface CallHandle {
   result(options?: { signal?: AbortSignal }): Promise<any>
   /**
    * Yields what the call emits after the position `after`, each event once and in order. It ends when the call has ended, or
-   * when `signal` aborts. It resumes by itself after a lost connection or an expired token.
+   * when `signal` aborts. It continues by itself after a lost connection or an expired token.
    */
   events(options?: { after?: number; signal?: AbortSignal }): AsyncGenerator<CallEvent, void, undefined>
   /** Cancels or stops the call, or resolves to false if it has ended or got a stop. `running: false` spares a begun call. */

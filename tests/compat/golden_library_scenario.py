@@ -32,7 +32,7 @@ def pause(root, *sessions):
 
 
 def resume(root, client, session):
-    command(root, "handlers", "resume", "library", session)
+    command(root, "handlers", "unpause", "library", session)
     until_handled(client, session, app)
 
 

@@ -510,7 +510,7 @@ def test_calls_to_a_paused_actor_are_answered_to_their_receivers_after_it_resume
     answered = Account(Decimal(3), ["Overdrawn: 2 is missing"])
     assert state_of(working, "Account/paid") == answered
     assert (state_of(working, "Account/paused"), state_of(working, "Account/unpaid")) == (Account(Decimal(5)), Account())
-    working.command("handlers", "resume", "shop", "Account/paused")
+    working.command("handlers", "unpause", "shop", "Account/paused")
     assert state_of(working, "Account/unpaid", after=4) == answered
     assert state_of(working, "Account/paused", after=3) == Account(Decimal(2))
     assert working.client.heads(["Account/debtor", "Account/paused"]) == {"Account/debtor": 3, "Account/paused": 3}
@@ -715,7 +715,7 @@ def test_a_stored_exception_group_keeps_its_members_with_their_arguments_and_fie
 
 @stored("library")
 def test_waiting_calls_with_an_unconverted_argument_and_with_a_new_field_run(library):
-    library.command("handlers", "resume", "library", "Desk/paused")
+    library.command("handlers", "unpause", "library", "Desk/paused")
     assert library_state(library, "Desk/paused", after=3) == Desk(words=["two", "words"], card=Card("ann", "12"))
 
 
@@ -733,7 +733,7 @@ def test_a_restricted_callers_key_stays_its_own(library):
 def test_a_restricted_callers_schedules_and_waiting_calls_run_under_its_name_and_cannot_park_the_actor(library):
     until(lambda: len(library_state(library, "Guestbook/scheduled").entries) >= 2, "the schedules have fired")
     assert library_state(library, "Guestbook/scheduled") == Guestbook(["ann: now", "ann: later"])
-    library.command("handlers", "resume", "library", "Guestbook/paused")
+    library.command("handlers", "unpause", "library", "Guestbook/paused")
     assert library_state(library, "Guestbook/paused", after=3) == Guestbook(["ann: before", "ann: after"])
 
 
@@ -751,7 +751,7 @@ def test_the_catalogue_protects_a_class_whose_workers_have_not_run_since(opened)
 @pytest.mark.parametrize("id", ["passed", "paused"])
 def test_cancelled_calls_never_run_and_their_callers_learn_why(library, id):
     if id == "paused":
-        library.command("handlers", "resume", "library", "Tally/paused")
+        library.command("handlers", "unpause", "library", "Tally/paused")
     assert result(library, Tally, id, "add", 4) == 11
     for seq, type_name in ((2, "CallTimeout"), (3, "CallCancelled")):
         with pytest.raises(CallFailed) as failed:
@@ -761,7 +761,7 @@ def test_cancelled_calls_never_run_and_their_callers_learn_why(library, id):
 
 @stored("library")
 def test_an_interrupted_call_gets_the_outcomes_of_its_awaited_calls_and_repeats_none(library):
-    library.command("handlers", "resume", "library", "Tally/second")
+    library.command("handlers", "unpause", "library", "Tally/second")
     assert result(library, Errand, "crashed", "visit", 1) == [100, 102]
     assert library.client.heads(["Tally/first", "Tally/second"]) == {"Tally/first": 1, "Tally/second": 2}
 

@@ -118,7 +118,7 @@ def test_schedules_fire_once(working):
 def test_a_paused_actor_stays_paused_until_it_is_resumed(working):
     [group] = working.report("handlers", "status", "library")["groups"]
     assert [(one["session"], one["paused"]) for one in group["parked"]] == [("Tally/paused", True)]
-    working.command("handlers", "resume", "library", "Tally/paused")
+    working.command("handlers", "unpause", "library", "Tally/paused")
     assert working.state(app, "Tally/paused", after=2) == Tally(11)
 
 

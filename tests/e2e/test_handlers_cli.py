@@ -52,8 +52,8 @@ def test_handlers_commands_manage_a_group_from_its_start_to_its_removal() -> Non
             eventually(parked, COMMAND_TIMEOUT_S, "order-1 is parked")
             status = output_of("handlers", "status", code=1)
             assert all(part in status for part in ("order-1 at message 2", "2 messages in 1 session", "int(event.body)"))
-            assert "existing groups: billing" in output_of("handlers", "skip", "biling", "order-1", code=2)
-            assert output_of("handlers", "skip", "billing", "--all") == "order-1 has resumed\n"
+            assert "existing apps: billing" in output_of("handlers", "skip", "biling", "order-1", code=2)
+            assert output_of("handlers", "skip", "billing", "--all") == "order-1 has skipped the event\n"
             eventually(lambda: "sum=8" in output_of("tail", "sums"), COMMAND_TIMEOUT_S, "order-1 has resumed")
             assert output_of("handlers", "stop", "billing") == "billing: 1 worker stopped\n"
             assert here.wait(COMMAND_TIMEOUT_S) == 0

@@ -379,7 +379,7 @@ def test_only_the_member_who_has_not_read_a_message_is_notified(browser: Browser
         http.headers["authorization"] = "Bearer " + http.post(f"{messenger.url}/token?name=fay").text
         unread = f"{messenger.gateway_url}/v1/unread-counts"
         eventually(lambda: numbers_of(http.get(unread).json()).get("chat/garden") == 0, DEADLINE_S, "Fay has read the message")
-    messenger.scripts.command("handlers", "resume", "messenger", "chat/garden").finish()
+    messenger.scripts.command("handlers", "unpause", "messenger", "chat/garden").finish()
     output = messenger.worker.until(f"{zoe.id} has unread messages in garden").output  # The handler reaches her last.
     assert {*re.findall(r"(\w+) has unread messages in garden", output)} == {zoe.id}
 

@@ -176,10 +176,10 @@ def test_bad_selections_and_calls_that_cannot_be_resumed_are_reported(trilogue, 
         ("handlers retry shop --all --include-closed", 2, "add --status failed"),
         ("handlers retry shop Order/b --anyway --afresh", 2, "choose one"),
         ("handlers retry shop --anyway", 2, "name the sessions"),
-        ("handlers retry shop --seq 1", 2, "exactly one session"),
+        ("handlers retry shop --seq 1", 2, "exactly one actor"),
         ("handlers retry shop Order --status failed", 2, "CLASS/ID"),
         ("handlers retry shop --status failed --class Ordre", 2, "its classes: Order, Zone"),
-        ("handlers retry shpo --status failed", 2, "existing groups: shop"),
+        ("handlers retry shpo --status failed", 2, "existing apps: shop"),
         ("handlers retry shop Order/b --seq 7 --yes", 1, "keeps no failed call 7"),
     ]:
         code, text = trilogue(line)
@@ -214,7 +214,7 @@ def test_a_choice_reaches_only_the_calls_that_were_named_or_shown(trilogue):
         eventually(lambda: parked(trilogue) == ["a", "b", "bug", "c", "d"], DEADLINE_S, "the resumed calls are parked")
         for command in "handlers status", "status", "doctor":
             text = " ".join(trilogue(command)[1].split())
-            assert re.search(r"--anyway shop Order/\w` to go on, or `.*? --afresh shop Order/\w`", text), text
+            assert re.search(r"--anyway Order/\w` to go on, or `.*? --afresh Order/\w`", text), text
             assert "fix it, then" in text
         anyway, _ = suggested(trilogue("timeline Order a")[1].splitlines()[-1])
         assert trilogue(anyway) == (0, "Order/a is being retried\n")

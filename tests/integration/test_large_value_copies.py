@@ -51,7 +51,7 @@ def test_a_restored_backup_has_the_results_and_the_arguments_of_waiting_calls(tr
         trilogue("backup", "--data", "data", "--to", "backup")
     trilogue("restore", "backup", "--data", "restored")
     with serving("restored") as client:
-        trilogue("handlers", "resume", "shelves", "--all", "--data", "restored")
+        trilogue("handlers", "unpause", "shelves", "--all", "--data", "restored")
         shelf = client.actor(Shelf, "s")
         assert shelf.swap.options(key="k")(b"") == DATA
         assert shelf.swap(b"") == DATA + b"2"
@@ -73,5 +73,5 @@ def test_an_export_has_large_arguments_until_they_are_erased_and_an_import_runs_
         assert [trilogue("import", "export", "--messages-only", "--data", "other")["stored"] for _ in range(2)] == [2, 0]
         handle = client.actor(Shelf, "s").swap.start(b"")
         while not handle.done():
-            trilogue("handlers", "resume", "shelves", "--all", "--data", "other")
+            trilogue("handlers", "unpause", "shelves", "--all", "--data", "other")
         assert handle.result() == DATA

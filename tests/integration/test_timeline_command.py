@@ -54,7 +54,7 @@ def test_the_command_prints_calls_steps_tracebacks_and_schedules_as_text(trilogu
     assert (code, "\x1b" in text, "\u202e" in text) == (0, False, False)
     expected = r"""1 .* ann  add\(item="<b>.*succeeded: "<b>.*one-way pay\(\)\s+step <b>.* succeeded: "7"\s+parked.*
         .*\| +raise TerminalError\(TEXT\).*due  2071-06-1.* add\(item="later"\) name unpaid
-Order/17 is parked: `trilogue handlers retry --data \S+ shop Order/17`"""
+Order/17 is parked: `trilogue handlers retry --data \S+ Order/17`"""
     assert re.search(expected, text, re.DOTALL), text
     page = trilogue("timeline", "Order", "17", "--json", "--before", "3", "--limit", "1")
     assert ([one["seq"] for one in page["entries"]], page["older"]) == ([2], 2)

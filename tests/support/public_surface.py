@@ -145,7 +145,8 @@ def _command(owner: str, command: Any) -> Iterator[str]:
             yield f"{owner}{REQUIRES}{names[0]}"
     yield from (f"{owner} prints JSON key {key}" for key in _literal_keys(command))
     for name, subcommand in getattr(command, "commands", {}).items():
-        yield from _command(f"{owner} {name}", subcommand)
+        if not subcommand.hidden:
+            yield from _command(f"{owner} {name}", subcommand)
 
 
 def _literal_keys(command: Any) -> Iterator[str]:

@@ -66,7 +66,10 @@ def shape_of(name: str, data: Any, detail: Any) -> ClassShape | None:
 
 
 def class_for(shape: ClassShape, remembered: type | None) -> type:
-    """Return a loaded class that fits the shape, or else a stand-in. `remembered` has had this name in the same value."""
+    """Return a loaded class that fits the shape, or else a stand-in.
+
+    `remembered` is the class that the decoder has already used for this name in the value that it is decoding, if any.
+    """
     found = remembered or known_class(shape.name)
     if found is None and shape not in _made and not _is_row(shape):
         with contextlib.suppress(BadValue):

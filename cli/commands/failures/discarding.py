@@ -19,15 +19,16 @@ from trilogue.durable.management.failures.failure_counts import kinds_among
 from trilogue.durable.management.unfinished_calls import FAILED, CallQuery
 
 HELP: Final = (
-    "Free the space of failed calls, which then cannot be resumed. Their messages and results stay. It counts them and asks "
-    "first, and works on a full disk. Exit code 1: a call was resumed meanwhile, and stays."
+    "Free the space of the failed calls of some actors or of a whole app. They can then no longer be resumed, but their "
+    "messages and results stay. The command counts the calls and asks first. It works on a full disk. "
+    "Exit code 1: a call was kept, because it was resumed meanwhile."
 )
 
 
 def discard(
     group: AppOrActor,
-    sessions: Annotated[list[str] | None, typer.Argument(metavar="SESSION…", help="Only calls of these actors.")] = None,
-    seq: Annotated[int | None, option("SEQ", "Only this call of the one actor.", min=1, max=SEQ_MAX)] = None,
+    sessions: Annotated[list[str] | None, typer.Argument(metavar="ACTOR…", help="More actors of the same app.")] = None,
+    seq: Annotated[int | None, option("SEQ", "Only this call. Name exactly one actor.", min=1, max=SEQ_MAX)] = None,
     class_name: Annotated[str | None, option("CLASS", "Only failed calls of this class.", "--class")] = None,
     method: Method = None,
     error_type: ErrorType = None,
@@ -40,7 +41,7 @@ def discard(
 ) -> None:
     group, sessions = app_and_sessions(group, sessions, address, data)
     if seq is not None and len(sessions) != 1:
-        raise UsageError("--seq names one call: give exactly one session")
+        raise UsageError("--seq names one call: give exactly one actor, such as Order/4")
     system = locate(address, data)
     system.trust.need_all_rights("discard failed calls")
     query = CallQuery({}, FAILED, method=method, error_type=error_type, since=since, until=until)

@@ -79,8 +79,8 @@ def need_failed_status(options: Sequence[str], status: str | None) -> None:
         raise UsageError(f"{options[0]} selects among failed calls: add --status failed")
 
 
-def print_failed_calls(report: dict[str, Any], selection: CallOptions, named: Sequence[object]) -> None:
-    """Print the report of `calls --status failed`, and the commands that resume what it selects."""
+def print_failed_calls(report: dict[str, Any], selection: CallOptions, named: Sequence[object], actor: str | None) -> None:
+    """Print the report of `calls --status failed`, and the commands that resume what it selects, of `actor` or of all."""
     from trilogue.durable.management.failures.resuming import Included, left_out_counts
 
     def row(one: dict[str, Any]) -> tuple[bool, list[object]]:
@@ -96,13 +96,13 @@ def print_failed_calls(report: dict[str, Any], selection: CallOptions, named: Se
     omissions = [included.omission(one["is_closed"], one["is_refusal"]) for one in report["calls"]]
     wanted = [one for one, omission in zip(report["calls"], omissions, strict=True) if omission is None]
     for group in sorted({one["group"] for one in wanted}):
-        retry = shell_command_line("handlers", "retry", *named, "--status", "failed", *words, names=(group,))
-        print_lines(f"to resume all that match in {group}, deploy the fix and run `{retry}`")
+        retry = shell_command_line("handlers", "retry", *named, "--status", "failed", *words, names=[actor or group])
+        print_lines(f"to resume all that match in {actor or group}, deploy the fix and run `{retry}`")
     if text := left_out_text(left_out_counts(omissions)):
         print_lines(f"of the calls above, `trilogue handlers retry` leaves out {text}")
     if first := next((one for one in wanted if one["seq"]), None):
-        actor = first["group"], f"{first['class']}/{first['id']}"
-        print_lines(f"to resume one: `{shell_command_line('handlers', 'retry', *named, '--seq', first['seq'], names=actor)}`")
+        names = [f"{first['class']}/{first['id']}"]
+        print_lines(f"to resume one: `{shell_command_line('handlers', 'retry', *named, '--seq', first['seq'], names=names)}`")
 
 
 def left_out_text(counts: LeftOutCounts) -> str:

@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 
 from trilogue.actors.runtime.log_repeats import HANDLER_LOGS, LogRepeats
 
-HOW_TO_RESUME: Final = "`trilogue calls --status failed` lists it, and `trilogue handlers retry --status failed APP` resumes it"
+HOW_TO_RESUME: Final = "`trilogue calls --status failed` lists it, and shows the command that resumes it"
 _LOGGERS: Final = (f"{HANDLER_LOGS}.worker", f"{HANDLER_LOGS}.method_runner")
 _FRAME: Final = '  File "'
 _PLACE_CHARACTERS_MAX: Final = 500

@@ -764,7 +764,7 @@ class Dispatcher:
         self._advance(effect.handled)
 
     def failures_closed(self, handled: HandledSession) -> None:
-        """Resume a session whose next commit may now show that its call has acted on the failures of children."""
+        """The failures of the children that the call has dealt with are now marked as closed, so the session may commit."""
         handled.unblock(Phase.CLOSING)
         self._advance(handled)
 

@@ -96,7 +96,7 @@ def lost_chain(session: str, continuation: Continuation) -> TerminalError:
 
 
 class ResumedLongAgo(TerminalError):
-    """An operator has resumed the failure that a parent continues, and the outcome of that has expired."""
+    """A parent needs the outcome of a failed child that an operator has already resumed, but that outcome has expired."""
 
     def __init__(self, session: str, continuation: Continuation) -> None:
         text = f"an operator has resumed the failed call {continuation.failed_seq} to {session!r}, and its result has expired"

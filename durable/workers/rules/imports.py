@@ -38,9 +38,9 @@ def pause_before(runs: Sequence[PendingRun], cursor: int, now_us: int) -> Parked
     else:
         return None
     if cursor:
-        reason = f"{IMPORTED} without those up to seq {cursor}, so resuming it may build a wrong state"
+        reason = f"{IMPORTED} without those up to seq {cursor}, so unpausing it may build a wrong state"
     else:
-        reason = f"{IMPORTED}: resuming it runs them again, with their steps and without their sends, to build its state"
+        reason = f"{IMPORTED}: unpausing it runs them again, with their steps and without their sends, to build its state"
     return Parked(reason, now_us, cursor, is_paused=True, cause=ParkCause.IMPORTED)
 
 

@@ -22,7 +22,7 @@ export const CHOICES = {
 const ACTIONS = {
   retry: { label: "Retry now" },
   pause: { label: "Pause" },
-  resume: { label: "Resume" },
+  resume: { label: "Unpause" },
   skip: { label: "Skip", verb: "Skip", consequence: "The actor continues without it. Its finished steps keep their effects." },
   cancel: { label: "Cancel call", verb: "Cancel", consequence: "It will never run, and its caller gets an error." },
   stop: {

@@ -37,7 +37,7 @@ from trilogue.client import CallFailed, SyncClient
 
 pytestmark = [pytest.mark.part("web"), pytest.mark.starts_first]
 
-ACTIONS = re.compile("Retry|Skip|Pause|Resume|Cancel|Call|Stop|Send")
+ACTIONS = re.compile("Retry|Skip|Pause|Unpause|Resume|Cancel|Call|Stop|Send")
 
 
 def tab_to(page, target):
@@ -516,7 +516,7 @@ def test_a_paused_actor_runs_its_calls_when_it_is_resumed(page, gateway, order, 
     expect(page.locator("#status")).to_have_text("paused")
     handle = order.note.start("during")
     expect(status_of(entry(page, 2))).to_have_text("waiting")
-    button(page, "Resume").click()
+    button(page, "Unpause").click()
     assert handle.result() == "during"
     expect(status_of(entry(page, 2))).to_have_text("succeeded")
 
@@ -609,7 +609,7 @@ def test_the_list_of_actors_marks_a_paused_one(page, gateway, order, order_id):
     visit(page, gateway, "actors", q=order_id)
     expect(page.locator("tbody .badge")).to_have_text(["paused"])
     visit_order(page, gateway, order_id)
-    button(page, "Resume").click()
+    button(page, "Unpause").click()
     expect(page.locator("#status")).to_have_text("idle")
 
 

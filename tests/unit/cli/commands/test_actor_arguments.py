@@ -1,6 +1,8 @@
 """Every command takes an actor as CLASS/ID, and `handlers status` shows each error once."""
 
 import json
+import re
+import shlex
 from dataclasses import dataclass
 
 import pytest
@@ -21,6 +23,9 @@ class Order:
     def add(self, count: int = 1) -> int:
         self.count += count
         return self.count
+
+    def divide(self) -> float:
+        return 1 / self.count
 
 
 @audit.on("Order/*")
@@ -60,7 +65,7 @@ def test_an_actor_is_one_word_or_two(trilogue, key):
         assert trilogue("call", *actor, "add", "count=1") == trilogue("result", *actor, str(seq)) == (0, str(seq))
         assert json.loads(trilogue("state", *actor)[1]) == {"count": seq}
         assert json.loads(trilogue("timeline", *actor, "--json")[1])["session"] == session
-    for command, said in ("pause", "is paused"), ("resume", "has resumed"), ("retry", "is not parked"):
+    for command, said in ("pause", "is paused"), ("unpause", "is unpaused"), ("retry", "is not parked"):
         assert trilogue("handlers", command, session) == (0, f"{session} {said}")
     assert trilogue("handlers", "status", session)[1].startswith("shop\n")
 
@@ -77,6 +82,36 @@ def test_a_wrong_number_of_words_or_an_unknown_class_is_refused(trilogue):
     }.items():
         code, said = trilogue(*words.split())
         assert (code, error in said) == (2, True), said
+
+
+def test_each_hint_reaches_the_session_of_its_own_app(system, trilogue):
+    system.allow_failures()
+    for key in "4", "5":
+        trilogue("call", f"Order/{key}", "add")
+    system.settle()
+    trilogue("handlers", "pause", "Order/4")
+    trilogue("handlers", "pause", "audit", "Order/5")
+    assert "`trilogue handlers unpause Order/4`" in trilogue("timeline", "Order/4")[1]
+    hints = re.findall("`trilogue (handlers unpause .*?)`", trilogue("handlers", "status")[1])
+    assert sorted(hints) == ["handlers unpause Order/4", "handlers unpause audit Order/5"]
+    assert all(trilogue(*shlex.split(hint))[1].endswith("is unpaused") for hint in hints)
+
+
+def test_the_calls_of_one_actor_are_listed_and_resumed_alone(system, trilogue):
+    system.allow_failures()
+    for key in "4", "5":
+        trilogue("call", f"Order/{key}", "divide")
+    listed = json.loads(trilogue("calls", "Order/4", "--status", "failed", "--json")[1])["calls"]
+    assert [one["id"] for one in listed] == ["4"]
+    hints = re.findall("`trilogue (handlers retry .*?)`", trilogue("calls", "Order/4", "--status", "failed")[1])
+    assert [hint.split()[-1] for hint in hints] == ["Order/4", "Order/4"]
+    assert "call 1 to Order/4 continues as call 2" in trilogue(*shlex.split(hints[0]), "--yes")[1]
+
+
+@pytest.mark.parametrize("words", ["Order/4", "shop --all --json", "--help"])
+def test_resume_is_no_command_and_names_both_meanings(capsys, words):
+    assert cli.run(["handlers", "resume", *words.split()]) == 2
+    assert re.search("handlers unpause.*handlers retry", capsys.readouterr().err)
 
 
 def test_the_status_shows_each_error_once_with_the_status_of_its_sessions(system, trilogue):

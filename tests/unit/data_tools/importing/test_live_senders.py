@@ -99,7 +99,7 @@ def test_a_handlers_sends_follow_its_imported_ones(tmp_path, is_earlier) -> None
             with earlier_release():
                 import_mails(tmp_path, "a", "b")
         else:
-            assert "A group sends them again" in import_mails(tmp_path, "a", "b")[0]
+            assert "An app sends them again" in import_mails(tmp_path, "a", "b")[0]
         system.start(shop)
         assert mails_after(system, b"a", b"c") == ["a", "b", "a", "c"]
 

@@ -98,7 +98,7 @@ def test_an_unfinished_child_must_be_stopped_first(system, user, command, how, m
 def test_so_must_a_running_call(system, user, command):
     user.work.start()
     assert has_begun.wait(60)
-    with pytest.raises(UsageError, match="trilogue handlers skip --stop forgetting-work User/ann"):
+    with pytest.raises(UsageError, match="trilogue handlers skip --stop User/ann"):
         getattr(system.client, command)("User/ann")
 
 

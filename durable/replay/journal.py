@@ -32,7 +32,7 @@ Subject = str | int | bytes
 
 
 class CallTooLong(MessageTooLarge):
-    """The call has reached a bound of its journal, as each later attempt would."""
+    """The call's journal has reached a limit. A retry would reach it again."""
 
 
 class Kind(IntEnum):

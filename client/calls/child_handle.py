@@ -99,7 +99,10 @@ class ChildHandle(Generic[R]):
         return when_awaited(self._owner, self._label, "cancel", lambda requests: requests.cancel(self._stored, running))
 
     def signal(self, name: str, value: Any = True, *, key: str | None = None) -> Coroutine[Any, Any, bool]:
-        """Store a value for the call's `Context.receive`, like `CallHandle.signal`. It counts once even without a `key`."""
+        """Store a value for the call's `Context.receive`, like `CallHandle.signal`. It counts once even without a `key`.
+
+        The exception is a repeat after a crash, if the target has received 64 signals from other senders in between.
+        """
         packed = pack_signal(check_name("signal", name), value)
         key = None if key is None else check_key(key)
         return when_awaited(

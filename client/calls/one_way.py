@@ -210,7 +210,7 @@ class OneWayMethod(Generic[P, R]):
             timeout_s: How long an awaited call may wait for its turn, or None for no limit. By default, it waits until its
                 actor has been stuck for about 60 s. Running a step, or waiting for a permit or a named limit, does not count.
             name: Identifies an awaited or started call among the event's calls to this method of this actor. In a later
-                attempt, the call with this name gets its outcome, whatever its arguments and its position. It has 1 to 255
+                attempt, the call with this name gets its outcome, and must have equal arguments. The name has 1 to 255
                 characters. Using it again raises `UsageError`, unless its call has failed.
         """
         self._use()

@@ -65,7 +65,12 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
 
     With a `SyncClient`, the saver supports all methods. With a `Client`, it supports only the async methods. A LangGraph thread
     is stored in the session `prefix + thread_id`. If a graph run finds that another run has written to its thread meanwhile,
-    through any saver, it raises `ConflictingRetry` and stores nothing more.
+    through any saver, it raises `ConflictingRetry` and stores nothing more. So does `update_state`, except with
+    ``as_node="__copy__"`` or at a subgraph's checkpoint that you have chosen. Your own `put` is checked only if you have
+    passed its config to `get_tuple`. A checkpoint from another kind of saver can be `put` and continued.
+
+    `prune` and `delete_thread` remove checkpoints from the stores. `copy_thread` needs an empty target, so delete the target if
+    it fails halfway. `delete_for_runs`, `list` without a thread, and transcripts are not supported.
 
     A large channel value is stored only when it changes. With `whole_checkpoints=True` each checkpoint stores all its values.
     Such a checkpoint survives any `Client.trim` of earlier messages, and trilogue 0.1 can read it.

@@ -53,8 +53,14 @@ async def run_agent(
     With `stream`, the text of the responses is emitted as call events ``{"text": …}``. Plain handlers and agents that are
     tools emit nothing. Text that a guardrail may block is emitted only once that has passed.
 
-    A later attempt recognizes the run by its input, or else by its place in the method, so its prompt may change. If runs can
-    change their order, pass a `name` that is unique within the call.
+    A replay finds the run by its `name`, which must be unique within the call, or else by its agent's name and its input. A
+    changed input parks the call, but the instructions and the model may change.
+
+    A response is recorded only if its stream is complete. A stream that loses its connection or times out is requested again,
+    and its text is discarded. If it ends early or has an error event, the whole response is requested instead. These repeats
+    need OpenAI's client, and count against its `max_retries`. The whole response is also requested if a server refuses to
+    stream, with status 400 or 422. A stream that ends as failed or incomplete raises `ModelBehaviorError`. Streams are asked
+    for their usage, unless ``ModelSettings(include_usage=False)``. The `on_stream` of an agent as a tool gets whole responses.
 
     Raises the SDK's errors, and `UsageError` for what a replay could not repeat, such as another kind of session.
     """

@@ -377,7 +377,7 @@ def operate(trilogue_system, tmp_path, monkeypatch):
     trilogue_system.allow_failures()
 
     def run(text, *options):
-        [command] = re.findall(rf"trilogue (handlers retry bank [^`\n]*{text}[^`\n]*)", TEXT)
+        [command] = re.findall(rf"trilogue (handlers retry [^`\n]*{text}[^`\n]*)", TEXT)
         assert cli.run([*command.split(), *options, "--address", trilogue_system.address]) == 0
 
     return run

@@ -95,12 +95,14 @@ def test_every_command_in_the_manual_exists():
 
 
 def test_every_page_and_heading_that_the_source_cites_exists():
-    texts = "".join(path.read_text() for path in [*MODULES, *ROOT.glob("deploy/*.*"), *ROOT.glob("deploy/kuberay/*")])
+    folders = [*(marker.parent for marker in ROOT.glob("*/py.typed")), ROOT / "deploy", ROOT / "examples"]
+    files = [path for folder in folders for path in folder.rglob("*.*") if path.is_file() and path.suffix != ".pyc"]
+    texts = "\n".join(path.read_text(errors="replace") for path in files)
     cited = set(re.findall(r"(docs/[\w/-]+\.md)(?:#([\w-]+))?", texts))
     assert len(cited) > 10
     for page, anchor in sorted(cited):
         headings = re.findall(r"^#+ (.*)", (ROOT / page).read_text(), re.MULTILINE)
-        assert anchor in ["", *(heading.lower().replace(" ", "-") for heading in headings)], page
+        assert anchor in ["", *(re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings)], page
 
 
 def test_a_client_or_a_gateway_reads_each_setting_that_the_reference_offers():

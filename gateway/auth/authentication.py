@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import math
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
@@ -29,10 +30,12 @@ from trilogue.actors.protocol.format.grants import grants_session
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.rights import Budget, Rights
 from trilogue.gateway.auth import owner
-from trilogue.gateway.auth.access import Access, MemberRights
+from trilogue.gateway.auth.access import NO_PATTERNS, Access, MemberRights
 from trilogue.gateway.auth.signing_keys import Key, KeyFiles
 from trilogue.gateway.disconnects import DisconnectWatch
 from trilogue.gateway.responses import BEARER, RETRY_SOON, BadRequest, Request, Scope, Send
+
+logger = logging.getLogger(__name__)
 
 CLAIMS: Final = ("read", "write", "trim", "requests_per_s", "bytes_per_s", "connections_max", "watch", "grants", "grant")
 """The keys allowed in a token's "trilogue" claim."""
@@ -85,6 +88,7 @@ class Members:
         self._policy.check(bool(key_files))
         self._credentials = lru_cache(limits.http_tokens_kept_max)(self._verified)
         self._open: dict[Access, Key] = {}
+        self._has_seen_pattern = False
 
     def credentials_of(self, headers: dict[bytes, bytes], unix_s: float) -> VerifiedToken:
         """Verify the token of the request with these headers. Raises `BadRequest`."""
@@ -176,6 +180,9 @@ class Members:
             raise UsageError(f'grants={rights.grants!r:.100}: give true or false. The sessions that it may grant go in "grant"')
         if rights.grants:
             grants_session(rights.name)
+        if not self._has_seen_pattern and any("[*]" in one for verb in SESSION_CLAIMS for one in getattr(rights, verb)):
+            self._has_seen_pattern = True  # Many HTTP clients show only the status of the 403 that explains this.
+            logger.warning("the token of %r may lack rights: %s", rights.name, NO_PATTERNS)
         return rights
 
 

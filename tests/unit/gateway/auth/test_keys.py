@@ -134,3 +134,11 @@ async def test_a_pattern_or_a_malformed_claim_is_refused_with_the_right_form(sys
         refused = [await claiming(gateway, read=one)("GET", "stream/room-1") for one in claims]
     assert [one.status for one in refused] == [403] + [401] * 6
     assert all('{"prefix": "room-"}' in one.json["detail"] for one in refused)
+
+
+@in_system
+async def test_the_log_names_the_right_form_at_the_first_token_with_a_pattern(system, caplog):
+    async with keyed_gateway(system.new_client) as gateway:
+        for entry, warnings in (("room", 0), ({"prefix": "room-"}, 0), ("room-*", 1), ("*", 1)):
+            await claiming(gateway, read=[entry])("GET", "sessions")
+            assert caplog.text.count('write {"prefix": "room-"}') == warnings

@@ -42,6 +42,10 @@ class Paying:
 @app.actor
 @dataclass
 class Payment(Paying):
+    def book(self, cents: int) -> int:
+        self.paid.append(cents)
+        return cents
+
     @retried(RetryPolicy(attempts=1))
     async def collect_and_leave(self, ctx: Context, cents: int) -> int:
         ctx.forget()
@@ -272,13 +276,32 @@ def test_a_new_child_leaves_a_failed_one_to_its_own_task(system, is_paced):
         async def one(cents, permit=asyncio.Semaphore()):  # noqa: B008
             if is_paced:
                 await asyncio.sleep(cents if broken else 10 - cents)
-            async with permit:
-                return await collect(ctx, cents)
+            await permit.acquire()
+            result = await collect(ctx, cents)
+            permit.release()  # A failure keeps it. Otherwise the next child would race with the stop that ends `place`.
+            return result
 
         return await asyncio.gather(*map(one, range(1, 6)))
 
     assert finish(system, fail(system, scenario, "2 cent")) == [1, 2, 3, 4, 5]
     assert charged_once(5)
+
+
+@pytest.mark.parametrize("has_begun", [True, False])
+def test_a_child_that_its_parents_failure_has_stopped_needs_a_choice_only_if_it_had_begun(system, has_begun):
+    async def scenario(ctx):
+        if not has_begun:
+            await payment(ctx, "b").collect.start(9, delay_s=30)
+        return await asyncio.gather(payment(ctx).collect(1, delay_s=10), payment(ctx, "b").collect(2, delay_s=600))
+
+    handle = fail(system, scenario, "a")
+    assert charged_once(2)
+    if has_begun:
+        assert finish_anyway(system, park(system, handle, "a new call may repeat its work")) == [1, 2]
+    else:
+        assert finish(system, handle) == [1, 2]
+    assert charged_once(3)
+    assert (paid(system), paid(system, "b")) == ([1], [2] if has_begun else [9, 2])
 
 
 async def sent(ctx):
@@ -327,7 +350,7 @@ def test_a_started_child_gets_each_signal_once(system, method):
 
 def test_a_call_that_leaves_with_its_parents_failure_is_not_made_again(system):
     async def scenario(ctx):
-        task = asyncio.ensure_future(payment(ctx).collect(5))
+        task = asyncio.ensure_future(payment(ctx).book(5))  # The parent's stop cannot end a plain method halfway.
         for _ in range(turns):
             await asyncio.sleep(0)
         if "parent" in broken:
@@ -335,9 +358,8 @@ def test_a_call_that_leaves_with_its_parents_failure_is_not_made_again(system):
         return await task
 
     for turns in range(5):
-        charges.clear()
         assert finish(system, fail(system, scenario, "parent")) == 5
-        assert charged_once(1), turns
+        assert paid(system) == [5] * (turns + 1)
 
 
 def test_a_child_whose_journal_has_expired_parks_its_parent_until_that_may_go_on_anyway(system):

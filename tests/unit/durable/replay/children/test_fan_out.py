@@ -43,8 +43,9 @@ class Job:
         tasks = [asyncio.create_task(ctx.actor(Shelf, 0).add(k, "x" * 600_000)) for k in range(6)]
         for _ in range(3):
             await asyncio.sleep(0)
-        for task in tasks[:-1]:
+        for task in tasks[1:-1]:  # The first has left, so its stop would race with it.
             task.cancel()
+        await tasks[0]
         return await tasks[-1]
 
     def scatter(self, ctx: Context, count: int, size: int) -> None:

@@ -587,7 +587,7 @@ class Attempt:
         self._by_subject.setdefault(failure.subject, []).append(failure)
 
     def succeeded(self, name: str, *, forgets: bool) -> None:
-        """Record the open failures of a step that now has a result (rule 2), or forget them."""
+        """Record the open failures of a step that now has a result, or forget them."""
         failures = [one for one in self._by_subject.pop(name, ()) if one in self.failures]
         for failure in failures if forgets else ():
             self.failures.discard(failure)

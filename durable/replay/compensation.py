@@ -4,7 +4,7 @@
    branch that has created them makes a request, or ends. The background tasks of libraries are left alone.
 2. A branch's new work waits for the cancelled branches that it has created, and so does the end of the attempt. A branch that
    is younger than the stop stands for its parent.
-3. A shielded task is not cancelled. Rule 2 waits for it while its last request is a step, because a wait may never end.
+3. A shielded task is not cancelled. New work waits for it while its last request is a step, as a wait may never end.
 4. If a task neither ends nor makes a request, the compensation cannot finish, and the call is parked.
 """
 
@@ -21,7 +21,7 @@ from trilogue.durable.replay.step_runs import interrupt, is_task_cancelled
 
 STOP_MESSAGE: Final = "the call was stopped"
 IDLE_BRANCHES_S_MAX: Final = 60.0
-"""Rule 4 applies once the attempt has had no request for this long."""
+"""An unfinished compensation is parked once the attempt has had no request for this long."""
 LOOK_FIRST_S: Final = 2.0
 """It applies at the first idle look if the tasks only wait for queues, whose other ends the stop has cancelled."""
 
@@ -40,22 +40,22 @@ class Compensation:
         attempt.compensation = self
 
     def goes_on(self, branch: Branch) -> None:
-        """Apply rule 1 to a branch that makes a request."""
+        """Cancel the tasks that the stop has missed, because the branch that has created them makes a request."""
         if (owner := self._owner_of(branch)) not in self._gone_on and self._has_stop(owner):
             self._gone_on.add(owner)
             self._cancel(owner.running)
 
     def branch_ended(self, branch: Branch, running: Iterable[Branch]) -> None:
-        """Apply rule 1 to the tasks that outlive a branch."""
+        """Cancel the tasks that the stop has missed, and that outlive this branch."""
         if self._has_stop(branch):
             self._cancel(running)
 
     async def before_work(self, branch: Branch) -> None:
-        """Apply rule 2."""
+        """Wait for the cancelled branches that this branch has created."""
         await self._join(branch, self._owner_of(branch))
 
     async def await_branches(self) -> None:
-        """Apply rules 1 and 2 to a handler that has ended."""
+        """Once the handler has ended, cancel its remaining branches, and wait for them."""
         root = self._attempt.branches.root
         assert root.task is not None
         root.task.uncancel()
@@ -91,7 +91,7 @@ class Compensation:
         look_s, idle_s = LOOK_FIRST_S, 0.0
         try:
             while not attempt.is_closed and (tasks := self._unfinished(owner)):
-                # A suspension would end the looks that rule 3 needs.
+                # A suspension would end the checks of the shielded tasks.
                 branch.is_inside, branch.is_joining = True, self._shielded.isdisjoint(tasks)
                 entries = len(attempt.journal.entries)
                 done, pending = await asyncio.wait(tasks, timeout=look_s)

@@ -18,7 +18,7 @@ CAUSES_MAX: Final = 32  # A chain of causes may be a cycle.
 
 
 def has_done_work(journal: CallJournal) -> bool:
-    """Apply rule 1."""
+    """Return whether a step has finished, or a call has left that has neither failed nor been given up."""
     has_step = any(one.kind == RETURNED and isinstance(one.subject, str) for one in journal.entries)
     return has_step or bool(journal.left) or any(_may_have_effect(journal, index) for index in range(len(journal.calls)))
 
@@ -30,7 +30,7 @@ def _may_have_effect(journal: CallJournal, index: int) -> bool:
 
 
 class Compensations:
-    """The errors that one attempt has compensated (rule 2)."""
+    """The errors that one attempt has compensated."""
 
     def __init__(self) -> None:
         self.caught: list[BaseException] = []  # The errors of requests after which the method has gone on.

@@ -49,7 +49,7 @@ def present_form(entry: JournalEntry) -> JournalEntry:
 def derived_entries(
     steps: Iterable[str], failures: Mapping[str, Any], calls: Sequence[Sequence[Any]], left: Sequence[Any]
 ) -> Iterator[JournalEntry]:
-    """Apply rule 1. `steps` are the names of the steps that have results."""
+    """Derive missing or outdated entries from the results. `steps` are the names of the steps that have results."""
     places = count(1)
     yield JournalEntry(Kind.SHARED_SERIES, "")
     for name, runs in failures.items():
@@ -70,18 +70,18 @@ def derived_entries(
 
 
 def await_position_by_line(frames: Iterable[FrameType]) -> int:
-    """Apply rule 2 to a stop."""
+    """Return the digest of a stop's position by lines, as releases up to 0.8.0 compute it."""
     return crc32(repr([(one.f_code.co_qualname, one.f_lineno - one.f_code.co_firstlineno) for one in frames]).encode())
 
 
 def emit_position_by_line(frame: FrameType) -> int:
-    """Apply rule 2 to an event."""
+    """Return the digest of an event's position by its line, as releases up to 0.8.0 compute it."""
     code = frame.f_code
     return crc32(code.co_qualname.encode(errors="replace"), max(0, frame.f_lineno - code.co_firstlineno))
 
 
 def differs_from_checksum(work: partial[Any], checksum: int, surroundings: Surroundings) -> bool:
-    """Apply rule 3. Return False if the checksum cannot tell."""
+    """Compare a step's inputs with the one checksum that release 0.8.0 keeps. Return False if the checksum cannot tell."""
     if type(function := work.func) is not FunctionType:
         return False
     defaults = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
@@ -125,5 +125,5 @@ def _parts_of(value: Any, surroundings: Surroundings) -> Iterable[Any]:
 
 
 def without_times(text: str) -> str:
-    """Apply rule 4."""
+    """Leave dates and times out of an agent's prompt, as releases up to 0.8.0 do for its digest."""
     return _DATES_AND_TIMES.sub("", text)

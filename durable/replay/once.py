@@ -176,7 +176,7 @@ class Steps:
             use.is_running = False
 
     def _use_of(self, name: str, work: partial[Any]) -> _Use:
-        """Note a request with this name (rule 2)."""
+        """Note a request with this name."""
         self.attempt.check()
         outer = current_run.get()
         if (use := self._uses.get(name)) is None:
@@ -196,7 +196,7 @@ class Steps:
         return code is getattr(work.func, "__code__", None) and self._inputs.difference(work, inputs) is None
 
     def _compare(self, name: str, work: partial[Any], subject: str | bytes) -> None:
-        """Apply rule 5 to the step's result, or to one of its failures."""
+        """Check that the step's result, or one of its failures, was recorded with the present inputs."""
         stored = StoredInputs(*self.attempt.journal.inputs_of(subject))
         if work.func is not perform and (found := self._inputs.difference(work, stored)) is not None:
             if self._uses[name].has_returned:
@@ -255,7 +255,7 @@ class Steps:
                 inputs = inputs if running is None else inputs._replace(digest=running.after_run())
                 self._uses[name].last = getattr(work.func, "__code__", None), inputs
                 is_cut = step.is_late and step.cancellations > 0 and (request.is_nested or attempt.is_stopped(request))
-                if step.cancellations and not (request.is_nested or attempt.is_closed or is_cut):  # ``attempt``, rule 5
+                if step.cancellations and not (request.is_nested or attempt.is_closed or is_cut):
                     attempt.recorder.add(JournalEntry(Kind.ABSORBED, name, 0, step.cancellations))
                     if step.is_late:
                         attempt.recorder.add(JournalEntry(Kind.LATE, name, 0, step.earlier_cancellations))
@@ -270,7 +270,7 @@ class Steps:
             await attempt.deliver(request, entry := attempt.arrive(request, Kind.FAILED, describe(error)))
             attempt.failed(OpenFailure(entry, name, error, inputs), request.branch)
             raise
-        if step.is_cancelled and not step.is_late:  # rule 6
+        if step.is_cancelled and not step.is_late:  # It has ended with its attempt, so its result is not recorded.
             raise Superseded
         if inputs != (request.inputs if is_first_run else tuple(attempt.journal.inputs_of(name))):
             attempt.recorder.add(JournalEntry(Kind.BASIS, name, 0, (None, *inputs)))
@@ -323,7 +323,7 @@ class Steps:
             step.run = run.late_result = None
 
     async def _await_leftovers(self, run: StepRun, step: WorkingStep, join: Callable[[], Awaitable[None]]) -> tuple[Any, ...]:
-        """Apply rule 7, and return the late result, if there is one. A cancellation meanwhile is raised afterwards."""
+        """Wait for the step's threads and Ray work, and return any late result. A cancellation meanwhile is raised later."""
         cancellations = step.cancellations
         if not self.attempt.machine.is_over:
             await self.attempt.outlast(join)

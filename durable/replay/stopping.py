@@ -53,7 +53,7 @@ class Stop:
         branches, root = self._attempt.branches, self._attempt.branches.root
         if not self.is_recorded:
             if self._entry.value is None:
-                self._entry.value = await_position(own_frames(root))  # For rule 5.
+                self._entry.value = await_position(own_frames(root))  # A replay that passes this place counts as stopped.
             return self._catch_up_s <= 0 or not any(may_proceed(one, branches) for one in branches.by_task.values())
         is_busy = not root.is_inside and waiting_of(root, branches) is Waiting.OTHER
         frames = own_frames(root) if is_busy else ()

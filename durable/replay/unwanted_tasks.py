@@ -39,7 +39,7 @@ class UnwantedTasks:
         return bool(self._orphans or self._branches.cancelled)
 
     def goes_on(self, branch: Branch) -> None:
-        """Note that the branch makes a request, or returns from the handler (rules 1 and 2)."""
+        """Note that the branch makes a request, or returns from the handler."""
         for one in self._cancelled_by(branch):
             one.is_passed = True
         failed = self._branches.failed
@@ -94,7 +94,7 @@ class UnwantedTasks:
                 self._orphans.pop(owner, None)
 
     def _cancelled_by(self, branch: Branch) -> list[Branch]:
-        """Return the tasks of rule 1."""
+        """Return the cancelled tasks that still wait for their child or their thread."""
         owners = dict(_owners(branch))
         if branch.running or len(owners) > 1:
             cancelled = (item for item in self._branches.cancelled.items() if item[0] not in owners)
@@ -103,7 +103,7 @@ class UnwantedTasks:
 
 
 def _owners(branch: Branch) -> Iterator[tuple[Branch, float]]:
-    """Yield the branch and its ancestors, each with the tick before which its events concern the branch (rule 3)."""
+    """Yield the branch and its ancestors, each with the tick before which its events concern the branch."""
     born = float("inf")
     for one in branch.lineage():
         yield one, born

@@ -61,7 +61,7 @@ class WaitRunner:
         self._machine = attempt.machine
         self._wait = wait
         self._held = held
-        self._may_hold = False  # rule 6
+        self._may_hold = False  # Whether the journal shows an earlier wait with a held send.
         self._matcher = WaitMatcher(attempt.journal)
         self._pending: dict[Branch, asyncio.Future[None]] = {}
         self._woken: dict[OpenWait, asyncio.Future[None]] = {}
@@ -198,7 +198,7 @@ class WaitRunner:
             wake_future(self._woken.get(wait))
 
     def _held_send(self) -> UsageError | None:
-        """Apply rule 6."""
+        """Return the error for waiting while a one-way send is held, if that applies."""
         if self._may_hold or (target := self._held()) is None:
             return None
         text = f"{self._attempt.host.session!r} waits, but what it has sent to {target!r} would leave only when it ends"
@@ -206,7 +206,7 @@ class WaitRunner:
         return self._attempt.mistake(f"{text}: {advice}")
 
     def refuse_held_send(self) -> bool:
-        """Fail the open waits if another branch has made a send since they began (rule 6). Return whether they fail."""
+        """Fail the open waits if another branch has made a send since they began. Return whether they fail."""
         if self._held_send() is None:
             return False
         for woken in self._woken.values():

@@ -75,7 +75,7 @@ class AwaitedCalls:
                 self.issuer.doubts[target] = entry.subject, self._loss_of(entry)
 
     def _loss_of(self, returned: JournalEntry) -> str:
-        """Return why rule 5 applies to the call with this outcome, or ""."""
+        """Return why only an operator may let the handler repeat the call with this outcome, or ""."""
         if returned.value == STOPPED_OUTCOME and self._journal.get(Kind.GIVEN_UP, returned.subject) is not None:
             call = self._journal.calls[int(returned.subject)]
             text = f"the call of {call.method} to {call.session!r} was stopped, because the method had given it up"

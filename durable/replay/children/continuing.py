@@ -59,7 +59,7 @@ def recorded_seq(journal: CallJournal, call_seqs: Sequence[Any], index: int) -> 
 
 
 def note_interruption(recorder: Recorder, groups: Mapping[str, str]) -> None:
-    """Apply rule 3 to a failed attempt. `groups` has the groups of the actors that it has called."""
+    """End a failed attempt's journal with an interruption. `groups` has the groups of the actors that it has called."""
     journal = recorder.journal
     if any(outstanding_calls(journal, ())) and journal.entries[-1].kind != Kind.INTERRUPTED:
         earlier = journal.get(Kind.INTERRUPTED, "")

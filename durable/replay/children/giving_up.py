@@ -5,7 +5,7 @@
 2. If the call has returned in spite of that, the branch gets its result, and is cancelled at its next `await` instead. That
    does not apply to the attempt's own stop, which a compensation must get where it has covered the call.
 3. A cancellation that an error has caused, as in a `TaskGroup`, may end in a retry, which needs the call. So the call is only
-   *left*, unless that error is a refusal. If the handler then goes on, the attempt restarts, and rule 1 applies.
+   *left*, unless that error is a refusal. If the handler then goes on, the attempt restarts, and gives it up.
 4. If the attempt fails without having gone on, the call is void and its causes are revoked. But a call that had begun is made
    again only if the operator lets it, because it may have done work. If another request has failed, the retry is for that one.
 
@@ -46,7 +46,7 @@ class GivenUpCalls:
         self._journal = attempt.journal
         self._host = host
         self._stops = stops
-        self._left: dict[int, tuple[OutgoingCall, OpenFailure | None, Branch]] = {}  # rule 3
+        self._left: dict[int, tuple[OutgoingCall, OpenFailure | None, Branch]] = {}  # A retry may still need these calls.
         self._given_up: set[int] = set()
 
     async def wait_cancelled(self, request: BranchRequest, call: OutgoingCall) -> bool:
@@ -78,7 +78,7 @@ class GivenUpCalls:
         return False
 
     def _begin(self, request: BranchRequest, index: int, call: OutgoingCall) -> bool:
-        """Record the cancellation (rule 1), or return False if the branch gets it at once."""
+        """Record the cancellation, or return False if the branch gets it at once."""
         attempt, is_stopping = self._attempt, self._attempt.machine.phase is CallPhase.STOPPING
         returned = self._journal.get(RETURNED, index)
         if index in self._journal.failures or (returned is not None and attempt.order.recorded):  # The branch has gone on.
@@ -97,7 +97,7 @@ class GivenUpCalls:
         return True
 
     def _may_be_retried(self, branch: Branch) -> bool:
-        """Return whether an error other than a refusal is on its way through the branch's ancestors (rule 3)."""
+        """Return whether an error other than a refusal is on its way through the branch's ancestors."""
         lineage, errors = [*branch.lineage()], list[BaseException]()
         if any(one.is_orphan or isinstance(one.expired, BranchTimer) for one in lineage):
             return False
@@ -136,7 +136,7 @@ class GivenUpCalls:
             return await self._host.outcome_of(unlimited, await self._stops.seq_of(index), None)
         return STOPPED_OUTCOME
 
-    # ------------------------------------------------------------------ the calls that were only left (rule 3)
+    # ------------------------------------------------------------------ the calls that were only left
 
     def _restart_if_gone_on(self) -> None:
         if any(failure is not None and failure not in self._attempt.failures for _, failure, _ in self._left.values()):
@@ -163,7 +163,7 @@ class GivenUpCalls:
             await self._end(calls)
         self._left.clear()
 
-    # ------------------------------------------------------------------ a failed attempt (rule 4)
+    # ------------------------------------------------------------------ a failed attempt
 
     def revocations(self) -> Iterator[JournalEntry]:
         """Yield the entries that let the next attempt make the calls again that this one has given up in vain."""

@@ -156,7 +156,7 @@ class CallIssuer:
         return not (is_left and any(may_proceed(one, branches) for one in branches.by_task.values()))
 
     def held_back(self) -> list[Send]:
-        """Return the one-way sends that will leave only when the event ends, because no call takes them along (rule 2)."""
+        """Return the one-way sends that will leave only when the event ends, because no call takes them along."""
         self._match_sends()
         waits = *self._waits.values(), *(one.wait for one in self._turns.leaving if one.wait is not None)
         called = {wait.call.session for wait in waits if not wait.is_abandoned}

@@ -49,13 +49,13 @@ class ChildStops:
         return bool(self._batches)
 
     def call_started(self, index: int, call: OutgoingCall) -> None:
-        """Note a call that was started before the attempt's stop (rule 3)."""
+        """Note a call that was started before the attempt's stop."""
         self.started[index] = call
         if self._attempt.machine.phase is CallPhase.STOPPING:
             self.stop_delivered()
 
     def stop_delivered(self) -> None:
-        """Apply rules 2 and 3. The calls stay held until it is known which of them the stop cancels."""
+        """Pass the stop on to the started calls. The calls stay held until it is known which of them the stop cancels."""
         self._batch()
         while self.started:
             if self.is_open((item := self.started.popitem())[0]):
@@ -112,7 +112,7 @@ class ChildStops:
         return cancelled
 
     async def _await_room(self, earlier: Iterable[tuple[OutgoingCall, int]]) -> None:
-        """Wait until any of these actors has passed its call (rule 4)."""
+        """Wait until any of these actors has passed its call."""
 
         async def passed(call: OutgoingCall, seq: int) -> None:
             with suppress(NoResult):

@@ -64,7 +64,7 @@ class Wanted(Described):
 
     @property
     def addition(self) -> bytes:
-        """The subject of the entry which says that this request is added (rule 4)."""
+        """The subject of the entry which says that this request is added."""
         return b"added " + digest_of(repr((self.target, self.call.name)).encode())
 
 

@@ -117,13 +117,22 @@ def parse_up_http_options(
 
 
 def dropped_options(data: str, options: GatewayOptions) -> list[str]:
-    """Return the options of `up` that this machine's running gateway has, and that `options` omit."""
+    """Return the options of `up` that this machine's running gateway has, and that `options` omit.
+
+    Raises `UsageError` if the new gateway would accept tokens of other audiences or issuers.
+    """
     from trilogue.cluster.on_ray.former_processes import noted_gateway
 
     if (running := noted_gateway(data)) is None or not running.is_listening():
         return []
     before, now = running.options or {}, options._asdict()
-    return [flag for field, flag in UP_FLAGS.items() if _is_given(before.get(field)) and not _is_given(now[field])]
+    dropped = [flag for field, flag in UP_FLAGS.items() if _is_given(before.get(field)) and not _is_given(now[field])]
+    if options.keys and (checks := [flag for flag in dropped if flag in (UP_FLAGS["audiences"], UP_FLAGS["issuers"])]):
+        raise UsageError(
+            f"the running gateway was not replaced, because it would accept more tokens without its {' and '.join(checks)}: "
+            "repeat its options, or first stop it with `--http off`"
+        )
+    return dropped
 
 
 def _is_given(value: object) -> bool:

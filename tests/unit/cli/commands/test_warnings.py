@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.errors import Unavailable, UsageError
 from trilogue.cli import main as cli
 from trilogue.cli.commands import handlers
 from trilogue.cli.operations import certs, gateway_launcher, handler_groups, merged_logs, up_down
@@ -100,6 +100,16 @@ def test_the_options_that_a_new_gateway_lacks_are_found_while_the_old_one_runs(t
         note_gateway(str(tmp_path), listener.getsockname()[1], old._asdict())
         assert gateway_launcher.dropped_options(str(tmp_path), new) == ["--http-audience", "--http-leeway"]
     assert gateway_launcher.dropped_options(str(tmp_path), new) == []
+
+
+@pytest.mark.parametrize(("field", "option"), [("audiences", "--http-audience"), ("issuers", "--http-issuer")])
+def test_a_gateway_is_not_replaced_by_one_that_forgets_a_check_of_tokens(tmp_path, field, option):
+    lax = gateway_launcher.parse_gateway_options("4437", None, None)._replace(keys=["jwks.json"])
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        note_gateway(str(tmp_path), listener.getsockname()[1], lax._replace(**{field: ["shop"]})._asdict())
+        assert gateway_launcher.dropped_options(str(tmp_path), lax._replace(**{field: ["desk"]})) == []
+        with pytest.raises(UsageError, match=f"without its {option}"):
+            gateway_launcher.dropped_options(str(tmp_path), lax)
 
 
 def test_logs_name_a_machine_whose_events_are_missing(system, errors_of, monkeypatch):

@@ -100,7 +100,7 @@ class Rights:
             case [MessageType.HEADS | MessageType.EXTENTS, _, [*sessions]] | [MessageType.SEEK, _, _, [*sessions], _, _]:
                 return self._refusal("read", sessions)
             case (
-                [MessageType.SUBSCRIBE, _, _, [*items], _, _]
+                [MessageType.SUBSCRIBE, _, _, [*items], _, _, *_]
                 | [MessageType.RECORDS, _, _, _, [*items]]
                 | [MessageType.AWAIT, [*items]]
             ):

@@ -4,7 +4,7 @@ A subscription that is behind catches up by reading stored messages, one *page* 
 
 1. A page read is retried while no store responds and a subscription still needs the page. After the read, the session's last
    readable seq is loaded again, so that no run committed in the meantime is missed.
-2. SUBSCRIBE is answered as soon as the last seqs of its sessions are known, and before the first delivery. The subscription
+2. SUBSCRIBE is answered as soon as the starting seqs of its sessions are known, and before the first delivery. The subscription
    starts in the same event loop iteration, so it misses no run. Credit is accepted even before the subscription starts, because
    a client need not wait for the response.
 3. Runs that go to many readers are serialized only once.
@@ -14,6 +14,8 @@ A subscription that is behind catches up by reading stored messages, one *page* 
    use signals, so connections with a restricted token get none.
 6. The short pages of all subscriptions wait in one queue. `SHORT_READS_AT_ONCE` requests read them, and each response has only
    as many as fit one page. So the memory that they take is bounded, whatever the sizes of their messages.
+7. If a SUBSCRIBE has many sessions with starting seqs, their states are not loaded. They are read in batches instead, of which
+   all subscriptions have `BATCHES_AT_ONCE` in flight. If a store or the client cannot serve that, the batch loads the states.
 """
 
 from __future__ import annotations
@@ -31,16 +33,23 @@ from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.framing import pack, pack_item, pack_items
 from trilogue.actors.net.request_strategies import next_batch_items
 from trilogue.actors.protocol.delivery.fan_out import (
+    BATCH_SESSIONS_MIN,
     PAGES_AT_ONCE,
+    UNKNOWN_HEAD,
+    BatchReadEvent,
     CreditEvent,
     Deliver,
+    DeliverBatch,
     Effect,
     EndSubscriptionEffect,
     PageReadEvent,
     PageTrimmedEvent,
     PartitionSubscriptions,
+    ReadBatch,
     ReadPage,
     RunsCommittedEvent,
+    SessionBatch,
+    Source,
     SourceBlockedEvent,
     SourceUnblockedEvent,
     SubscribedEvent,
@@ -63,6 +72,7 @@ from trilogue.actors.session.router import UnknownShape
 
 CREDIT_END: Final = 1 << 32
 SHORT_READS_AT_ONCE: Final = 2
+BATCHES_AT_ONCE: Final = 2
 SHORT_PAGES_PER_READ_MAX: Final = 256
 """Acks wait while the pages of one response are delivered, which takes a few milliseconds."""
 _DELIVER: Final = pack_item(DELIVER)
@@ -87,6 +97,7 @@ class Readers:
         self._draining: set[Connection] = set()
         self._short_pages = deque[ReadPage]()
         self._short_reads = 0
+        self._batches = asyncio.Semaphore(BATCHES_AT_ONCE)
 
     @property
     def count(self) -> int:
@@ -96,7 +107,8 @@ class Readers:
     def lag(self) -> int:
         """Return a lower bound on the number of committed messages not yet sent to their subscriptions."""
         head_of = self._partition.sequencer.head_of
-        return sum(max(1, head_of(session) - at) for session, at in islice(self._subscriptions.behind(), LAGGING_PLACES_MAX))
+        behind = islice(self._subscriptions.behind(), LAGGING_PLACES_MAX)
+        return sum(max(least, head_of(session) - at) for session, at, least in behind)
 
     # ------------------------------------------------------------------ from clients
 
@@ -154,11 +166,15 @@ class Readers:
         if not 0 < len(sessions) <= self._limits.subscribe_sessions_max:
             raise InvalidRange(f"SUBSCRIBE must name 1 to {self._limits.subscribe_sessions_max} sessions, not {len(sessions)}")
         places: dict[str, int | None] = {}
+        check_session = self._partition.check_session
         for item in sessions:
             if type(item) is not list or len(item) != 2:
                 raise ProtocolError("a session to follow has an unknown shape")
             session, after = item
-            check_read(self._partition, session, 0 if after is None else after, 1)
+            if type(after) is int and after >= 0:
+                check_session(session)
+            else:
+                check_read(self._partition, session, 0 if after is None else after, 1)
             if session in places:
                 raise InvalidRange(f"a subscription names session {session!r} twice")
             places[session] = after
@@ -174,14 +190,24 @@ class Readers:
         self._run(self._subscriptions.handle(SubscribedEvent(connection, number, [], messages, size_bytes)))
 
     async def _begin(self, asked: _Subscribe, places: dict[str, int | None]) -> None:
+        wanted = [session for session, after in places.items() if after is None]
+        if len(places) - len(wanted) < BATCH_SESSIONS_MIN:
+            wanted = [*places]
+
         def loaded(heads: list[int]) -> None:
             if asked not in self._beginning:
                 raise InvalidRange(f"subscription {asked.number} was closed while its sessions were being loaded")
-            begins = zip(places.items(), heads, strict=True)
-            self._follow(asked, [(session, head if after is None else after, head) for (session, after), head in begins])
+            known, head_of = dict(zip(wanted, heads, strict=True)), self._partition.sequencer.head_of
+            begins: list[tuple[str, int, int]] = []
+            for session, after in places.items():
+                if after is None or session in known:
+                    begins.append((session, known[session] if after is None else after, known[session]))
+                else:  # A cached session needs no read if it is up to date.
+                    begins.append((session, after, head if 0 < (head := head_of(session)) <= after else UNKNOWN_HEAD))
+            self._follow(asked, begins)
 
         try:
-            await self._partition.load([*places], loaded)
+            await self._partition.load(wanted, loaded)
         except UsageError as error:
             self._refuse(asked, Code.INVALID_RANGE, str(error))
         except Unavailable as error:
@@ -194,8 +220,9 @@ class Readers:
         connection, number, request = asked
         subscriptions = self._subscriptions
         self._check_room(connection, len(places))
+        followed = subscriptions.sessions_of(connection, number)
         for session, _, _ in places:
-            if subscriptions.is_in(connection, number, session):
+            if session in followed:
                 raise InvalidRange(f"subscription {number} has session {session!r} already")
         connection.reply(request, [after for _, after, _ in places])
         self._run(subscriptions.handle(SubscribedEvent(connection, number, places, 0, 0)))
@@ -253,10 +280,12 @@ class Readers:
                 send = connection.send_soon if is_one_of_many else connection.send_packed
                 send(pack_items(_DELIVER, pack_item(effect.subscriptions), packed))
                 self._partition.counts.messages_out += len(effect.subscriptions) * message_count(effect.runs)
-                if not connection.writable and connection not in self._draining:
-                    self._draining.add(connection)
-                    self._subscriptions.handle(SourceBlockedEvent(connection))
-                    spawn(self._free(connection), "a full connection")
+                if not connection.writable:
+                    self._block(connection)
+            elif isinstance(effect, DeliverBatch):
+                self._send_batch(effect)
+            elif isinstance(effect, ReadBatch):
+                self._charge([effect.source], spawn(self._read_batch(effect), "a batch for a subscription"))
             elif isinstance(effect, EndSubscriptionEffect):
                 self._end(effect)
             elif effect.is_short:
@@ -267,13 +296,31 @@ class Readers:
             else:
                 self._read_alone(effect)
 
-    def _read_alone(self, page: ReadPage) -> None:
-        self._charge([page], spawn(self._read_page(page), "page for subscriptions"))
+    def _send_batch(self, batch: DeliverBatch) -> None:
+        connection, number, runs, messages = batch
+        assert isinstance(connection, Connection)
+        connection.send([MessageType.DELIVER_BATCH, number, runs])
+        self._partition.counts.messages_out += messages
+        if not connection.writable:
+            self._block(connection)
 
-    def _charge(self, pages: list[ReadPage], reading: asyncio.Task[Any]) -> None:
+    def _block(self, connection: Connection) -> None:
+        if connection not in self._draining:
+            self._draining.add(connection)
+            self._subscriptions.handle(SourceBlockedEvent(connection))
+            spawn(self._free(connection), "a full connection")
+
+    def _read_alone(self, page: ReadPage) -> None:
+        self._charge(self._askers([page]), spawn(self._read_page(page), "page for subscriptions"))
+
+    def _askers(self, pages: list[ReadPage]) -> Iterable[Source]:
+        return dict.fromkeys(self._subscriptions.first_to_wait(page.session, page.after) for page in pages)
+
+    @staticmethod
+    def _charge(askers: Iterable[Source], reading: asyncio.Task[Any]) -> None:
         """Charge a read to the rate limits of restricted tokens. The read does not count toward a token's concurrency limit,
         because other readers may share its pages."""
-        for asker in dict.fromkeys(self._subscriptions.first_to_wait(page.session, page.after) for page in pages):
+        for asker in askers:
             assert isinstance(asker, Connection)
             if asker.principal is not None:
                 asker.owes(1)
@@ -303,6 +350,21 @@ class Readers:
                 await asyncio.sleep(self._limits.page_again_ms / 1000)
         self._drop(page)
 
+    async def _read_batch(self, batch: ReadBatch) -> None:
+        while self._subscriptions.awaits_batch(batch):
+            try:
+                async with self._batches:
+                    if self._subscriptions.awaits_batch(batch):
+                        self._run(self._subscriptions.handle(BatchReadEvent(batch, await self._found_for(batch))))
+            except Unavailable:
+                await asyncio.sleep(self._limits.page_again_ms / 1000)
+
+    async def _found_for(self, batch: ReadBatch) -> SessionBatch:
+        """Read the batch. Raises `Unavailable`."""
+        _, _, sessions, afters, *_ = batch
+        heads = await self._partition.heads(sessions[: self._limits.subscribe_sessions_max])
+        return SessionBatch(heads, afters[: len(heads)])
+
     async def _read_short_pages(self) -> None:
         """Read the queue of rule 6 until it is empty."""
         queue = self._short_pages
@@ -314,7 +376,7 @@ class Readers:
                     pages.append(page)
                 else:
                     self._drop(page)
-            self._charge(pages, reading := asyncio.ensure_future(self._read_together(pages)))
+            self._charge(self._askers(pages), reading := asyncio.ensure_future(self._read_together(pages)))
             try:
                 left = await reading
             except TrilogueError:  # A page that cannot be read must not hold up the others forever, so some go alone.

@@ -27,15 +27,18 @@ import logging
 import math
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
-from operator import attrgetter
+from itertools import groupby
+from operator import attrgetter, itemgetter
 from typing import Any, NamedTuple, Protocol, TypeVar
+
+import msgpack
 
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.framing import pack_runs
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.fan_out import cost_bytes
 from trilogue.actors.protocol.errors import ProtocolError, TrilogueError, Unavailable
-from trilogue.actors.protocol.format.records import EDITS, Run, messages_of, run_of
+from trilogue.actors.protocol.format.records import EDITS, SESSION, Run, messages_of, run_of
 from trilogue.actors.protocol.format.wire_messages import ACKED, RETURNED, SUBMIT, MessageType, error_of, has_moved, is_final
 from trilogue.actors.protocol.layout import Layout, partition_number
 from trilogue.actors.protocol.messages import Message
@@ -105,11 +108,19 @@ def delivery_of(raw: Any) -> Delivery:
     return Delivery(session, first_seq, next_seq - 1, dense, runs, messages, size)
 
 
+def deliveries_of(packed: bytes) -> list[Delivery]:
+    """Parse the runs of a DELIVER_BATCH message, with the errors of `delivery_of`."""
+    return [delivery_of([*raw]) for _, raw in groupby(msgpack.unpackb(packed), itemgetter(SESSION))]
+
+
 class DeliveryListener(Protocol):
     """The callbacks through which a link notifies a subscription."""
 
     def delivered(self, delivery: Delivery) -> None:
         """Handle newly committed message runs. Other subscribers may get the same `Delivery` object."""
+
+    def delivered_batch(self, packed: bytes) -> None:
+        """Handle a packed array with runs of many sessions, which `deliveries_of` parses."""
 
     def ended(self, code: int, text: str, *gone: Any) -> None:
         """Handle the end of the subscription. If `code` is TRIMMED, `gone` has the session and its first available seq."""
@@ -528,6 +539,11 @@ class PartitionLink:
                     delivery = delivery_of(raw)
                     for reader in readers:
                         reader.delivered(delivery)
+            case MessageType.DELIVER_BATCH:
+                _, number, packed = message
+                if number in self.readers:
+                    self._proven = True
+                    self.readers[number].delivered_batch(packed)
             case MessageType.REFUSED:
                 _, epoch, runs = message
                 if self.flow.refused(self._heard_at, epoch, runs):

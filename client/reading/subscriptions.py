@@ -31,6 +31,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from datetime import timedelta
 from functools import partial
+from operator import itemgetter
 from threading import get_ident
 from types import TracebackType
 from typing import Any
@@ -64,11 +65,12 @@ from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import ownership
-from trilogue.client.connection.links import Delivery, PartitionLink
+from trilogue.client.connection.links import Delivery, PartitionLink, deliveries_of
 from trilogue.client.connection.queries import START, History, Since, Start, check_after, check_since
 from trilogue.client.connection.routes import Divided
 from trilogue.client.outbox.sqlite_file import OutboxOnDisk
 from trilogue.client.ownership import ClientOwner
+from trilogue.client.reading.packed_messages import messages_of_packed
 from trilogue.client.reading.saved_cursors import SavedCursor
 
 CURSOR_NAME_BYTES_MAX = 255
@@ -206,6 +208,20 @@ class PartitionReader:
         else:
             self._take(delivery.session, inbox, delivery.runs)
 
+    def delivered_batch(self, packed: bytes) -> None:
+        """Handle committed runs of many sessions."""
+        messages, inboxes = messages_of_packed(packed), self._inboxes
+        ready = [one for one in messages if inboxes[one.session].follow_on(one.seq, one.seq)]
+        size_bytes = cost_of_messages(messages)
+        self.messages -= len(messages)
+        self.size_bytes -= size_bytes
+        note = self._links.heads.note
+        for one in ready:
+            note(one.session, one.seq)
+        self._buffer.arrived(ready, size_bytes if len(ready) == len(messages) else cost_of_messages(ready))
+        for delivery in deliveries_of(packed) if len(ready) < len(messages) else ():
+            self._take(delivery.session, inboxes[delivery.session], delivery.runs)
+
     def ended(self, code: int, text: str, *gone: Any) -> None:
         """Handle the end of the subscription at the SessionActor. Unless `code` is final, `run` resubscribes."""
         connection = self._connection
@@ -291,6 +307,7 @@ class PartitionReader:
         link.readers[number] = self
         sessions: list[tuple[str, int | None]] = [(session, inbox.at) for session, inbox in self._inboxes.items()]
         sessions += [(session, None) for session in self._before]
+        sessions.sort(key=itemgetter(0))  # A store finds sessions several times as fast in the order of their names.
         self.messages = self.size_bytes = 0  # Reset the flow-control credit before `share` computes a new amount.
         self.messages, self.size_bytes = (max(each, 1) for each in self._buffer.share())
         credit = self.messages, self.size_bytes
@@ -369,6 +386,7 @@ class Buffer:
         self.pid = ownership.pid
         self._messages: deque[Message] = deque()
         self._size_bytes = 0
+        self._freed_bytes = 0  # What `take_one` has removed since the last `_top_up`.
         self._window_bytes = min(WINDOW_BYTES, history.links.limits.credit_bytes_max)
         self._readers: list[PartitionReader] = []
         self._not_before: NotBefore = {}
@@ -400,8 +418,11 @@ class Buffer:
     def take_one(self) -> Message:
         """Remove and return the next message, and grant new flow-control credit."""
         message = self._messages.popleft()
-        self._size_bytes -= len(message.body) + MESSAGE_COST_BYTES if type(message) is Message else cost_of_messages([message])
-        self._top_up()
+        size_bytes = len(message.body) + MESSAGE_COST_BYTES if type(message) is Message else cost_of_messages([message])
+        self._size_bytes -= size_bytes
+        self._freed_bytes += size_bytes
+        if self._freed_bytes >= self._share_bytes // 64 or not self._messages:  # A look at every reader costs more than a take.
+            self._top_up()
         return message
 
     def close(self, error: TrilogueError | None = None) -> None:
@@ -424,15 +445,20 @@ class Buffer:
 
     def arrived(self, messages: list[Message], size_bytes: int) -> None:
         """Add these messages. The list is shared, and must not be changed."""
-        if self._not_before and (time_us := self._not_before.get(messages[0].session)):
-            if not (messages := [message for message in messages if message.stored_at_us >= time_us]):
+        if self._not_before:
+            if not (messages := [*filter(self._is_due, messages)]):
                 self._top_up()
                 return
-            del self._not_before[messages[0].session]
             size_bytes = cost_of_messages(messages)
         self._messages.extend(messages)
         self._size_bytes += size_bytes
         self.changed.set()
+
+    def _is_due(self, message: Message) -> bool:
+        if message.stored_at_us < self._not_before.get(message.session, 0):
+            return False
+        self._not_before.pop(message.session, None)
+        return True
 
     def begun(self, reader: PartitionReader) -> None:
         """Record that a PartitionReader has subscribed."""
@@ -457,6 +483,7 @@ class Buffer:
         return messages_max - messages, bytes_max - size_bytes
 
     def _top_up(self) -> None:
+        self._freed_bytes = 0
         free, free_bytes = self._room()
         share = self._share_messages
         share_bytes = self._share_bytes
@@ -820,6 +847,6 @@ def _checked(sessions: Sessions, after: int | None) -> dict[str, int | None]:
         wanted = {sessions: after}
     for session, begin in wanted.items():
         check_session(session)
-        if begin is not None:
+        if begin is not None and begin is not START:
             wanted[session] = check_after(begin)
     return wanted

@@ -16,17 +16,19 @@ how much more the reader accepts. New runs are sent *live*. Older runs are read 
 5. If a subscription's next page was trimmed, the subscription ends and its reader is given the session's first available seq.
 6. A source is *blocked* while its socket is full. It then gets no live runs, so its subscriptions fall behind as if they had no
    credit.
+7. Sessions may be added without their last seqs. They are then *unread*, and are read in *batches*, one at a time for each
+   subscription. A batch gives each session's last seq, and the runs of most that lack only a few. Any other needs pages.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict
-from collections.abc import Hashable, Iterable, Iterator, Sequence
-from itertools import chain
-from typing import NamedTuple
+from collections import OrderedDict, deque
+from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
+from itertools import chain, islice
+from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.format.headers import joined
-from trilogue.actors.protocol.format.records import Run, part_of, size_of
+from trilogue.actors.protocol.format.records import BODIES, RUN_FIELDS, Run, part_of, size_of
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.messages import Message, MessageWithHeaders
 
@@ -35,6 +37,9 @@ Source = Hashable
 PAGES_AT_ONCE = 4
 SHORT_PAGES_AT_ONCE = 1024
 SHORT_PAGE_MESSAGES_MAX = 128
+BATCH_SESSIONS_MIN = 64
+"""Fewer sessions are better served by pages, which the subscriptions share."""
+UNKNOWN_HEAD = -1
 MESSAGE_COST_BYTES = 128
 """The flow-control credit that a message costs in addition to its body and headers.
 
@@ -45,6 +50,13 @@ This approximates a message's overhead in memory.
 def cost_bytes(run: Run) -> int:
     """Return the flow-control credit, in bytes, that a run consumes. The SessionActor and the client both use this formula."""
     return size_of(run) + MESSAGE_COST_BYTES * len(run.bodies)
+
+
+def cost_of_runs(runs: Sequence[Sequence[Any]]) -> tuple[int, int]:
+    """Return the flow-control credit, in messages and bytes, that many runs consume. They may be plain arrays."""
+    bodies = [body for run in runs for body in run[BODIES]]
+    headers = [packed for run in runs if len(run) > RUN_FIELDS for packed in run[RUN_FIELDS]]
+    return len(bodies), sum(map(len, bodies)) + sum(map(len, headers)) + MESSAGE_COST_BYTES * len(bodies)
 
 
 def cost_of_messages(messages: Sequence[Message]) -> int:
@@ -58,7 +70,7 @@ def cost_of_messages(messages: Sequence[Message]) -> int:
 class SubscribedEvent(NamedTuple):
     """Add sessions and flow-control credit to a subscription, and create the subscription if it is new.
 
-    Each item of `sessions` is (name, seq to start after, last readable seq). The list may be empty.
+    Each item of `sessions` is (name, seq to start after, last readable seq or `UNKNOWN_HEAD`). The list may be empty.
     """
 
     source: Source
@@ -100,6 +112,23 @@ class PageTrimmedEvent(NamedTuple):
     first_available: int
 
 
+class SessionBatch(NamedTuple):
+    """What the first sessions of a `ReadBatch` had at some time after that request."""
+
+    heads: list[int]
+    reached: list[int]  # For each session, the last seq of its runs, or its `after` if it has none.
+    runs: bytes = b""  # A packed array.
+    messages: int = 0  # The credit that the runs consume.
+    size_bytes: int = 0
+
+
+class BatchReadEvent(NamedTuple):
+    """The result of `ReadBatch`."""
+
+    asked: ReadBatch
+    found: SessionBatch
+
+
 class SourceBlockedEvent(NamedTuple):
     """The send buffer of a subscriber's connection (`source`) is full."""
 
@@ -118,6 +147,15 @@ class Deliver(NamedTuple):
     source: Source
     subscriptions: list[int]
     runs: list[Run]
+
+
+class DeliverBatch(NamedTuple):
+    """Send these packed runs of many sessions, which have so many messages, to one subscription."""
+
+    source: Source
+    subscription: int
+    runs: bytes
+    messages: int
 
 
 class EndSubscriptionEffect(NamedTuple):
@@ -140,16 +178,29 @@ class ReadPage(NamedTuple):
     is_short: bool = False
 
 
+class ReadBatch(NamedTuple):
+    """Read the last seqs of these sessions, and any runs that follow their `afters` and fit the credit. The caller may skip the
+    read once `PartitionSubscriptions.awaits_batch` is false."""
+
+    source: Source
+    subscription: int
+    sessions: list[str]
+    afters: list[int]
+    messages: int
+    size_bytes: int
+
+
 Event = (
     SubscribedEvent
     | CreditEvent
     | RunsCommittedEvent
     | PageReadEvent
     | PageTrimmedEvent
+    | BatchReadEvent
     | SourceBlockedEvent
     | SourceUnblockedEvent
 )
-Effect = Deliver | EndSubscriptionEffect | ReadPage
+Effect = Deliver | DeliverBatch | EndSubscriptionEffect | ReadPage | ReadBatch
 
 
 class _SubscriptionPosition:
@@ -163,13 +214,26 @@ class _SubscriptionPosition:
         self.at = after  # the last seq that was sent
         self.head = head  # while it lags: the session's last seq, as far as it is known
         self.is_short = False  # whether the page being read is short
-        self.waits = False  # True while a page read for this position is in flight or queued.
+        self.waits = False  # True while a read for this position is in flight or queued.
         self.over = False
         self.reserved_messages = self.reserved_bytes = 0  # the credit reserved for the page being read
 
 
 class _Subscription:
-    __slots__ = ("behind", "bytes_each", "messages", "number", "pages", "positions", "short_pages", "size_bytes", "source")
+    __slots__ = (
+        "batch",
+        "batch_sessions_max",
+        "behind",
+        "bytes_each",
+        "messages",
+        "number",
+        "pages",
+        "positions",
+        "short_pages",
+        "size_bytes",
+        "source",
+        "unread",
+    )
 
     def __init__(self, source: Source, number: int) -> None:
         self.source = source
@@ -180,6 +244,9 @@ class _Subscription:
         self.positions: dict[str, _SubscriptionPosition] = {}
         # The sessions that need a page, in FIFO order. A plain dict would search past all removed entries for its first.
         self.behind = OrderedDict[str, _SubscriptionPosition]()
+        self.unread: deque[_SubscriptionPosition] | None = None  # The batch in flight has the first of them.
+        self.batch: ReadBatch | None = None
+        self.batch_sessions_max = 1 << 32
 
 
 class PartitionSubscriptions:
@@ -200,11 +267,12 @@ class PartitionSubscriptions:
         """Return the number of (subscription, session) pairs of the connection `source`, or of all connections if None."""
         return self._counts.get(source, 0) if source is not None else sum(self._counts.values())
 
-    def behind(self) -> Iterator[tuple[str, int]]:
-        """Yield (session, last seq sent) for each session in which a subscription is lagging."""
-        waiting = (one.behind.values() for own in self._all.values() for one in own.values())
+    def behind(self) -> Iterator[tuple[str, int, bool]]:
+        """Yield (session, last seq sent, whether it surely lags) for each session in which a subscription waits for a read."""
+        subscriptions = [one for own in self._all.values() for one in own.values()]
+        waiting = chain((one.behind.values() for one in subscriptions), (one.unread or () for one in subscriptions))
         return (
-            (position.session, position.at)
+            (position.session, position.at, position.head != UNKNOWN_HEAD)
             for positions in chain(self._pages.values(), waiting)
             for position in positions
             if not position.over
@@ -214,10 +282,10 @@ class PartitionSubscriptions:
         """Return whether the connection `source` has a subscription with this number."""
         return number in self._all.get(source, ())
 
-    def is_in(self, source: Source, number: int, session: str) -> bool:
-        """Return whether the given subscription follows the session."""
+    def sessions_of(self, source: Source, number: int) -> Collection[str]:
+        """Return the sessions that the given subscription follows."""
         subscription = self._all.get(source, {}).get(number)
-        return subscription is not None and session in subscription.positions
+        return subscription.positions if subscription is not None else ()
 
     def follows(self, session: str) -> bool:
         """Return whether any subscription follows the session."""
@@ -235,6 +303,11 @@ class PartitionSubscriptions:
         """Return whether any subscription still waits for the page of `session` after seq `after`."""
         return any(not position.over for position in self._pages.get((session, after), ()))
 
+    def awaits_batch(self, batch: ReadBatch) -> bool:
+        """Return whether the subscription that has requested the batch still waits for it."""
+        subscription = self._all.get(batch.source, {}).get(batch.subscription)
+        return subscription is not None and subscription.batch is batch
+
     def handle(self, event: Event) -> list[Effect]:
         """Process one event and return the resulting effects."""
         match event:
@@ -244,6 +317,8 @@ class PartitionSubscriptions:
                 return self._on_page(event)
             case PageTrimmedEvent(session, after, first_available):
                 return self._on_gone(session, after, first_available)
+            case BatchReadEvent(batch):
+                return self._on_batch(event) if self.awaits_batch(batch) else []
             case CreditEvent(source, number, messages, size_bytes):
                 subscription = self._all.get(source, {}).get(number)
                 if subscription is None:
@@ -265,12 +340,17 @@ class PartitionSubscriptions:
         numbers = list(own) if number is None else [number] if number in own else []
         for subscription in [own.pop(number) for number in numbers]:
             self._counts[source] -= len(subscription.positions)
+            key = source, subscription.number
             for session, position in subscription.positions.items():
                 position.over = True
                 of_session = self._by_session[session]
-                del of_session[(source, subscription.number)]
+                del of_session[key]
                 if not of_session:
                     del self._by_session[session]
+            # The positions refer back to their subscription, so they would stay in memory until a full garbage collection.
+            subscription.positions.clear()
+            subscription.behind.clear()
+            subscription.unread = None
         if not own:
             self._all.pop(source, None)
             self._counts.pop(source, None)
@@ -292,12 +372,20 @@ class PartitionSubscriptions:
             subscription = own[number] = _Subscription(source, number)
             self.empty = False
         self._add_credit(subscription, event.messages, event.size_bytes)
+        key, positions, by_session, unread = (source, number), subscription.positions, self._by_session, []
+        count = len(positions) + len(event.sessions)
         for session, after, head in event.sessions:
-            require(session not in subscription.positions, "a session is followed once by a subscription")
-            position = subscription.positions[session] = _SubscriptionPosition(subscription, session, after, head)
-            self._by_session.setdefault(session, {})[(source, number)] = position
-            if after < head:
+            position = positions[session] = _SubscriptionPosition(subscription, session, after, head)
+            by_session.setdefault(session, {})[key] = position
+            if head == UNKNOWN_HEAD:
+                position.waits = True
+                unread.append(position)
+            elif after < head:
                 self._fall_behind(position)
+        require(len(positions) == count, "a session is followed once by a subscription")
+        if unread:
+            subscription.unread = subscription.unread or deque()
+            subscription.unread += unread
         self._counts[source] = self._counts.get(source, 0) + len(event.sessions)
         return self._request_pages([subscription])
 
@@ -344,6 +432,8 @@ class PartitionSubscriptions:
         for subscription in subscriptions:
             if subscription.source in self._blocked:
                 continue
+            if subscription.unread and not subscription.batch and subscription.messages > 0 and subscription.size_bytes > 0:
+                effects.append(self._request_batch(subscription, subscription.unread))
             behind = subscription.behind
             while behind and subscription.messages > 0 and subscription.size_bytes > 0:
                 session, position = next(iter(behind.items()))
@@ -371,6 +461,40 @@ class PartitionSubscriptions:
                 else:
                     waiting.append(position)
         return effects
+
+    def _request_batch(self, subscription: _Subscription, unread: deque[_SubscriptionPosition]) -> ReadBatch:
+        # Half of the credit stays free for the sessions that the earlier batches have read.
+        messages = min((subscription.messages + 1) // 2, self._page_messages_max)
+        size_bytes = min((subscription.size_bytes + 1) // 2, self._page_bytes_max)
+        subscription.messages -= messages
+        subscription.size_bytes -= size_bytes
+        some = [*islice(unread, min(subscription.batch_sessions_max, max(messages, BATCH_SESSIONS_MIN)))]
+        sessions, afters = [one.session for one in some], [one.at for one in some]
+        subscription.batch = ReadBatch(subscription.source, subscription.number, sessions, afters, messages, size_bytes)
+        return subscription.batch
+
+    def _on_batch(self, event: BatchReadEvent) -> list[Effect]:
+        batch, (heads, reached, runs, messages, size_bytes) = event
+        subscription = self._all[batch.source][batch.subscription]
+        fits = len(heads) <= len(batch.sessions) and messages <= batch.messages and size_bytes <= batch.size_bytes
+        require(fits, "a batch stays within its request")
+        subscription.messages += batch.messages - messages
+        subscription.size_bytes += batch.size_bytes - size_bytes
+        subscription.batch = None
+        subscription.batch_sessions_max = max(2 * len(heads), BATCH_SESSIONS_MIN)
+        require(sum(reached) == sum(batch.afters[: len(heads)]) + messages, "a batch of history leaves a hole")
+        unread = subscription.unread or deque()
+        for head, at in zip(heads, reached, strict=True):
+            position = unread.popleft()
+            position.at = at
+            if head > position.head:  # Otherwise a commit since the request has set it.
+                position.head = head
+            if position.at < position.head:
+                self._fall_behind(position)
+            else:
+                position.waits = False
+        effects: list[Effect] = [DeliverBatch(batch.source, batch.subscription, runs, messages)] if messages else []
+        return effects + self._request_pages([subscription])
 
     def _on_page(self, event: PageReadEvent) -> list[Effect]:
         at = event.after

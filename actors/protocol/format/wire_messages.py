@@ -71,6 +71,9 @@ class MessageType(IntEnum):
     REFUSED = 14
     # [[subscription …], [Run …]]: committed runs of one session, in seq order, for all these subscriptions of the connection
     DELIVER = 15
+    # [subscription, packed [Run …]]: committed runs of many sessions. Those of one session are adjacent, and in seq order.
+    # Since version 16
+    DELIVER_BATCH = 197
     # [subscription, code, text]: the subscription has ended. If the code is TRIMMED, two more items follow: the trimmed
     # session, and its first available seq
     ENDED = 16
@@ -315,6 +318,9 @@ class MessageType(IntEnum):
     RUNS = 53
     # [id, partition, upto, [[session, after, limit, bytes] …]] -> [the response to RUNS …], for as many items as fit
     PAGES = 141
+    # [id, partition, upto, [session …], [after …], messages, bytes] -> `SessionBatch` as an array, for as many sessions as
+    # fit this credit (``fan_out``). Since version 16
+    CATCH_UP = 198
     # [id, partition, upto, session, sender_id, first_n, last_n] -> [Run, Skip, Alias or TrimmedRun …] sorted by n. The list
     # ends early once the total body size reaches `history_bytes_max`
     RECALL = 54
@@ -463,6 +469,8 @@ SERVED_SINCE: Final = dict.fromkeys(
 """The first wire version whose stores serve each of these requests."""
 SUBSCRIBED_TOTAL_SINCE: Final = 16
 """The first wire version whose SUBSCRIBE may announce the sessions of further requests."""
+BATCHES_SINCE: Final = 16
+"""The first wire version with CATCH_UP and DELIVER_BATCH."""
 STALLED_SINCE: Final = 16
 """The first wire version whose clients take STALLED."""
 

@@ -49,11 +49,11 @@ async def test_an_awaited_bulk_post_does_not_wait_for_a_trickle_of_posts():
 @in_system
 async def test_a_subscription_to_many_short_sessions_reads_their_pages_together(system):
     sessions, asked = [f"room-{k}" for k in range(600)], Counter()
-    await system.client.post_many([(name, b"%d" % seq) for seq in (1, 2) for name in sessions])
+    await system.client.post_many([(name, b"%d" % seq) for name in sessions for seq in (0, 1, 2)])
     reading = StoreReader.reading
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(StoreReader, "reading", lambda store, kind, *rest: asked.update([kind]) or reading(store, kind, *rest))
-        async with system.client.subscribe(dict.fromkeys(sessions, 0)) as reader:
+        async with system.client.subscribe(dict.fromkeys(sessions, 1)) as reader:  # No batch serves a part of a run.
             got = [await anext(reader) for _ in range(1200)]
     assert sorted(got, key=lambda one: one.session) == sorted(got, key=lambda one: (one.session, one.seq))
     assert {(one.session, one.body) for one in got} == {(name, body) for name in sessions for body in (b"1", b"2")}

@@ -335,11 +335,7 @@ def test_sessions_can_be_added_to_an_existing_subscription() -> None:
     readers = Readers()
     readers.subscribe(1, 0, 10, sessions=("s",))
     readers.subscribe(1, 0, 0, size_bytes=0, sessions=("t", "u"))
-    assert (readers.machine.count("c"), readers.machine.is_in("c", 1, "u"), readers.machine.is_in("c", 1, "v")) == (
-        3,
-        True,
-        False,
-    )
+    assert (readers.machine.count("c"), [*readers.machine.sessions_of("c", 1)]) == (3, ["s", "t", "u"])
     readers.commit(1, session="u")
     readers.machine.forget("c", 1)
     readers.commit(1, session="t")

@@ -65,7 +65,7 @@ class PatternSubscription:
     """The messages of all sessions that match a pattern: an async iterator and a context manager. See `Client.follow`.
 
     A cancelled wait consumes no message. After `HistoryTrimmed`, the iteration can continue after the removed messages. Any
-    other error ends the subscription, and a new one can resume from `cursor`.
+    other error ends the subscription, and a new one can continue from `cursor`.
     """
 
     def __init__(
@@ -114,7 +114,7 @@ class PatternSubscription:
 
     @property
     def cursor(self) -> str:
-        """A short text from which `Client.follow` resumes, exactly after the last message that this subscription returned.
+        """A short text from which `Client.follow` continues, exactly after the last message that this subscription returned.
 
         Raises `UsageError` if the subscription starts from "now" or from a time, and has not been entered or read yet.
         """

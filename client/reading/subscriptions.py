@@ -589,7 +589,7 @@ class Subscription:
         return (await self._filled()).take(plain_number(messages_max))
 
     def confirm(self, message: Message | HistoryTrimmed) -> asyncio.Future[None]:
-        """Mark this message and all earlier messages of its session as handled, so that the cursor resumes after it.
+        """Mark this message and all earlier messages of its session as handled, so that the cursor continues after it.
 
         Pass a `HistoryTrimmed` to mark all trimmed messages as handled. The write starts immediately. Once the returned future
         is done, the cursor is on disk and the message is never redelivered under that cursor, even after a crash. Unconfirmed

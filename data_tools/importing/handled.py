@@ -16,15 +16,15 @@ from trilogue.data_tools.importing.staging import StagedMessage, StagedSession, 
 ACTORS_CACHED_MAX: Final = 4096
 _HANDLER: Final = re.compile(r"@[A-Za-z0-9][A-Za-z0-9_.-]*/(.+)")
 WITHOUT_STATES: Final = (
-    "the input has no states for these actors. Workers pause each one until `trilogue handlers resume GROUP --all`, which "
+    "the input has no states for these actors. Workers pause each one until `trilogue handlers unpause APP --all`, which "
     "runs its imported calls again to build its state: without their sends, but with their steps and schedules. The actors' "
     "sessions"
 )
-_INCOMPLETE: Final = "some calls of these actors are missing or erased, so resuming them may build wrong states"
-_AWAITING: Final = "these actors have awaited other actors, so resuming them stops before it makes those calls a second time"
-_SCHEDULED: Final = "these actors have schedules, so resuming them may repeat scheduled calls that have already run"
+_INCOMPLETE: Final = "some calls of these actors are missing or erased, so unpausing them may build wrong states"
+_AWAITING: Final = "these actors have awaited other actors, so unpausing them stops before it makes those calls a second time"
+_SCHEDULED: Final = "these actors have schedules, so unpausing them may repeat scheduled calls that have already run"
 _SENT: Final = (
-    "the input has messages that handlers have sent. A group sends them again if it handles the imported messages that caused "
+    "the input has messages that handlers have sent. An app sends them again if it handles the imported messages that caused "
     'them, so start it after the import with begin="now". The handled sessions'
 )
 

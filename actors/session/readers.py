@@ -143,7 +143,7 @@ class Readers:
                 raise UnknownShape
 
     def signal(self, connection: Connection, request: int, arguments: list[Any]) -> None:
-        """Serve SIGNAL (rule 5)."""
+        """Serve SIGNAL."""
         match arguments:
             case [str(session), str(sender), bytes(value)] if len(value) <= SIGNAL_BYTES_MAX:
                 self._partition.check_session(session)
@@ -366,7 +366,7 @@ class Readers:
         return SessionBatch(heads, afters[: len(heads)])
 
     async def _read_short_pages(self) -> None:
-        """Read the queue of rule 6 until it is empty."""
+        """Read the queue of short pages until it is empty."""
         queue = self._short_pages
         count = most = min(SHORT_PAGES_PER_READ_MAX, self._limits.subscribe_sessions_max)
         while queue:
@@ -404,7 +404,7 @@ class Readers:
         return [*map(msgpack.unpackb, hit.runs)] if hit else None
 
     async def _deliver(self, pages: list[ReadPage], found: list[Page]) -> None:
-        """Deliver what was read for these pages, once their sessions' last seqs are known again (rule 1)."""
+        """Deliver what was read for these pages, once their sessions' last seqs are known again."""
 
         def loaded(heads: list[int]) -> None:
             for (session, after, *_), raw, head in zip(pages, found, heads, strict=True):

@@ -107,7 +107,7 @@ class SharedCursor(NamedTuple):
 
     @property
     def text(self) -> str:
-        """The cursor as a text (rule 4)."""
+        """The cursor as a text."""
         pieces = []
         for slots, start, partitions in self.pieces:
             if isinstance(start, SavedPosition):

@@ -153,7 +153,7 @@ def _map_of(entries: pa.StructArray, key: _Convert, item: _Convert) -> Any:
 
 
 def as_column(value: Any) -> Any:
-    """Mark a map that is a whole column of a file (``old_json``, rule 1)."""
+    """Mark a map that is a whole column of a file (``old_json``)."""
     if isinstance(value, list):
         return value if any(isinstance(name, dict | list) for name, _ in value) else RepeatedKeys(value)
     return value if value is None else dict(value)

@@ -162,7 +162,7 @@ class Columns:
         return found
 
     def named_in(self, outer: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the columns of a wrapper or a folder that hold the session or the sender (rule 5)."""
+        """Return the columns of a wrapper or a folder that hold the session or the sender."""
         outer = {**outer, **{f"../{name}": value for name, value in outer.items()}}
         found = self._match(tuple(outer))
         return {found[field].column: outer[found[field].column] for field in self._shared if field in found}

@@ -90,7 +90,7 @@ def _find_header(top: list[str], reading: Reading) -> _Header:
 
 
 def _only_dialect(file: IO[str], header: _Header, reading: Reading) -> str:
-    """Apply rule 2. If no dialect fits, return the usual one, whose errors then name the bad rows."""
+    """Return the dialect; all that fit must give the same rows. If none fits, the usual one then names the bad rows."""
 
     def has(text: str) -> bool:
         return any(text in line for line in _again(file))

@@ -137,7 +137,7 @@ def _check(dataset: Any, fields: Fields, kept: Kept) -> None:
 
 
 def facts_of(table: pa.Table, fields: Fields, kept: Kept) -> pa.Table:
-    """Return a block's columns and the kinds of its order, or else its first error (rule 3)."""
+    """Return a block's columns and the kinds of its order, or else its first error."""
     facts = [("column", name) for name in table.column_names]
     try:
         facts += {("kind", row.order_kind) for row in rows_of(table, fields, kept)} if table.num_rows else ()

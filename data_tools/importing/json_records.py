@@ -126,12 +126,12 @@ class _Reader:
         return ((element, own_text, outer) for element, own_text in elements)
 
     def _exact_fields(self, names: tuple[str, ...]) -> list[tuple[str, FieldLocation]]:
-        """Return the fields of rule 2 among these columns."""
+        """Return the fields among these columns that keep their exact JSON text."""
         columns = self._reading.columns
         return [one for one in columns.layout(names).places.items() if one[0] in ("body", "headers", *columns.kept)]
 
     def _record(self, value: Any, text: str, outer: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a parsed object as a record, with values from its `text` (rule 2) and its wrapper. Raises `ValueError`."""
+        """Return a parsed object as a record, with values from its `text` and its wrapper. Raises `ValueError`."""
         if not isinstance(value, dict):
             raise ValueError("it is not a JSON object")
         record = self._reading.completed(value, outer) if outer or self._reading.partition else value

@@ -1,6 +1,6 @@
 """The *markers* by which an import recognizes its earlier runs. The log keeps them permanently, as sender ids.
 
-Each placement has a marker, which for rows is derived from fingerprints (``staging``, rule 3). Markers must never change.
+Each placement has a marker, which for rows is derived from fingerprints (``staging``). Markers must never change.
 """
 
 from __future__ import annotations

@@ -179,7 +179,7 @@ class MoveRound:
     # ------------------------------------------------------------------ checking
 
     async def _check_target(self, found: list[MoveState]) -> None:
-        """Raise `ImportConflict` unless the system may take this round (rule 1)."""
+        """Raise `ImportConflict` unless the system may take this round."""
         for state in set(found) - {NO_MOVE}:
             if problem := self._mismatch(state):
                 raise ImportConflict(f"{problem}. Nothing was stored")

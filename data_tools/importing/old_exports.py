@@ -18,7 +18,7 @@ def is_whole(manifest: ExportManifest) -> bool:
 
 
 def identity_of(manifest: ExportManifest) -> str:
-    """Return the id by which the target of a move recognizes the export (rule 1)."""
+    """Return the id by which the target of a move recognizes the export."""
     return manifest.export_id or manifest.run_id
 
 

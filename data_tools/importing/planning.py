@@ -84,7 +84,7 @@ class Planner:
         return plan
 
     async def _plan_rows(self, session: StagedSession, found: MutationResult) -> SessionPlan:
-        """Apply rules 1 to 4."""
+        """Decide where the session's rows begin: after what is stored or deleted. Other stored messages are a conflict."""
         name, first_seq, last_seq = session.name, session.first_seq, session.last_seq
         head, deleted = found.head, found.properties.after
         was_completed = found.outcome == MutationOutcome.DONE

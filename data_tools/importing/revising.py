@@ -39,7 +39,7 @@ class Reviser:
         self.edited = 0
 
     async def delete(self, described: ExportedSession) -> None:
-        """Apply rule 1."""
+        """Repeat the session's deletion, because the rows after it belong to the session's next life."""
         if described.properties.was_deleted and not self._copier.has_deleted_calls(described):
             origin = Origin(described.properties._replace(closed=False), [])
             await self._place(described.name, await self._requests.look(described.name), described.properties.after, origin)

@@ -109,7 +109,7 @@ class StateImport:
                 self._findings.warn(f"{group} had running workers during the export, so what they have done since is missing")
 
     async def hold(self, on_step: Callable[[], object]) -> None:
-        """Apply rules 2, 3 and 5."""
+        """Create the missing apps, and give each state its hold and its entries in lists such as the alarms."""
         for group in self._entries:
             await self._in_all_partitions(group, partial(_create_group, self._states.groups.get(group, ExportedGroup())))
             changing = self._changing[group].values()
@@ -154,7 +154,7 @@ class StateImport:
             self._entries[entry.group][entry.session] = entry._replace(pause=pause)
 
     async def _plan_page(self, access: PartitionAccess, names: GroupSessionNames, page: Sequence[StateEntry]) -> None:
-        """Apply rule 1."""
+        """Plan a page of states. A commit records where it came from, so a repeated import recognizes it."""
         newest = await access.newest([names.commits(entry.session) for entry in page])
         for entry, (_, body) in zip(page, newest, strict=True):
             if _is_placed(entry, body):

@@ -381,6 +381,7 @@ def test_only_a_failed_call_with_work_is_reported_when_it_expires(system):
 def test_a_tripwire_after_a_model_call_ends_the_call(system):
     agents = pytest.importorskip("agents")
     scripts = pytest.importorskip("agents.testing")
+    agents.set_tracing_disabled(True)  # Its exporter would outlive the test, and might upload the trace.
     blocks = agents.output_guardrail(lambda *_: agents.GuardrailFunctionOutput(None, tripwire_triggered=True))
     agent = agents.Agent("desk", model=scripts.ScriptedModel([[scripts.assistant_message("x")]]), output_guardrails=[blocks])
     ENDINGS["tripwire"] = lambda ctx: run_agent(ctx, agent, "the code?")

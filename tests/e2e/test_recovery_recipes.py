@@ -49,12 +49,11 @@ class Operator:
         return done.stdout
 
     def history(self, session):
-        """Read from the default system, which must never become the copy."""
-        rows = map(json.loads, self.run(f"trilogue tail {session} --json").splitlines())
+        rows = map(json.loads, self.run(f'trilogue tail {session} --json --data "$DATA"').splitlines())
         return [(row["seq"], row["text"]) for row in rows]
 
     def balance(self, account):
-        return json.loads(self.run(f"trilogue state Account {account}"))["balance"]
+        return json.loads(self.run(f'trilogue state Account/{account} --data "$DATA"'))["balance"]
 
 
 @pytest.fixture

@@ -22,7 +22,8 @@
     restricted token sees none of these.
 12. Each run replaces the states of actors and handlers (``states``). A run with a restricted token leaves none.
 13. The last round of a move first closes the system (``closing``). Only the survey of that run lets an import open its target.
-14. After a whole run, the next one looks only at the sessions that have changed (``changes``).
+14. After a whole run, the next one looks only at the sessions that have changed (``changes``). If a partition has none, its
+    seq ranges are not even read.
 """
 
 from __future__ import annotations
@@ -425,6 +426,8 @@ class _PartitionExport:
         layout, changed = self._checks.layout, None
         if selector.scope.is_everything and self._is_unrestricted:
             changed = await changed_in(self._tables, layout, self._work.manifest, self._partition)
+        if changed == [] and self._work.manifest.mark_of(self._partition) != NO_MARK and await self._has_all_ranges():
+            return
         if self._files:
             self._forget_unmarked_frames()
             await self._delete(changed)
@@ -470,6 +473,9 @@ class _PartitionExport:
         except (FileNotFoundError, pa.ArrowInvalid) as error:
             text = f"{self._target.name} has lost its metadata for partition {self._partition}"
             raise TrilogueError(f"{text}: {error}; export into another directory") from None
+
+    async def _has_all_ranges(self) -> bool:
+        return await asyncio.to_thread(lambda: {file.ranges for file in self._files} <= {*self._target.files()})
 
     def _all_ranges(self, only: list[SessionBounds] | None = None) -> pa.Table:
         ranges = pa.concat_tables([RANGES.empty_table(), *map(self._ranges, self._files)])

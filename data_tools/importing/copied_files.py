@@ -21,8 +21,9 @@ class CopiedFiles(NamedTuple):
 
     files: int = 0  # So many of the manifest's first data files.
     data_digest: int = 0
-    sessions_digest: int = 0
+    sessions_digest: int = 0  # 0 if some edits were left for a later round.
     keys_digest: int = 0  # 0 if some keys were left for a later round.
+    sessions: int = 0  # How many sessions the manifest's data files had.
 
     @classmethod
     def of(cls, manifest: ExportManifest, files: int, *, has_keys: bool = True) -> CopiedFiles:
@@ -37,6 +38,7 @@ class Present(NamedTuple):
     files: int = 0
     has_sessions: bool = False
     has_keys: bool = False
+    sessions: int | None = None  # How many the data files have, if neither those nor the descriptions have changed.
 
 
 def copied_in(states: list[MoveState]) -> tuple[int, ...]:
@@ -52,7 +54,9 @@ def present_of(manifest: ExportManifest, states: list[MoveState]) -> Present:
     now = CopiedFiles.of(manifest, before.files)
     if now.data_digest != before.data_digest:
         return Present()
-    return Present(before.files, now.sessions_digest == before.sessions_digest, now.keys_digest == before.keys_digest)
+    has_sessions = now.sessions_digest == before.sessions_digest
+    sessions = before.sessions if has_sessions and before.files == len(manifest.files) else None
+    return Present(before.files, has_sessions, now.keys_digest == before.keys_digest, sessions)
 
 
 def _digest(paths: Iterable[str]) -> int:

@@ -1,7 +1,7 @@
 """Copies the rows of an export into the target of a move, with their stored times and keys (``sequencing.copies``). Rules:
 
 1. The target's last seqs say what it lacks. A data file is read only if it has such rows, or the body of a missing edit. Those
-   seqs are not even looked up for a file that an earlier round has copied whole.
+   seqs are not even looked up for a file that an earlier round has copied whole. If that holds for all files, none is read.
 2. Stored times never decrease within a log, so each partition gets its rows in the order of those times. A round before the
    last leaves out the rows that were stored while it was exported, because other partitions may have older ones to come.
 3. The rows wait in a temporary SQLite file, so that memory stays bounded.
@@ -107,7 +107,7 @@ class Copier:
     @property
     def copied(self) -> CopiedFiles:
         """What the target has whole once `store` has returned, unless sessions are excluded."""
-        return CopiedFiles.of(self._manifest, self._whole_files, has_keys=self._has_all_keys)
+        return CopiedFiles.of(self._manifest, self._whole_files, has_keys=self._has_all_keys)._replace(sessions=self.sessions)
 
     def close(self) -> None:
         """Remove the temporary file."""
@@ -138,6 +138,10 @@ class Copier:
 
     async def read(self, before_us: int | None, present: Present, on_step: Callable[[], object]) -> None:
         """Find the missing rows that were stored before this time. Raises `InvalidImport` or `ImportConflict`."""
+        if present.sessions is not None and present.has_keys and not self._descriptions.has_edits:
+            self.files_read, self.sessions = present.files, present.sessions
+            self.present = sum(file.rows for file in self._manifest.files)
+            return
         before_us = before_us or TIME_END_US
         edited = pa.array(self._descriptions.edited() if present.files else [], pa.string())
         names: list[pa.Array] = []
@@ -261,7 +265,12 @@ class Copier:
 
     async def store(self, on_step: Callable[[], object]) -> None:
         """Store the rows that `read` has found."""
-        await for_each(iter(range(self._layout.partitions)), partial(self._store_partition, on_step), PARTITIONS_AT_ONCE)
+        if self._has_rows:
+            await for_each(iter(range(self._layout.partitions)), partial(self._store_partition, on_step), PARTITIONS_AT_ONCE)
+
+    @property
+    def _has_rows(self) -> bool:
+        return self._database.execute("SELECT 1 FROM rows").fetchone() is not None
 
     async def _store_partition(self, on_step: Callable[[], object], partition: int) -> None:
         query = """

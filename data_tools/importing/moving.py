@@ -125,9 +125,10 @@ class MoveRound:
         states = StateImport(client, self._target, manifest, findings, self._is_wanted, lambda one: bool(descriptions.of(one)))
 
         meter.begin("reading", *share(lambda: copier.files_read, len(manifest.files), "file"))
-        descriptions.read(self._target, manifest, self._is_wanted)
-        await self._drop_present_edits(descriptions)
         present = present_of(manifest, found) if self._is_complete else Present()
+        if self.is_last or present.sessions is None or not present.has_keys:  # Otherwise an earlier round has applied them all.
+            descriptions.read(self._target, manifest, self._is_wanted)
+            await self._drop_present_edits(descriptions)
         await copier.read(None if self.is_last else self._round.began_us, present, meter.tick)
         await grants.check()
         await states.read()
@@ -157,7 +158,8 @@ class MoveRound:
             await self._drop_present_edits(descriptions)
             await for_each(filter(is_due, descriptions.sessions()), reviser.revise, SESSIONS_AT_ONCE)
             if self._is_complete:
-                await self._set(self._receiving._replace(copied=copier.copied))
+                copied = copier.copied._replace(sessions_digest=0) if reviser.has_waiting_edits else copier.copied
+                await self._set(self._receiving._replace(copied=copied))
         if not dry_run and is_finishing:
             await self._set(self._finishing)
             await self._finish(grants, states, retention)

@@ -37,6 +37,7 @@ class Reviser:
         self._findings = findings
         self._is_last = is_last
         self.edited = 0
+        self.has_waiting_edits = False
 
     async def delete(self, described: ExportedSession) -> None:
         """Repeat the session's deletion, because the rows after it belong to the session's next life."""
@@ -83,6 +84,7 @@ class Reviser:
                 marker, n = markers.edited(edit.seq, edit.body_crc), number_of(min(edit.revision, EPOCH_MAX), 0)
                 await self._requests.replace(name, edit.seq, body, edit.form, marker, n)
             else:
+                self.has_waiting_edits = True
                 if self._is_last:
                     self._findings.warn(_OUTDATED_ROW, session=name)
                 continue

@@ -62,6 +62,33 @@ def test_a_round_looks_up_only_the_changed_sessions(old, new, move, monkeypatch)
     assert (report.stored, report.already_present, report.sessions) == (1, 119, 40)
 
 
+def test_a_round_without_changes_reads_nothing_about_each_session(old, new, move, monkeypatch):
+    old.client.replace("room-1", 2, b"edited")
+    first = move()
+    for reader in ("export.exporting.read_ranges", "importing.copying.read_ranges", "importing.descriptions.read_session_page"):
+        monkeypatch.setattr(f"trilogue.data_tools.{reader}", lambda *_: pytest.fail("a file was read"))
+    monkeypatch.setattr(PartitionIndex, "edits", lambda *_: pytest.fail("the edits were listed"))
+    for _ in range(2):
+        report = move()
+        assert (report.stored, report.already_present, report.sessions) == (0, first.stored, 40)
+    monkeypatch.undo()
+    old.client.delete("room-4")
+    assert [move().sessions, move().sessions, move(last=True).sessions] == [39, 39, 39]
+    assert contents(new) == contents(old)
+
+
+def test_an_edit_that_is_newer_than_its_row_arrives_with_the_next_round(old, new, move, monkeypatch):
+    async def edit_before(*arguments, take=exporting.take_survey):
+        await asyncio.to_thread(old.client.replace, "room-1", 2, b"edited")
+        return await take(*arguments)
+
+    monkeypatch.setattr(exporting, "take_survey", edit_before)
+    move()
+    monkeypatch.undo()
+    assert move().edited == 1
+    assert contents(new) == contents(old)
+
+
 def test_each_kind_of_change_arrives_with_the_next_round(old, new, move):
     move()
     for change in (

@@ -211,7 +211,7 @@ class Client:
             deadline_s = check_deadline(deadline_s)
         if key is not None:
             check_key(key)
-        future: asyncio.Future[Ack] = self._loop.create_future()
+        future: asyncio.Future[Ack] = asyncio.Future()  # The client's loop is running, and `create_future` is slower.
         content = body if headers is None else with_headers(body, headers)
         if tracer.spans is None:
             queue = self._outbox.enqueue(session, content, sender, future, time_ns() // 1000, key)
@@ -244,7 +244,7 @@ class Client:
             deadline_s = check_deadline(deadline_s)
         if key is not None:
             check_key(key)
-        future: asyncio.Future[Ack] = self._loop.create_future()
+        future: asyncio.Future[Ack] = asyncio.Future()
         content = body if headers is None else with_headers(body, headers)
         if tracer.spans is None:
             queue = self._outbox.enqueue(session, content, sender, future, time_ns() // 1000, key, True)

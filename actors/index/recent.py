@@ -57,7 +57,7 @@ from trilogue.actors.protocol.timing.log_clock import Times
 TRIM_BYTES = 200
 EDIT_BYTES = 400  # A session's properties are counted at this size too.
 
-BULK_RECORDS_MIN = 128
+BULK_RECORDS_MIN = 320
 """From this many records on, the fixed cost of columns is less than what they save."""
 BULK_KEYED_BYTES_MIN = 64 << 10
 """Fewer runs are enough if they have keys and this size, because they probably have many messages."""

@@ -87,6 +87,9 @@ from trilogue.client.outbox.submit_pacing import EXTENDED_MESSAGES_MIN, PIPELINE
 Submission = tuple[list[list[Any]], list[list[Any]]]
 """The runs for SUBMIT, and the numbers for GIVE_UP."""
 
+TURN_RUNS_MIN = 64
+"""Queues with changing senders share a submission evenly, down to this many messages each. With longer turns, a program that
+waits for its oldest posts would get no ack for them until nearly all others were acked too, and would stop posting meanwhile."""
 STALLED_S = 0.25
 RESUBMITTED_RUNS_PER_S = 64
 RESUBMITTED_BYTES_PER_S = 1024 * 1024
@@ -377,7 +380,8 @@ class PartitionFlow:
             if end - first > limits.run_messages_max:
                 end = first + limits.run_messages_max
             if not (is_one_run := queue.is_one_run(first, end)):  # Count each message as a run.
-                end = min(end, first + limits.turn_runs_max - len(runs))
+                runs_max = limits.turn_runs_max
+                end = first + min(end - first, runs_max - len(runs), max(TURN_RUNS_MIN, runs_max // (len(self.waiting) + 1)))
                 overheads = map(_overhead_of, queue.column(NUMBERING, first, end))
                 messages, used = fit(map(add, queue.column(SIZE, first, end), overheads), bytes_left)
                 end = first + messages
@@ -386,7 +390,7 @@ class PartitionFlow:
                 messages, size = fit(queue.column(SIZE, first, end), bytes_left)
                 end = first + messages
         before = len(runs)
-        add_runs(runs, fields, first, end, is_one_run)
+        add_runs(runs, fields, first, end, is_one_run, self._outbox.has_extras)
         self._mark_sent(queue, end, size, now)
         if end - first > self._limits.keyed_run_messages_max:
             runs[before:] = with_short_keyed_runs(runs[before:], self._limits.keyed_run_messages_max)
@@ -410,7 +414,7 @@ class PartitionFlow:
             return None
         queue.saved = 1
         runs: list[list[Any]] = []
-        add_runs(runs, queue.fields, 0, 1, True)
+        add_runs(runs, queue.fields, 0, 1, True, self._outbox.has_extras)
         self._mark_sent(queue, 1, queue.fields[SIZE], now)
         return runs if self.has_predecessors else [*map(without_predecessor, runs)]
 

@@ -25,8 +25,11 @@ MIXED_RUN_LENGTH_MAX: Final = 3
 """A mixed run is stored as a record for each message, so it pays only if the senders change this often."""
 
 
-def add_runs(runs: list[list[Any]], fields: Fields, first: int, end: int, is_one_run: bool) -> None:
-    """Append the runs of the messages from index `first` to `end`, and record that their numbers are submitted."""
+def add_runs(runs: list[list[Any]], fields: Fields, first: int, end: int, is_one_run: bool, has_extras: bool = True) -> None:
+    """Append the runs of the messages from index `first` to `end`, and record that their numbers are submitted.
+
+    `has_extras` may be False if no message has a key or headers.
+    """
     start, stop = first * WIDTH, end * WIDTH
     numbering = fields[start + NUMBERING]
     session = numbering.session
@@ -36,12 +39,13 @@ def add_runs(runs: list[list[Any]], fields: Fields, first: int, end: int, is_one
     if first and (before := fields[start - WIDTH + NUMBERING]) is not numbering:
         after = before.sender_id, fields[start - WIDTH + N]
     if is_one_run:
-        runs.append(with_extras([session, numbering.sender_id, fields[start + N], times, bodies], fields, start, stop, after))
+        run = [session, numbering.sender_id, fields[start + N], times, bodies]
+        runs.append(with_extras(run, fields, start, stop, after) if has_extras or after else run)
         if (last_n := fields[stop - WIDTH + N]) > numbering.submitted_n:
             numbering.submitted_n = last_n
         return
-    keys = _if_used(fields[start + KEY : stop : WIDTH])
-    headers = _if_used(fields[start + HEADERS : stop : WIDTH])
+    keys = _if_used(fields[start + KEY : stop : WIDTH]) if has_extras else None
+    headers = _if_used(fields[start + HEADERS : stop : WIDTH]) if has_extras else None
     numberings = fields[start + NUMBERING : stop : WIDTH]
     numbers = fields[start + N : stop : WIDTH]
     if (not keys or all(keys)) and sum(map(is_not, numberings, numberings[1:])) * MIXED_RUN_LENGTH_MAX >= end - first:

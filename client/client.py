@@ -16,7 +16,6 @@ import secrets
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
-from threading import get_ident
 from time import time_ns
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -44,7 +43,7 @@ from trilogue.actors.protocol.name_filter import NameFilter
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, policy_in
 from trilogue.actors.runtime.tasks import Tasks, Timer, shielded
-from trilogue.client import ownership, program_end, tracing
+from trilogue.client import program_end, tracing
 from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import ActorId
 from trilogue.client.calls.references import ActorRef, new_reference
@@ -204,14 +203,11 @@ class Client:
         """
         if (handler := running_handler.get()) is not None:
             handler.check_write("post")
-        owner = self._owner
-        if not owner.is_open or owner.pid != ownership.pid or owner.thread != get_ident() or not self._loop.is_running():
-            owner.check_open()
+        future: asyncio.Future[Ack] = self._owner.new_future()
         if deadline_s is not None:
             deadline_s = check_deadline(deadline_s)
         if key is not None:
             check_key(key)
-        future: asyncio.Future[Ack] = asyncio.Future()  # The client's loop is running, and `create_future` is slower.
         content = body if headers is None else with_headers(body, headers)
         if tracer.spans is None:
             queue = self._outbox.enqueue(session, content, sender, future, time_ns() // 1000, key)
@@ -237,14 +233,11 @@ class Client:
         """Enqueue a message as `post` does, and wait for its `Ack`. If the call is cancelled, the message is still sent."""
         if (handler := running_handler.get()) is not None:
             handler.check_write("send")
-        owner = self._owner
-        if not owner.is_open or owner.pid != ownership.pid or owner.thread != get_ident() or not self._loop.is_running():
-            owner.check_open()
+        future: asyncio.Future[Ack] = self._owner.new_future()
         if deadline_s is not None:
             deadline_s = check_deadline(deadline_s)
         if key is not None:
             check_key(key)
-        future: asyncio.Future[Ack] = asyncio.Future()
         content = body if headers is None else with_headers(body, headers)
         if tracer.spans is None:
             queue = self._outbox.enqueue(session, content, sender, future, time_ns() // 1000, key, True)

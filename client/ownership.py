@@ -13,6 +13,7 @@ import atexit
 import os
 import sys
 from threading import get_ident
+from typing import Any
 
 from trilogue.actors.protocol.errors import ClientClosed, TrilogueError, UsageError
 
@@ -84,6 +85,16 @@ class ClientOwner:
         if not self.is_open:
             raise UsageError(NOT_OPEN)
         self.check_loop()
+
+    def new_future(self) -> asyncio.Future[Any]:
+        """Call `check_open`, and return a future of the client's loop. Each message passes here, so it has a short path."""
+        try:
+            if self.is_open and asyncio.get_running_loop() is self._loop:  # asyncio forgets the running loop in a fork's child.
+                return asyncio.Future()
+        except RuntimeError:
+            pass
+        self.check_open()
+        return self._loop.create_future()
 
     def check_loop(self) -> None:
         """Raise `UsageError` if the caller does not run in the client's event loop."""

@@ -67,6 +67,9 @@ from trilogue.client.outbox.submit_pacing import Pacer
 
 ATTACHED_BYTES_HIGH = 128 << 20
 ATTACHED_BYTES_MAX = 2 << 30
+_SHARED_SIZES = 2048
+_SIZES = [*range(_SHARED_SIZES)]
+"""Small messages share the objects of their sizes. In a full outbox, each object of a message costs several cache misses."""
 
 OnDurable = Callable[[TrilogueError | None], None]
 """A callback that receives None once a change is durable, or the error that prevents this."""
@@ -91,6 +94,41 @@ class Outbox:
     It calls `wake` once when there are messages to save, and the owner must then call `save` soon.
     """
 
+    __slots__ = (
+        "_attached",
+        "_bytes_max",
+        "_fresh_id",
+        "_has_stopped",
+        "_is_woken",
+        "_messages_max",
+        "_named",
+        "_sender",
+        "_sender_ids",
+        "_size_bytes_max",
+        "_wake",
+        "bulk_calls",
+        "bytes",
+        "dirty",
+        "drains",
+        "failures",
+        "flows",
+        "has_extras",
+        "heads",
+        "last_ticket",
+        "layout",
+        "limits",
+        "messages",
+        "new_pacer",
+        "numberings",
+        "on_trouble",
+        "outbox_id",
+        "prepare",
+        "queues",
+        "refusal",
+        "rights",
+        "trouble",
+        "window",
+    )
     durable = False
 
     def __init__(
@@ -174,6 +212,8 @@ class Outbox:
                 self.forget_idle()
             numbering = self._name(session, sender)
         self.messages, self.bytes = messages, all_bytes
+        if taken < _SHARED_SIZES:
+            taken = _SIZES[taken]
         self.last_ticket = ticket = self.last_ticket + 1
         numbering.last_n = n = numbering.last_n + 1
         queue = numbering.queue

@@ -89,7 +89,7 @@ Submission = tuple[list[list[Any]], list[list[Any]]]
 
 TURN_RUNS_MIN = 64
 """Queues with changing senders share a submission evenly, down to this many messages each. With longer turns, a program that
-waits for its oldest posts would get no ack for them until nearly all others were acked too, and would stop posting meanwhile."""
+waits for its oldest posts would get their acks only with nearly all others, and would stop posting meanwhile."""
 STALLED_S = 0.25
 RESUBMITTED_RUNS_PER_S = 64
 RESUBMITTED_BYTES_PER_S = 1024 * 1024

@@ -132,7 +132,7 @@ class Deadlines:
         message = queue.find(request.ticket)
         if message is None or queue.refusals.get(request.ticket) is GIVEN_UP_BEFORE:
             return
-        queue.refusals[request.ticket] = GIVEN_UP_BEFORE
+        queue.refuse(request.ticket, GIVEN_UP_BEFORE)
         error = request.error(message, may_be_stored)
         if request.why != CANCELLED or may_be_stored:
             queue.fail_flushes(request.ticket, error)
@@ -148,7 +148,7 @@ class Deadlines:
         if queue.flow is not None:
             queue.flow.give_up(queue, [request.ticket], request.error(message, may_be_stored=False))
         else:
-            queue.refusals[request.ticket] = request.error(message, may_be_stored=False)
+            queue.refuse(request.ticket, request.error(message, may_be_stored=False))
 
         def saved(failure: TrilogueError | None) -> None:
             request.is_durable = True

@@ -318,7 +318,7 @@ class FileOutbox(Outbox):
                 self.bytes += sum(queue.fields[SIZE::WIDTH])
             for ticket, numbering, n, *_ in messages_in(queue.fields) if queue.session in marked else ():
                 if (name := (queue.session, numbering.sender, numbering.outbox_id, n)) in given_up:
-                    queue.refusals[ticket] = GIVEN_UP_BEFORE
+                    queue.refuse(ticket, GIVEN_UP_BEFORE)
                 if (row := attachments.get(name)) is not None:
                     self.attach(queue, ticket, Attachment(row.group, row.parts))
         if stored.log_is_lost:

@@ -637,7 +637,8 @@ class PartitionFlow:
     def give_up(self, queue: SessionQueue, tickets: Sequence[int], error: TrilogueError) -> None:
         """Schedule a request that the SessionActor skip the numbers of these messages. Their waiters will get `error`."""
         if tickets:
-            queue.refusals.update(dict.fromkeys(tickets, error))
+            for ticket in tickets:
+                queue.refuse(ticket, error)
             if (at := queue.count_upto(tickets[0]) - 1) < queue.sent:
                 queue.back_to = tickets[0]
                 self.rewind(queue, at)
@@ -682,7 +683,7 @@ class PartitionFlow:
         own = (message for message in messages_in(queue.fields) if message.numbering is numbering)
         awaited = [message.ticket for message in own if message.waiter is not None and not message.waiter.done()]
         for ticket in awaited:
-            queue.refusals.setdefault(ticket, refusal)
+            queue.refuse(ticket, queue.refusals.get(ticket, refusal))
         if not awaited:
             self._outbox.failures.add("earlier messages", ProofOfLoss(f"{text}: later messages follow under a new sender id"))
         self._outbox.rename(queue, [numbering])
@@ -718,7 +719,7 @@ class PartitionFlow:
         for n in range(max(first_n, numbering.first_n), first_n + messages):
             own_error = error or self._key_conflicts.pop((numbering, n), None)
             own = _new(SubmitOutcome, (seq + n - first_n, *details, None) if seq else (0, *details, own_error))
-            queue.early.setdefault((numbering, n), own)
+            queue.buffer(numbering, n, own)
             self._with_early.add(queue)
 
     def _buffer_mixed(self, queue: SessionQueue, sender_ids: Any, numbers: Any, messages: int, outcome: SubmitOutcome) -> None:

@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate
 from math import inf
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, NoReturn, Protocol
 
 from trilogue.actors.protocol.errors import GivenUp, TrilogueError
 from trilogue.client.outbox.bulk_posts import BulkPost, Waiter
@@ -152,6 +152,18 @@ class Numbering:
         self.overhead_bytes = RUN_OVERHEAD_BYTES + len(session.encode()) + 2 * len(sender_id.encode())
 
 
+class _NoItems(dict[Any, Any]):
+    """An empty dict that cannot grow. Most queues never need their own, which would be a third of their objects."""
+
+    def _refuse(self, *_: Any, **__: Any) -> NoReturn:
+        raise TypeError("this dict is shared")
+
+    __setitem__ = __ior__ = setdefault = update = _refuse
+
+
+_NO_ITEMS: Final = _NoItems()
+
+
 class SessionQueue:
     """The pending messages of one session."""
 
@@ -202,8 +214,8 @@ class SessionQueue:
         self.tried_at = 0.0
         self.tries = 0
         self.conflicted: tuple[Numbering, ...] = ()  # The numberings that must restart under a new outbox id.
-        self.refusals: dict[int, TrilogueError] = {}  # The errors for the waiters of given-up messages, by ticket.
-        self.early: dict[tuple[Numbering, int], SubmitOutcome] = {}  # Outcomes that wait for earlier ones, by number.
+        self.refusals: dict[int, TrilogueError] = _NO_ITEMS  # The errors for the waiters of given-up messages, by ticket.
+        self.early: dict[tuple[Numbering, int], SubmitOutcome] = _NO_ITEMS  # Outcomes that wait for earlier ones, by number.
         self.attachments: dict[int, Attachment] | None = None  # By ticket, in ascending order.
         self.flushes: list[tuple[int, Flush]] | None = None  # Pending flushes, each with the ticket of its last message.
         self.batches: deque[tuple[int, Any]] | None = None  # Batches in the file, each with this queue's last ticket in it.
@@ -260,6 +272,16 @@ class SessionQueue:
             (self.fields[end + NUMBERING].sender_id, self.fields[end + N]) == (sender_id, n)
             for end, sender_id, n in zip(ends, sender_ids, numbers, strict=True)
         )
+
+    def refuse(self, ticket: int, error: TrilogueError) -> None:
+        """Give up a message, and keep the error for its waiter."""
+        self.refusals = self.refusals or {}
+        self.refusals[ticket] = error
+
+    def buffer(self, numbering: Numbering, n: int, outcome: SubmitOutcome) -> None:
+        """Keep a number's first outcome until the messages before it are settled."""
+        self.early = self.early or {}
+        self.early.setdefault((numbering, n), outcome)
 
     def mark_urgent(self) -> None:
         """Mark the newest message as urgent. The pacer learns of it once the queue is scheduled."""

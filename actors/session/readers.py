@@ -45,8 +45,8 @@ from trilogue.actors.protocol.delivery.fan_out import (
     PageReadEvent,
     PageTrimmedEvent,
     PartitionSubscriptions,
-    ReadBatch,
     ReadPage,
+    ReadSessions,
     RunsCommittedEvent,
     SessionBatch,
     Source,
@@ -284,7 +284,7 @@ class Readers:
                     self._block(connection)
             elif isinstance(effect, DeliverBatch):
                 self._send_batch(effect)
-            elif isinstance(effect, ReadBatch):
+            elif isinstance(effect, ReadSessions):
                 self._charge([effect.source], spawn(self._read_batch(effect), "a batch for a subscription"))
             elif isinstance(effect, EndSubscriptionEffect):
                 self._end(effect)
@@ -350,7 +350,7 @@ class Readers:
                 await asyncio.sleep(self._limits.page_again_ms / 1000)
         self._drop(page)
 
-    async def _read_batch(self, batch: ReadBatch) -> None:
+    async def _read_batch(self, batch: ReadSessions) -> None:
         while self._subscriptions.awaits_batch(batch):
             try:
                 async with self._batches:
@@ -359,7 +359,7 @@ class Readers:
             except Unavailable:
                 await asyncio.sleep(self._limits.page_again_ms / 1000)
 
-    async def _found_for(self, batch: ReadBatch) -> SessionBatch:
+    async def _found_for(self, batch: ReadSessions) -> SessionBatch:
         """Read the batch. Raises `Unavailable`."""
         _, _, sessions, afters, *_ = batch
         heads = await self._partition.heads(sessions[: self._limits.subscribe_sessions_max])

@@ -113,7 +113,7 @@ class PageTrimmedEvent(NamedTuple):
 
 
 class SessionBatch(NamedTuple):
-    """What the first sessions of a `ReadBatch` had at some time after that request."""
+    """What the first sessions of a `ReadSessions` had at some time after that request."""
 
     heads: list[int]
     reached: list[int]  # For each session, the last seq of its runs, or its `after` if it has none.
@@ -123,9 +123,9 @@ class SessionBatch(NamedTuple):
 
 
 class BatchReadEvent(NamedTuple):
-    """The result of `ReadBatch`."""
+    """The result of `ReadSessions`."""
 
-    asked: ReadBatch
+    asked: ReadSessions
     found: SessionBatch
 
 
@@ -178,7 +178,7 @@ class ReadPage(NamedTuple):
     is_short: bool = False
 
 
-class ReadBatch(NamedTuple):
+class ReadSessions(NamedTuple):
     """Read the last seqs of these sessions, and any runs that follow their `afters` and fit the credit. The caller may skip the
     read once `PartitionSubscriptions.awaits_batch` is false."""
 
@@ -200,7 +200,7 @@ Event = (
     | SourceBlockedEvent
     | SourceUnblockedEvent
 )
-Effect = Deliver | DeliverBatch | EndSubscriptionEffect | ReadPage | ReadBatch
+Effect = Deliver | DeliverBatch | EndSubscriptionEffect | ReadPage | ReadSessions
 
 
 class _SubscriptionPosition:
@@ -245,7 +245,7 @@ class _Subscription:
         # The sessions that need a page, in FIFO order. A plain dict would search past all removed entries for its first.
         self.behind = OrderedDict[str, _SubscriptionPosition]()
         self.unread: deque[_SubscriptionPosition] | None = None  # The batch in flight has the first of them.
-        self.batch: ReadBatch | None = None
+        self.batch: ReadSessions | None = None
         self.batch_sessions_max = 1 << 32
 
 
@@ -303,7 +303,7 @@ class PartitionSubscriptions:
         """Return whether any subscription still waits for the page of `session` after seq `after`."""
         return any(not position.over for position in self._pages.get((session, after), ()))
 
-    def awaits_batch(self, batch: ReadBatch) -> bool:
+    def awaits_batch(self, batch: ReadSessions) -> bool:
         """Return whether the subscription that has requested the batch still waits for it."""
         subscription = self._all.get(batch.source, {}).get(batch.subscription)
         return subscription is not None and subscription.batch is batch
@@ -462,7 +462,7 @@ class PartitionSubscriptions:
                     waiting.append(position)
         return effects
 
-    def _request_batch(self, subscription: _Subscription, unread: deque[_SubscriptionPosition]) -> ReadBatch:
+    def _request_batch(self, subscription: _Subscription, unread: deque[_SubscriptionPosition]) -> ReadSessions:
         # Half of the credit stays free for the sessions that the earlier batches have read.
         messages = min((subscription.messages + 1) // 2, self._page_messages_max)
         size_bytes = min((subscription.size_bytes + 1) // 2, self._page_bytes_max)
@@ -470,7 +470,7 @@ class PartitionSubscriptions:
         subscription.size_bytes -= size_bytes
         some = [*islice(unread, min(subscription.batch_sessions_max, max(messages, BATCH_SESSIONS_MIN)))]
         sessions, afters = [one.session for one in some], [one.at for one in some]
-        subscription.batch = ReadBatch(subscription.source, subscription.number, sessions, afters, messages, size_bytes)
+        subscription.batch = ReadSessions(subscription.source, subscription.number, sessions, afters, messages, size_bytes)
         return subscription.batch
 
     def _on_batch(self, event: BatchReadEvent) -> list[Effect]:

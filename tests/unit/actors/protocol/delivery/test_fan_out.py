@@ -11,12 +11,17 @@ from hypothesis import strategies as st
 from trilogue.actors.protocol.delivery.fan_out import (
     MESSAGE_COST_BYTES,
     PAGES_AT_ONCE,
+    UNKNOWN_HEAD,
+    BatchReadEvent,
     CreditEvent,
     Deliver,
+    DeliverBatch,
     PageReadEvent,
     PartitionSubscriptions,
     ReadPage,
+    ReadSessions,
     RunsCommittedEvent,
+    SessionBatch,
     SourceBlockedEvent,
     SourceUnblockedEvent,
     SubscribedEvent,
@@ -42,6 +47,7 @@ class Readers:
         self.machine = PartitionSubscriptions(page_messages_max, page_bytes_max, 1_000_000)
         self.runs: dict[str, list[Run]] = {"s": []}
         self.pages: list[ReadPage] = []
+        self.batches: list[BatchReadEvent] = []
         self.got: dict[int, list[int]] = {}
         self.of: dict[tuple[int, str], list[int]] = {}
         self.credit: dict[int, int] = {}
@@ -63,6 +69,10 @@ class Readers:
                 same = [page for page in self.pages if (page.session, page.after) == (effect.session, effect.after)]
                 assert same == [], "the same page is read once"
                 self.pages.append(effect)
+            elif isinstance(effect, ReadSessions):
+                self.batches.append(BatchReadEvent(effect, self.batch_for(effect)))
+            elif isinstance(effect, DeliverBatch):
+                self.take([Deliver(effect.source, [effect.subscription], [run]) for run in effect.runs])
             else:
                 assert isinstance(effect, Deliver)
                 self.deliveries.append(effect)
@@ -75,6 +85,17 @@ class Readers:
                     largest = max(len(message.body) for message in messages) + MESSAGE_COST_BYTES
                     self.bytes[number] -= sum(map(cost_bytes, effect.runs))
                     assert self.bytes[number] > -largest, "the byte credit was exceeded by more than one message"
+
+    def batch_for(self, asked: ReadSessions) -> SessionBatch:
+        """Answer for two sessions at most, each with its next run if that fits."""
+        heads, reached, runs = [], [], []
+        for session, after in zip(asked.sessions[:2], asked.afters, strict=False):
+            heads.append(self.head_of(session))
+            room = asked.messages - sum(len(run.bodies) for run in runs)
+            own = [run for run in self.runs[session] if run.first_seq == after + 1 and len(run.bodies) <= room]
+            reached.append(after + sum(len(run.bodies) for run in own))
+            runs += own
+        return SessionBatch(heads, reached, runs, sum(len(run.bodies) for run in runs), sum(map(cost_bytes, runs)))
 
     def subscribe(
         self, number: int, after: int, credit: int, size_bytes: int = 100_000, sessions: Any = ("s",), source: str = "c"
@@ -153,6 +174,27 @@ def test_each_reader_gets_each_seq_once_in_order_and_within_its_credit(steps: li
     readers.read_all()
     for number, first in after.items():
         assert readers.got[number] == list(range(first + 1, readers.head + 1))
+
+
+@given(st.lists(st.tuples(st.sampled_from(["commit", "credit", "page", "batch"]), st.integers(0, 4), st.integers(1, 3))))
+@pytest.mark.guarantee("G7")
+def test_unread_sessions_are_delivered_once_in_order_and_within_the_credit(steps: list[tuple[str, int, int]]) -> None:
+    readers, names = Readers(), "stuvw"
+    for count, name in enumerate(names[1:], 1):
+        readers.commit(count, session=name)
+    readers.subscribe(1, 0, 3, sessions=())
+    readers.take(readers.machine.handle(SubscribedEvent("c", 1, [(name, 0, UNKNOWN_HEAD) for name in names], 0, 0)))
+    for what, which, count in [*steps, ("credit", 0, 10_000), *[("batch", 0, 0)] * len(names)]:
+        if what == "commit":
+            readers.commit(count, session=names[which])
+        elif what == "credit":
+            readers.give_credit(1, count)
+        elif what == "page" and readers.pages:
+            readers.read(which % len(readers.pages))
+        elif what == "batch" and readers.batches:
+            readers.take(readers.machine.handle(readers.batches.pop()))
+    readers.read_all()
+    assert all(readers.of.get((1, name), []) == [*range(1, readers.head_of(name) + 1)] for name in names)
 
 
 def test_new_run_is_delivered_immediately_to_a_caught_up_reader() -> None:

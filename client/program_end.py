@@ -59,7 +59,7 @@ class _Process:
         self.has_hooks = False
         self.is_ending = False
         self.has_failed = False
-        self.pool_mark = ""  # In a pool's worker, the file of rule 5.
+        self.pool_mark = ""  # In a pool's worker, the file that reports a failure to its parent.
 
 
 _process = _Process()
@@ -78,7 +78,7 @@ os.register_at_fork(after_in_child=_begin_child)
 
 
 def watch(client: WatchedClient) -> None:
-    """Apply rule 1 to a client that has just opened."""
+    """Watch a client that has just opened, until `close` has told the program about all its failures."""
     process = _process
     if len(process.clients) >= process.prune_at:
         for one in [*process.clients]:
@@ -179,7 +179,7 @@ def _hook_child(process: _Process) -> None:
 
 
 def _pool_mark(parent_pid: int | None) -> str:
-    """Return the path of the file of rule 5. Only the processes of one program share the key in its name."""
+    """Return the file by which a pool's worker reports a failure. Only one program's processes know the key in its name."""
     import multiprocessing
 
     digest = hashlib.sha256(multiprocessing.current_process().authkey).hexdigest()[:32]

@@ -45,7 +45,7 @@ class Replays:
         self._suspended: set[str] = set()  # The names of the commits whose unfinished events have been suspended before.
 
     def precedes(self, write: WriteCommitEffect) -> bool:
-        """Apply rule 1."""
+        """Return whether a replay must precede this commit, which ends a call with a journal or first suspends it."""
         last, commit, name = write.handled.commit, write.commit, write.handled.name
         is_first = commit.suspension is not None and name not in self._suspended
         if is_first:

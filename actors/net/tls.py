@@ -48,7 +48,7 @@ _contexts: dict[tuple[str, bool, bool], tuple[list[object], tuple[ssl.SSLContext
 class Tls:
     """One side of a TLS connection. `write` sends bytes to the socket. Raises `NotAuthorized` if the files are unusable.
 
-    `directory` is empty if the token takes the place of certificates (rule 4).
+    `directory` is empty if the token takes the place of certificates.
     """
 
     def __init__(
@@ -88,7 +88,7 @@ class Tls:
 
     @property
     def binding(self) -> bytes:
-        """After the handshake: what the proofs of the token must cover (rule 4). Empty with a directory."""
+        """After the handshake: what the proofs of the token must cover. Empty with a directory."""
         if self._directory:
             return b""
         certificate = own_certificate()[1] if self._ssl.server_side else self._ssl.getpeercert(binary_form=True)
@@ -177,7 +177,7 @@ def check_actors_files(directory: str, mutual: bool) -> None:
 
 @cache
 def own_certificate() -> tuple[ssl.SSLContext, bytes]:
-    """Return this process's context for accepting (rule 4), and its certificate as DER. The key is never stored."""
+    """Return this process's context for accepting, and its certificate as DER. The key is never stored."""
     from cryptography import x509
     from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.hazmat.primitives.hashes import SHA256

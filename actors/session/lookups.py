@@ -139,7 +139,7 @@ class Lookups:
         return found
 
     async def _read_headers(self, asked: list[SessionStateQuery], states: list[StoredSessionState]) -> None:
-        """Give each requested key in `states` the headers of its message (rule 8). Raises `Unavailable`."""
+        """Give each requested key in `states` the headers of its message. Raises `Unavailable`."""
 
         async def read(session: str, keys: dict[str, KnownKey], key: str) -> None:
             [headers] = await self._pages.headers(session, keys[key].seq, 1)

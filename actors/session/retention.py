@@ -90,7 +90,7 @@ class Retention:
 
     @property
     def behind_s(self) -> int:
-        """The seconds by which the deletion of expired messages is overdue (rule 6)."""
+        """The seconds by which the deletion of expired messages is overdue."""
         return 0 if self.keeps_all else max(0, int(self._clock() - self._done_s - self._interval_s))
 
     async def run(self) -> None:

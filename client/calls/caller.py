@@ -413,7 +413,7 @@ class Caller:
                     flow.pacer.got_result(wait.round, has_waiting=bool(flow.waiting))
 
     def stalled(self, session: str, seq: int, stall: list[str] | None) -> None:
-        """Apply rule 9, and tell the watchers."""
+        """Note that a call has got or lost a stall, which ends its waits after `PATIENCE_S`, and tell the watchers."""
         found, due_s = None if stall is None else Stall(*stall), self.loop.time() + PATIENCE_S
         for wait in self._expected.get((session, seq), ()):
             if not wait.is_patient:

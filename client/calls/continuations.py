@@ -136,7 +136,7 @@ def continuation_in(outcome: bytes) -> bytes | None:
 
 
 def is_lost(outcome: bytes) -> bool:
-    """Return whether this is the outcome of a lost call (rule 4). So is one that cannot be continued."""
+    """Return whether this is the outcome of a lost call. So is one that cannot be continued."""
     items = _further_items(outcome)
     return items[:1] == [NOT_CONTINUABLE] or items[1:2] == [True]
 

@@ -75,7 +75,7 @@ def commit_of(body: bytes) -> HandlerCommit:
 
 
 def _with_grant_numbers(commit: HandlerCommit, shift: int) -> HandlerCommit:
-    """Apply or undo rule 3."""
+    """Shift the numbers of the sends that change grants, which are stored one higher."""
     parked = commit.parked
     refused = parked.refused if parked is not None else ()
     if not (commit.sends or refused) or not any(send[0].startswith(GRANTS) for send in (*commit.sends, *refused)):
@@ -88,7 +88,7 @@ def _with_grant_numbers(commit: HandlerCommit, shift: int) -> HandlerCommit:
 
 
 def _folded(commit: HandlerCommit) -> HandlerCommit:
-    """Apply rules 1 and 2."""
+    """Move the logs' manifests, the signals and the suspension into the fields in which they are stored."""
     logs = commit.logs or NO_LOGS
     fields: dict[str, Any] = {"logs": logs.spent or None}
     if logs.journal:
@@ -102,7 +102,7 @@ def _folded(commit: HandlerCommit) -> HandlerCommit:
 
 
 def _unfolded(stored: HandlerCommit) -> HandlerCommit:
-    """Undo rules 1 and 2."""
+    """Undo `_folded`."""
     spent: Any = stored.logs or {}
     steps = dict(stored.steps)
     journal = steps.pop(LOG_KEY, b"")

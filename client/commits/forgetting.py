@@ -13,7 +13,7 @@
    everything is repeated.
 6. A member's grants and read positions have no handlers, but caches, which notice only new messages. So messages first remove
    all entries, and the session is deleted only at a seq at which it has none. A cache that is behind that seq begins again.
-7. The grants of the session end before its messages are deleted, but after the sends of rule 2, which may be grants.
+7. The grants of the session end before its messages are deleted, but after its committed sends, which may be grants.
 8. Nothing is changed if the session's work would go on afterwards (``unfinished_work``).
 """
 
@@ -146,7 +146,7 @@ class _Forgetting:
         return table.upto
 
     async def _hold(self, names: GroupSessionNames) -> Amendment:
-        """Write the group's hold (rules 1 and 2), and return it."""
+        """Write the group's hold, and return it."""
         access = self.access
         session = self._session
 
@@ -189,7 +189,7 @@ class _Forgetting:
 
 
 async def _end_hold(group: str, hold: Amendment, upto: int, newest: NumberedCommit) -> HandlerCommit:
-    """Return the commit that follows the hold (rules 4 and 5)."""
+    """Return the commit that follows the hold."""
     if newest.number != hold.number:
         raise Unavailable(f"{group} changed the session concurrently")
     return HandlerCommit(upto, late=hold.commit.late)

@@ -37,12 +37,12 @@ _ERROR_LINE: Final = re.compile(r'^  File ".*\n(?:\s.*\n)*(?:[\w<>]+\.)*(\w+)(?:
 
 
 def without_guard(sends: Sequence[Send]) -> list[Send]:
-    """Apply rule 1. A worker may have renamed the send's target for its partition."""
+    """Drop the extra send that releases up to 0.8.0 add. A worker may have renamed its target for its partition."""
     return [send for send in sends if not send[0].startswith(_GUARD_TARGET)]
 
 
 def flat_trail(trail: Sequence[Any]) -> Sequence[Any]:
-    """Apply rule 3."""
+    """Unpack the first entry of a trail, in which releases up to 0.8.0 store more than 16 timers."""
     match trail:
         case [after, skipped, more_skipped, [[_, "", nested], *later], *rest]:
             return [after, skipped, more_skipped, [*nested, *later], *rest]
@@ -50,7 +50,7 @@ def flat_trail(trail: Sequence[Any]) -> Sequence[Any]:
 
 
 def with_cause(parked: Parked) -> Parked:
-    """Apply rule 2."""
+    """Derive the cause and the error from the words of the reason, if an earlier release has stored only those."""
     if lines := [*_ERROR_LINE.finditer(parked.reason)]:
         parked = parked.with_error(lines[-1][1], parked.reason[lines[-1].end() :])
     return parked._replace(cause=_cause_of(parked))

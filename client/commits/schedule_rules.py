@@ -29,7 +29,7 @@ def is_same_schedule(old: CallMessage, new: CallMessage, have_same_arguments: Sa
 
 
 def replacing_error(session: str, method: str) -> UsageError:
-    """Return the error for a schedule that breaks rule 1."""
+    """Return the error for a method's second repeating schedule without a name."""
     return UsageError(
         f"the method {method} of {session!r} already has another repeating schedule without a name. To keep both, pass name=… "
         "for the new one. To replace the old one, call unschedule() first"
@@ -37,7 +37,7 @@ def replacing_error(session: str, method: str) -> UsageError:
 
 
 def with_run(runs: PastRuns, timer: str, due_us: int, body: bytes) -> PastRuns:
-    """Return the runs after this timer's event has ended (rule 2)."""
+    """Return the runs after this timer's event has ended."""
     if ":" not in timer or "\t" in timer or timer.startswith("!"):
         return runs
     if (call := unpack_call(body)) is None or call.kind != SEND or party_of_timer(body) is None:
@@ -53,7 +53,7 @@ def with_run(runs: PastRuns, timer: str, due_us: int, body: bytes) -> PastRuns:
 
 
 def has_run(runs: PastRuns, timer: str, call: CallMessage, at_us: int) -> bool:
-    """Return whether the timer has run with this time and these arguments. Raises `UsageError` under rule 3."""
+    """Return whether the timer has run with this time and these arguments. Raises `UsageError` if that is forgotten."""
     if (run := runs.get(cause_of(timer))) is not None:
         return [*run] == [at_us, _digest_of(call)]
     if at_us <= runs.get(_DROPPED, [0])[0]:

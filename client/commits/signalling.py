@@ -45,7 +45,7 @@ class SignalRequest(NamedTuple):
     is_from_handler: bool = False
 
     def for_run(self, run: PresentRun) -> CallSignal:
-        """Apply rule 4. A stored token may be derived from the seq of any run."""
+        """Return the signal as it goes to the call's present run. A stored token may be derived from the seq of any run."""
         tokens = (token_of(seq, self.name, self.key) for seq in run.seqs)
         token = next((one for one in tokens if _has(run.commit, one)), None)
         origin = run.seq if run.chain is None else run.chain.origin

@@ -73,7 +73,7 @@ class Suspension(NamedTuple):
 
 
 class UnverifiedSuspension(Suspension):
-    """A suspension that is stored without the mark of its verification (rule 5)."""
+    """A suspension that is stored without the mark of its verification."""
 
     __slots__ = ()
 
@@ -100,7 +100,7 @@ def remaining(signals: Sequence[CallSignal], cursor: int, taken: Taken) -> Seque
 
 
 def unreceived_among(signals: Sequence[CallSignal], cursor: int, taken: Taken) -> list[Unreceived]:
-    """Return those signals of a commit with this cursor and these taken tokens that must be reported (rule 2)."""
+    """Return those signals of a commit with this cursor and these taken tokens that must be reported."""
     return [
         Unreceived(abs(seq), name, value, (taken.get(token) or "it has another type") if seq < 0 else "")
         for seq, name, token, value in signals

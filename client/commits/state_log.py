@@ -126,7 +126,7 @@ class StateWrite(NamedTuple):
 
 
 def next_write(former: StoredState, state: State, limits: Limits) -> StateWrite | None:
-    """Return how to store `state` in the commit after that of `former`. None means that it goes into the commit (rule 3)."""
+    """Return how to store `state` in the commit after that of `former`. None means that it goes into the commit."""
     root = root_of(state)
     if isinstance(state, bytes) and len(state) <= INLINE_BYTES_MAX:
         return None

@@ -35,7 +35,7 @@ class OutboxSystem:
         return self._moved_to or (None if recorded.startswith(ADDRESSES_MARK) else recorded or None)
 
     def check(self, found: DiscoveredSystem) -> None:
-        """Raise `OutboxUnusable` if rule 3 forbids this system."""
+        """Raise `OutboxUnusable` if the file's waiting messages may be meant for another system."""
         outbox = self._outbox
         if self.id is not None or not outbox.messages or not is_default(found):
             return

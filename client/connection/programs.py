@@ -58,7 +58,7 @@ def recorded_program(folder: Path, data: Path) -> Iterator[None]:
 
 
 def programs_run_file() -> Path | None:
-    """In a Ray task or actor, return the run file of the system that its program runs (rule 2), if there is one.
+    """In a Ray task or actor, return the run file of the system that its program runs, if there is one.
 
     Raises `UsageError` if it runs several.
     """

@@ -101,7 +101,7 @@ def systems_of_up() -> dict[Path, Path]:
 
 
 def default_run_file(system: str | None = None) -> Path | None:
-    """Return the run file of the default system (rules 2 and 3), which may be stale. `system` is the id of rule 3.
+    """Return the run file of the default system, which may be stale. Of several, prefer the one with the id `system`.
 
     Raises `UsageError` if several systems could be meant.
     """

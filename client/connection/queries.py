@@ -349,7 +349,7 @@ class History:
         return response
 
     async def _whole(self, session: str, after: int, upto: int = SEQ_MAX) -> list[Message]:
-        """Return all messages with `after` < seq <= `upto` (rule 7)."""
+        """Return all messages with `after` < seq <= `upto`."""
         messages: list[Message] = []
         size_bytes = 0
         while (at := after + len(messages)) < upto:
@@ -392,11 +392,11 @@ class History:
         return page, head
 
     async def newest(self, session: str, upto: int, last: int | None) -> list[Message]:
-        """Return the untrimmed ones of the `last` messages up to seq `upto`, or of all (rule 7)."""
+        """Return the untrimmed ones of the `last` messages up to seq `upto`, or of all."""
         return await self.left(session, max(0, upto - (last or upto)), upto, is_whole=last is None)
 
     async def left(self, session: str, after: int, upto: int, *, is_whole: bool = False) -> list[Message]:
-        """Return the untrimmed messages with `after` < seq <= `upto`. `is_whole` applies the bounds of rule 7."""
+        """Return the untrimmed messages with `after` < seq <= `upto`. With `is_whole`, raise if they exceed the bounds."""
         while after < upto:
             try:
                 return await (self._whole(session, after, upto) if is_whole else self._pages(session, after, upto - after))

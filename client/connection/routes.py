@@ -362,7 +362,7 @@ class Routes:
         return connection
 
     def admits(self, connection: Connection) -> bool:
-        """Return False if a new connection, or an earlier one, shows that the system was restored, or by rule 9."""
+        """Return False if this or an earlier connection shows that the system was restored, or if it is another system."""
         if self.cluster is not None and connection.peer_info.get("cluster") not in (None, self.cluster):
             return False
         return self.restores.admits(connection, self.cluster)

@@ -121,7 +121,7 @@ class Grants:
             await asyncio.wait([self.compact_soon(session)], timeout=COMPACTION_WAIT_S)
 
     async def delete_with_grants(self, deletion: Mutation, sender: str) -> MutationResult:
-        """Apply a DELETE, and end the grants of its session (rule 4). After `Unavailable`, repeat the call."""
+        """Apply a DELETE, and end the grants of its session. After `Unavailable`, repeat the call."""
         if deletion.if_head == ANY:
             await self.end(deletion.session)
             return await self._mutations.once(deletion, sender)
@@ -163,7 +163,7 @@ class Grants:
         return CurrentGrants(table, [one for one in touched if table.levels.get(one) != known.levels.get(one)])
 
     def written(self, session: str, first_seq: int, messages: int) -> None:
-        """Apply rule 3 to changes that a handler or a SessionActor has written."""
+        """Compact the session if that is due, after a handler or a SessionActor has written changes."""
         if _is_check_due(first_seq, messages):
             self.compact_soon(session)
 

@@ -132,7 +132,7 @@ class MutationSender:
             properties = result.properties
 
     async def delete_as_forgotten(self, session: str) -> MutationResult:
-        """Send a DELETE, and record that the session was forgotten (rule 5)."""
+        """Send a DELETE, and record that the session was forgotten."""
         result = await self.of_producer(Mutation(session, DELETE, n=1), "operator", _FORGETTER)
         if result.outcome == MutationOutcome.MISSING and result.properties.life:
             await self.numbered(Mutation(session, APPEND), forgetter_id(result.properties.life - 1), 1)
@@ -179,7 +179,7 @@ def creator_id(sender: str, life: int) -> str:
 
 
 def forgetter_id(life: int) -> str:
-    """Return the sender id that a session has if this life of it was forgotten (rule 5)."""
+    """Return the sender id that a session has if this life of it was forgotten."""
     return producer_id_of("operator", _FORGETTER, life)
 
 

@@ -123,7 +123,7 @@ async def read_senders(history: History, room: CountedRoom, count: int) -> None:
 
 
 async def _senders_between(history: History, session: str, after: int, upto: int) -> list[str | None]:
-    """Return `senders_of` the messages with `after` < seq <= `upto` (rule 3). Raises `HistoryTrimmed`."""
+    """Return `senders_of` the messages with `after` < seq <= `upto`. Raises `HistoryTrimmed`."""
     found: list[str | None] = []
     while (at := after + len(found)) < upto:
         if found and not may_hold_receipts(session):

@@ -46,7 +46,7 @@ from trilogue.client.connection.routes import Divided
 
 UNKNOWN = "may be stored (repeat the call to find out)"
 UNANSWERED_WRITES_MAX: Final = 1_024
-"""The maximum number of calls that a client remembers because they got no response (rule 3)."""
+"""The maximum number of calls that a client remembers because they got no response."""
 OnOutcome = Callable[[RunOutcome | TrilogueError], object]
 """A callback that receives a run's outcome, or the error that left the outcome unknown."""
 _Response = tuple[tuple[int, int, int], list[RunOutcome | TrilogueError]]
@@ -103,7 +103,7 @@ class Writes:
         self._unanswered = deque[tuple[tuple[Any, ...], _Call]](maxlen=UNANSWERED_WRITES_MAX)  # With their arguments.
 
     async def write_once(self, session: str, sender: str, n: int, content: Content) -> Ack:
-        """Implement `Client.write` (rule 3). The caller has validated the arguments."""
+        """Implement `Client.write`. The caller has validated the arguments."""
 
         def arguments() -> tuple[Any, ...]:
             headers = content.headers if isinstance(content, HeadedBody) else b""
@@ -194,7 +194,7 @@ class Writes:
     async def _is_own(
         self, session: str, seq: int, content: Content, call: _Call | None, what: str, layout: Layout | None
     ) -> bool:
-        """Return whether the duplicate at `seq` is the caller's own message (rule 4)."""
+        """Return whether the duplicate at `seq` is the caller's own message."""
         if call is not None and (has_keys(call.run) or call.attempts == 1):
             return has_keys(call.run)
         self._links.heads.note(session, seq)

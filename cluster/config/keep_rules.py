@@ -106,7 +106,7 @@ def _check_pattern(pattern: str) -> None:
 def changed_rules(
     policy: RetentionPolicy, named: Sequence[RetentionRule] | None, removed: Sequence[str]
 ) -> tuple[RetentionRule, ...]:
-    """Return the rules after a change (rules 3 and 4). `policy` already has the new limits. Raises `InvalidSettings`."""
+    """Return the rules after a change. `policy` already has the new limits. Raises `InvalidSettings`."""
     if EVERY_RULE in removed:
         _check_removal_of_all(policy)
         return ()

@@ -70,7 +70,7 @@ def deploy(group: Group, count: int, options: dict[str, Any], home: WorkerHome) 
 
 
 def _outdated_nodes() -> set[str]:
-    """Return the ids of the nodes of rule 5 that answer in time."""
+    """Return the ids of the nodes that answer in time, and have a lower wire version than this program."""
     tasks = NodeTasks(living_nodes(), wire_version())
     with contextlib.suppress(LaunchError):  # A node may have no trilogue at all.
         tasks.collect(DEFAULT_LIMITS.machine_answer_ms / 1000)

@@ -42,7 +42,7 @@ FORMER_STORE_ADVICE: Final = "a restored system must never meet its former store
 
 
 def retention_danger(record: ClusterRecord) -> str:
-    """Return why rule 4 refuses to start restored data with this record, or "" if it does not."""
+    """Return how this record's retention could delete restored messages, or "" if it cannot."""
 
     def is_due(keep_s: int) -> bool:
         # A move brings messages that were stored before the system was created.

@@ -86,7 +86,7 @@ def former_directory(record: ClusterRecord, data: Path) -> Path | None:
 
 
 def retire(former: Path, data: Path) -> None:
-    """Make `former` a copy of `data` (rule 3)."""
+    """Make `former` a copy of `data`."""
     with contextlib.suppress(OSError, DirectoryUnusable):  # It may be a snapshot that cannot be written, nor started.
         _write(former, _home_of(data))
 

@@ -23,7 +23,7 @@ STATES_MAX: Final = 2_500
 
 
 def period_s(asked_s: int | None, previous: BackupManifest | None) -> int:
-    """Apply rule 2."""
+    """Return for how long to keep states: as asked, or else as in the previous run."""
     if asked_s is not None:
         return asked_s
     return previous.keep_s if previous is not None and previous.keep_s else FOREVER_S

@@ -83,7 +83,7 @@ class Repetition:
         self._sender_id = sender_id_of(SENDER, RELAYED + secrets.token_hex((OUTBOX_ID_HEX_DIGITS - len(RELAYED)) // 2))
 
     def without_erased(self, frame: bytes) -> bytes:
-        """Apply rule 1. Raises `ProtocolError`."""
+        """Return the frame without the bodies that were erased later. Raises `ProtocolError`."""
         if not self._changed:
             return frame
         self._log_id = header_of(frame, ANY_FRAME_BYTES).log_id
@@ -117,7 +117,7 @@ class Repetition:
         return [seq for seq in among(seqs, erasures) if seq not in self._sessions[item[SESSION]].others]
 
     def last_frames(self, log: LogCopy) -> Iterator[tuple[ChainEnd, bytes]]:
-        """Apply rule 2. Yield each frame with the log's new end."""
+        """Yield further frames with the later erasures and revocations, each with the log's new end."""
         end = log.end._replace(epoch=max(max(log.writer_epoch, log.end.epoch) + EPOCH_STEP, SET_BACK_EPOCH))
         for records in self._in_frames():
             frame, crc = encode_frame(

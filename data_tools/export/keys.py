@@ -1,7 +1,7 @@
 """The idempotency keys of an export. Only valid ones are kept, so a run replaces them, unless they are recent and
 no session has changed.
 
-The files are notes (``manifest``, rule 4) with a compressed array of `ExportedKey`.
+The files are notes (``manifest``) with a compressed array of `ExportedKey`.
 """
 
 from __future__ import annotations

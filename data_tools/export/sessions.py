@@ -4,7 +4,7 @@
    session is exactly its rows.
 2. The description is read after the rows, so a row may be older. An edit therefore has a checksum of its body. It has no body,
    so that an erasure leaves none behind in a file that a run with a restricted token cannot replace.
-3. The files are notes (``manifest``, rule 4) with a compressed `SessionPage`. A session's edits may continue in later files.
+3. The files are notes (``manifest``) with a compressed `SessionPage`. A session's edits may continue in later files.
 4. If the changed sessions are known (``changes``), only they are read again. The files stay if their content would.
 """
 

@@ -155,7 +155,7 @@ def _durable_config(input: Any, options: dict[str, Any]) -> tuple[RunConfig, boo
         text = f"a replay would add the turn to a {type(session).__name__} again"
         raise Mistake(UsageError(f"{text}: use a TrilogueSession, or keep result.to_input_list() in the actor's state"))
     if isinstance(input, RunState):
-        raise Mistake(UsageError("a durable run cannot resume a RunState: ask for approval in the tool, with ctx.receive"))
+        raise Mistake(UsageError("a durable run cannot continue a RunState: ask for approval in the tool, with ctx.receive"))
     for option in ("sandbox", "input_queue"):
         if getattr(config, option) is not None:
             raise Mistake(

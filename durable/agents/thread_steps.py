@@ -100,7 +100,7 @@ class SteppedThread:
         threads = _progress.setdefault(steps, {})
         if self._session not in threads:
             threads[self._session] = _Progress()
-            for action in ("read", "replace"):  # rule 4
+            for action in ("read", "replace"):  # A replay need not reach these.
                 for name in takewhile(steps.has_begun, map(partial(self._name, action), count(1))):
                     steps.attempt.premises.unreached.pop(name, None)
         return threads[self._session]

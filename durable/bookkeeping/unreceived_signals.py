@@ -1,6 +1,6 @@
 """The reports of signals that no wait has got. Rules:
 
-1. A signal is *unreceived* if its call has ended without it, or if its value has not fitted a wait (``signals``, rule 2).
+1. A signal is *unreceived* if its call has ended without it, or if its value has not fitted a wait (``signals``).
 2. The commit that drops such signals sends them to the actor's session of reports, and then the actor's name to the group's
    list. So each is reported exactly once. The list only points to actors, and forgetting an actor erases its reports.
 3. A review trims the reports after `KEPT_FOR`, and the oldest beyond `LISTED_MAX` entries of the list.
@@ -42,7 +42,7 @@ async def read_reports(
 
 
 async def trim_reports(access: PartitionAccess, names: GroupSessionNames) -> None:
-    """Apply rule 3."""
+    """Trim the reports that are older than `KEPT_FOR`, and the oldest beyond `LISTED_MAX`."""
     history, name = access.history, names.unreceived_list
     listed = (await history.seek([name], KEPT_FOR))[name]
     if (before := max(listed.seq, listed.last_seq + 1 - LISTED_MAX)) <= listed.first_available:

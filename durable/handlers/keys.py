@@ -25,7 +25,7 @@ QUOTED_KEY_CHARACTERS_MAX: Final = 255  # Services such as Stripe accept no long
 
 
 def position_of(event: Event | Continuation, stamp_us: int) -> str:
-    """Return what follows the actor's name in a key under rule 1."""
+    """Return what follows the actor's name in a key: the event's seq, or its timer and due time."""
     position = f"{event.timer}@{event.at_us}" if event.timer else str(event.seq)
     return f"{position}.{stamp_us}" if stamp_us else position
 

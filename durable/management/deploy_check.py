@@ -246,7 +246,7 @@ class _PartitionCheck:
         return _Finding(f"{label}: {_common_part(parked, trial)}", detail, parked.needs_choice, work)
 
     async def _accept(self, work: StoredWork) -> bool:
-        """Apply rule 2 to the work that was tried. Return False if rule 3 forbids that."""
+        """Add the operator's choice to the journal that was tried. Return False if the call is running a step."""
         access, names, session, tried = self._access, self._names, work.handled.session, work.commit
         chosen = accepting(tried, work.journal)
         logged = [*work.journal, *(chosen.logs or NO_LOGS).new_entries]

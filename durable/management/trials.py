@@ -75,7 +75,7 @@ class StoredWork(NamedTuple):
 
 
 class _Decoded(BaseException):
-    """The call of an event without a journal is decoded (rule 2)."""
+    """The call of an event without a journal is decoded."""
 
 
 class _NoMethods:
@@ -231,7 +231,7 @@ class ReplayTrial:
         return await call.run()
 
     async def _decode(self, event: Event, context: Context) -> NoReturn:
-        """Apply rule 2."""
+        """Only decode an event without a journal, because its method may act without steps."""
         if (handler := self._work.handled.handler).runner is not None:
             context.state = _NoMethods()
             with suppress(_Decoded):
@@ -240,7 +240,7 @@ class ReplayTrial:
         await self._pass()
 
     def _parking_of(self, result: CallResult) -> Parked | None:
-        """Apply rule 3."""
+        """Return how the last retry of this failed attempt would park the session, if it would."""
         handled, commit, _, _ = self._work
         if result.failure is None:
             return None
@@ -249,7 +249,7 @@ class ReplayTrial:
         following = failures.after_failure(handled, last, commit._replace(parked=None), result, wall_us())
         return None if following is None else following.commit.parked
 
-    # ------------------------------------------------------------------ where the attempt passes (rule 1)
+    # ------------------------------------------------------------------ where the attempt passes
 
     async def _pass(self, error: Exception | None = None) -> NoReturn:
         """End the trial, or with an `error` the whole check."""

@@ -17,7 +17,7 @@ from trilogue.gateway.responses import BadRequest
 
 
 def may_read_commits(rights: Rights, group: str, session: str, partitions: int) -> bool:
-    """Apply rule 2."""
+    """Return whether the rights cover the actor's commits, which hold its state, steps, waits and tracebacks."""
     name = GroupSessionNames(group, partition_of(session, partitions), partitions).commits(session)
     return bool(rights.may("read")(name))
 

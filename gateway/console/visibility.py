@@ -116,11 +116,11 @@ class Viewer:
         )
 
     def problems(self, problems: Iterable[HealthProblem]) -> list[HealthProblem]:
-        """Apply rule 2."""
+        """Return the problems in the general words of their kinds, unless the member may read everything."""
         return [*(problems if self.reads_everything else dict.fromkeys(one.in_general() for one in problems))]
 
     def findings(self, findings: Iterable[Finding]) -> list[Finding]:
-        """Apply rule 2 to the checks of the set-up."""
+        """Like `problems`, for the checks of the set-up."""
         return [*(findings if self.reads_everything else map(_in_general, findings))]
 
     def app(self, status: GroupStatus) -> dict[str, Any]:

@@ -96,7 +96,7 @@ class Checker:
         return mutation._replace(batch=[(await passed(body, headers), headers) for body, headers in mutation.batch])
 
     async def body_for(self, draft: Draft) -> bytes:
-        """Return what to write in place of the draft's body. Raises `BadRequest` (rule 2)."""
+        """Return what to write in place of the draft's body. Raises `BadRequest`."""
         running = asyncio.create_task(self._run(draft))
         try:
             await asyncio.wait([running], timeout=self._timeout_s)  # Not `wait_for`: a check may ignore its cancellation.
@@ -133,7 +133,7 @@ class Checker:
         try:
             await asyncio.wrap_future(job.ended)
         except asyncio.CancelledError:
-            await asyncio.wrap_future(job.ended)  # Keep the place (rule 3).
+            await asyncio.wrap_future(job.ended)  # Keep the place.
             raise
         return job.take()
 

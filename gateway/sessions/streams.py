@@ -423,7 +423,7 @@ def read_query_of(request: Request, limits: Limits) -> StreamReadQuery:
 
 
 def _has_only_ignored(names: set[str]) -> bool:
-    """Return whether these are the parameters of a protocol's read, and others that it must ignore (rule 10)."""
+    """Return whether these are the parameters of a protocol's read, and others that it must ignore."""
     others = names.difference(_PROTOCOL_PARAMETERS)
     if "offset" not in names or len(others) > _IGNORED_PARAMETERS_MAX:
         return False

@@ -117,7 +117,7 @@ class Writer:
         return mutation
 
     async def _earlier_result(self, sent: Mutation, member: str, producer: str) -> MutationResult | None:
-        """Return the result that the request gets because of an earlier one, or None if it would be new (rule 2)."""
+        """Return the result that the request gets because of an earlier one, or None if it would be new."""
         if sent.action == CREATE:
             state = await self._parts.mutations.look(sent.session)
             exists = state.properties.content_type or state.properties.closed

@@ -162,7 +162,7 @@ class InputsReading:
         return preview_of(self._shown)
 
     def before_run(self) -> bytes:
-        """Return the digest for a step that has not returned (rule 3)."""
+        """Return the digest for a step that has not returned."""
         return self._head + b"".join(_packed(part) for _, parts in self._parts for part in parts if part.is_constant)
 
     def after_run(self) -> bytes:

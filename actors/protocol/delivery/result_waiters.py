@@ -172,7 +172,7 @@ class ResultWaiters:
             self.stalls += (StallNotice(source, actor.session, seq, stall) for source in actor.waiters.get(seq, ()))
 
     def found_stall(self, lookup: ResultLookup, seq: int, stall: Stall | None) -> None:
-        """Apply rule 8 to what a lookup has found in the newest commit."""
+        """Tell the waiters if a lookup has found in the newest commit that their call has got or lost a stall."""
         actor = self.actors.get(_commits_of(lookup.group, lookup.session))
         if stall is not None and actor is not None and lookup.source in actor.waiters.get(seq, ()):
             actor.stall = actor.stall or (seq, stall)

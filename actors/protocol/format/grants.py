@@ -115,7 +115,7 @@ def change_bodies(changes: Mapping[str, Grant | None]) -> list[bytes]:
 
 
 def ending_body(session: str) -> bytes:
-    """Return the message that revokes a session because it is deleted (rule 5)."""
+    """Return the message that revokes a session because it is deleted."""
     [body] = _bodies({session: None}, {"ended": 1})
     return body
 

@@ -113,7 +113,7 @@ def unpack_headers(packed: bytes) -> dict[str, str]:
 
 
 def compared_headers(packed: bytes) -> bytes:
-    """Return a digest of the headers that a repeat must share with its original, in any order (rule 4). Empty if none."""
+    """Return a digest of the headers that a repeat must share with its original, in any order. Empty if none."""
     pairs = sorted(pair for pair in unpack_headers(packed).items() if pair[0] not in _TRACE_CONTEXT)
     return _DIGEST_MARK + digest_of(msgpack.packb(pairs)) if pairs else b""
 

@@ -186,7 +186,7 @@ async def _newest_commit_us(access: PartitionAccess, commits: str) -> int:
 
 
 async def _erase_strays(access: PartitionAccess, names: GroupSessionNames, actor: LocatedFailures, committed_us: int) -> None:
-    """Apply rule 6. `actor` has all notes up to the commit of that time."""
+    """Erase the chunks to which no note refers. `actor` has all notes up to the commit of that time."""
     shelves = {work_of(names, actor.session, shelf): shelf for shelf in Shelf}
     for name, head in (await access.heads(shelves)).items():
         kept = [one for note in actor.with_work if note.shelf == shelves[name] for one in manifest_of(note.work).ranges]

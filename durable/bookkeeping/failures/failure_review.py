@@ -65,7 +65,7 @@ async def _expire(access: PartitionAccess, names: GroupSessionNames, sessions: S
 
 
 async def _unattended_before(access: PartitionAccess, names: GroupSessionNames, ends: Mapping[str, int]) -> list[str]:
-    """Return the actor of each failure of rule 4 among the notes before these seqs."""
+    """Return the actor of each failure before these seqs whose expiry must be logged and recorded."""
     of_errors = [name for name in ends if name.startswith(f"{all_kept(names)}{Shelf.ERRORS}/")]
     actors = {name: ActorFailures(name) for name in of_errors}
     expiring = []

@@ -336,7 +336,7 @@ class CallOutcomes:
         return None if entry is None else owner_of(entry)
 
     async def stop(self, call: OutgoingCall, seq: int) -> StopOutcome:
-        """See `CalledActors` (rule 4)."""
+        """See `CalledActors`."""
 
         async def once(session: str, access: PartitionAccess, names: GroupSessionNames) -> StopOutcome:
             async with self._requests:

@@ -311,7 +311,7 @@ class HandlerCall(CallServices):
             await attempt.outlast(attempt.ending.finished.wait)
 
     def time_out(self, text: str, error: TimeoutError) -> CallResult | None:
-        """End the call, whose attempt has timed out. Return None if that must wait for the thread of a step (rule 6)."""
+        """End the call, whose attempt has timed out. Return None if that must wait for the thread of a step."""
         steps = () if self._requests is None else self._requests.attempt.working.values()
         if self._requests is None or not any(one.run is not None and one.run.late_result is not None for one in steps):
             return self.end(text, error=error)
@@ -320,7 +320,7 @@ class HandlerCall(CallServices):
         return None
 
     def _gives_up_children(self, error: BaseException) -> bool:
-        """Return whether the handler has raised this error on purpose, or a retry policy ends the call with it (rule 6)."""
+        """Return whether the handler has raised this error on purpose, or a retry policy ends the call with it."""
         if not isinstance(error, Exception) or self.machine.phase is not RUNNING or self._obstacle(error) is not None:
             return False
         if not self._is_accident(error):

@@ -72,7 +72,7 @@ async def _first_actor(access: PartitionAccess, names: GroupSessionNames, class_
 
 
 async def _check_past(group: Group, first: Partition, access: PartitionAccess, names: GroupSessionNames) -> None:
-    """Apply rules 2 and 3 to one partition."""
+    """Refuse to start if a new group, class or handler might repeat the past of this partition."""
     [(number, body)] = await access.newest([names.checkpoints])
     if is_new := not number or body == REMOVED:
         known, new = set[str](), group.handlers if group.begin is None else []
@@ -99,7 +99,7 @@ async def _check_past(group: Group, first: Partition, access: PartitionAccess, n
 async def _check_unhandled(
     access: PartitionAccess, group: Group, sessions: Sequence[str], others: Sequence[str], *, is_new: bool
 ) -> None:
-    """Apply rule 2. The name of a session's commits outlives the removal of their group."""
+    """Look for sessions that any group has handled. The name of their commits outlives the removal of that group."""
     for other in others:
         commits = dict(zip(map(access.names_of(other).commits, sessions), sessions, strict=True))
         for session in (commits[name] for name, head in (await access.heads(commits)).items() if head):

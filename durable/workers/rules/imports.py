@@ -4,7 +4,7 @@
    whether they run again. ``old_imports`` has an exception.
 2. An imported call that runs again sends nothing, because its sends were imported with their own sessions. If it would
    await a call, which cannot be left out, it is parked instead.
-3. Rules 1 and 2 do not apply to the messages that were still waiting for a state that has moved (``commits.moves``).
+3. Neither of these applies to the messages that were still waiting for a state that has moved (``commits.moves``).
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def repeating_text(call: OutgoingCall) -> str:
 
 
 def as_arrived(runs: Sequence[PendingRun], arrivals: Arrivals) -> list[PendingRun]:
-    """Return the runs with the kinds of sender ids and the times that they had in the old system (rule 3)."""
+    """Return the runs with the kinds of sender ids and the times that they had in the old system."""
     found = []
     for run in runs:
         rest: PendingRun | None = run

@@ -13,7 +13,7 @@ from trilogue.durable.workers.rules.effects import SendEffect
 
 
 def displaced_writes(write: SendEffect, commit: HandlerCommit) -> list[SendEffect]:
-    """Return the writes that replace a send whose numbers are taken, or [] if no import can be the cause (rule 2)."""
+    """Return the writes that replace a send whose numbers are taken, or [] if no import can be the cause."""
     if not write.sender_id.endswith(FORMER_IMPORTED_ID):
         return []
     if len(write.bodies) == 1:

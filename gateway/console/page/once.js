@@ -10,7 +10,7 @@ import { newKey, post } from "./network.js"
 
 const STATUSES_OF_FAILED_CALLS = [422, 500]  // After any other refusal, nothing has happened.
 
-/** Applies rule 1 to the whole page. */
+/** Makes the whole page ignore a held key, and the second click of a double click. */
 export function ignoreRepeatedPresses() {
   function ignore(event) {
     event.preventDefault()

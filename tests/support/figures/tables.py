@@ -333,7 +333,7 @@ def handlers(results: Results) -> Paragraphs:
         ("Messages handled per second", f"{number(rate)}, {ratio(rate, one['plain_per_s'])} × plain sends"),
         ("From a send until a reader has its commit, p50", latency),
         ("Until a killed worker's sessions continue, p50", number(one["stall_ms"]["p50"], "ms")),
-        ("From the group's restart to its first commit", number(one["restart_s"], "s")),
+        ("From the app's restart to its first commit", number(one["restart_s"], "s")),
         ("Peak memory of a worker, a SessionActor and a store", f"{peaks} MiB"),
         ("Two idle workers, and two empty Ray actors", f"{idle['workers']:.1f} and {idle['empty']:.1f} % of a core"),
     )

@@ -297,9 +297,9 @@ class Client:
     ) -> Ack:
         """Store `body` as message number `n` of `sender` in this session, unless another `write` has taken that number.
 
-        All clients that write under one sender name share its numbers 1, 2, 3, …, which readers see as `Message.n`. For a
-        compare-and-set, read up to number k and then write number k + 1: exactly one concurrent caller succeeds. Messages from
-        `send` are numbered separately, and do not take these numbers.
+        All clients that write under one sender name share its numbers 1, 2, 3, …, which readers see as `Message.n`. Of
+        concurrent callers with the same number, exactly one succeeds. Messages from `send` are numbered separately, and do not
+        take these numbers. For a compare-and-set, use `send_batch` with `expected_seq`.
 
         If number n - 1 is still free, the call raises `NumberTooHigh`. If another call has taken number n, it raises
         `ConflictingRetry`, even if the bodies are equal. In both cases nothing is stored.
@@ -623,7 +623,7 @@ class Client:
         """Iterate over the messages after each session's given seq, up to its last message at the time of the call.
 
         Use ``async for message in client.sync({"room-42": 17, …})``. Each session is in order, with no order between sessions.
-        Only sessions with new messages are read. The mapping is not modified, so track your progress to resume an interrupted
+        Only sessions with new messages are read. The mapping is not modified, so track your progress to continue an interrupted
         iteration. A cancelled wait consumes no message and leaves the iterator usable. Raises the same errors as `heads`.
 
         The seq 0 means the session's start, which in a deleted session is its first new message.
@@ -702,7 +702,7 @@ class Client:
             parts.caller.originals.drop_session(session)
 
     async def forget(self, session: str) -> int:
-        """Permanently delete the session's messages, and its states, timers, results and old commits in every handler group.
+        """Permanently delete the session's messages, and its states, timers, results and old commits in every app.
 
         Returns the last deleted seq, or 0 if the session never had a message. Later messages get later seqs and start from a
         new state. A running handler and a suspended call are cancelled; sends that were already committed are still delivered.

@@ -75,8 +75,8 @@ class SyncClient:
     """A blocking `Client` for code without an event loop: ``with SyncClient(sender="alice") as client: client.send(…)``.
 
     It is thread-safe. `post` returns a `concurrent.futures.Future`, which can be cancelled until the client's thread has picked
-    up the message. An interrupted call (Ctrl-C, `signal.alarm`) only stops waiting. An interrupted reader resumes with the next
-    message and misses none. Under gevent, a call blocks only its own greenlet.
+    up the message. An interrupted call (Ctrl-C, `signal.alarm`) only stops waiting. An interrupted reader continues with the
+    next message and misses none. Under gevent, a call blocks only its own greenlet.
 
     After a fork, every call in the child raises `UsageError`, except `close`, which does nothing. The parent is unaffected.
     """
@@ -805,7 +805,7 @@ class SyncPatternSubscription(Iterator[Message]):
 
     @property
     def cursor(self) -> str:
-        """The current position. Pass it to `follow` to resume right after the last returned message."""
+        """The current position. Pass it to `follow` to continue right after the last returned message."""
         return self._source.cursor
 
     def lag_s(self) -> float:

@@ -80,6 +80,7 @@ from trilogue.client.reading.listing import list_sessions
 from trilogue.client.reading.pattern_source import check_patterns
 from trilogue.client.reading.shared_cursors import SharedCursor
 from trilogue.client.reading.subscriptions import MissedMessages, OnChange, Sessions, Subscription
+from trilogue.client.removed_names import missing_attribute
 from trilogue.client.rooms import unread_counts
 
 if TYPE_CHECKING:
@@ -820,6 +821,9 @@ class Client:
         await self.__aenter__()
         program_end.close_first_at_exit()
         return self
+
+    if not TYPE_CHECKING:  # Type checkers would accept any attribute.
+        __getattr__ = missing_attribute
 
     async def __aenter__(self) -> Client:
         await self._open()

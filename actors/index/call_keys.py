@@ -96,7 +96,7 @@ class CallKeys:
             found[key] = [one.seq, max(ended_us, one.stored_at_us), one.digest]
 
     def released_upto(self, session: str, over_us: int) -> int:
-        """Return the seq up to which the session's keys may be dropped, if they were stored before `over_us` (rule 3).
+        """Return the seq up to which the session's keys may be dropped, if they were stored before `over_us`.
 
         `over_us` must lie `Limits.key_kept_us` in the past.
         """
@@ -169,7 +169,7 @@ class CallKeys:
 
 
 def _ended_us(commits: _AvailableMessages, call: KnownKey, limits: Limits) -> int:
-    """Return when a finished call has ended, or a little later (rule 2)."""
+    """Return when a finished call has ended, or a little later."""
     at = bisect_left(commits, call.seq, hi=len(commits) - 1, key=lambda commit: commit.cursor)
     if at or call.seq > _trimmed_cursor(commits):
         return commits[at].stored_at_us

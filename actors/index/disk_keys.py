@@ -108,7 +108,7 @@ class DiskKeys(BundleTable[KeyBlock]):
         return [*filter(self.segments.__contains__, segments)]
 
     def _filter_of(self, segment: int, searches: int) -> Sequence[int]:
-        """Count searches, and continue the segment's filter (rule 2). Return it if it is complete."""
+        """Count searches, and continue the segment's filter. Return it if it is complete."""
         if (made := self._filters.get(segment)) is None:
             made = self._filters[segment] = _KeyFilter()
         made.searches += searches

@@ -67,7 +67,7 @@ def read_messages(messages: Messages, sender: Senders, keys: Keys, headers: Batc
 
 
 def _read_pairs(messages: Iterable[tuple[str, bytes]], limits: Limits) -> tuple[list[str], list[bytes]]:
-    """Return the sessions and the bodies (rules 2 and 3)."""
+    """Return the sessions and the bodies."""
     if isinstance(messages, bytes | bytearray | memoryview | str | Mapping | set | frozenset):
         raise TypeError(f"the messages must be a list of pairs, not {type(messages).__name__}: pass [(session, body), …]")
     if isinstance(messages, Sized):
@@ -116,7 +116,7 @@ def _check_sizes(sizes: list[int], limits: Limits) -> None:
 
 
 def _packed(headers: BatchHeaders, body_sizes: list[int], limits: Limits) -> list[bytes] | None:
-    """Return the packed headers of each message, or None if the call has none (rule 3)."""
+    """Return the packed headers of each message, or None if the call has none."""
     if not isinstance(headers, list | tuple):
         shared = pack_headers(headers)  # type: ignore[arg-type]
         return [shared] * len(body_sizes) if shared else None

@@ -149,11 +149,11 @@ class BulkPost:
         self._left = messages  # How many messages have no outcome yet.
 
     def waiter_of(self, ticket: int) -> PositionWaiter:
-        """Return the waiter of one message (rule 2)."""
+        """Return the waiter of one message."""
         return PositionWaiter(self, ticket - self.first_ticket)
 
     def count(self, messages: int) -> None:
-        """Record that so many more messages have their outcomes. Apply rule 3, unless the future was cancelled."""
+        """Record that so many more messages have their outcomes. The last resolves the future, unless it was cancelled."""
         self._left -= messages
         if self._left or self.future.done():
             return

@@ -363,7 +363,7 @@ class FileOutbox(Outbox):
         if numbering is None or numbering.outbox_id != outbox_id:
             numbering = self._adopt(session, sender, outbox_id, start_n)
         queue = numbering.queue
-        if numbering.first_n <= start_n <= numbering.last_n:  # Rule 5.
+        if numbering.first_n <= start_n <= numbering.last_n:  # If the file has a number twice, the later place counts.
             queue.remove(lambda message: message.numbering is numbering and message.n >= start_n)
         elif start_n != numbering.last_n + 1:
             text = f"the outbox {self.path} lacks number {numbering.last_n + 1} of sender {sender!r} in session {session!r}"
@@ -703,7 +703,7 @@ class FileOutbox(Outbox):
         self._tidy_soon()
 
     def rename(self, queue: SessionQueue, numberings: Sequence[Numbering]) -> None:
-        """Renumber these senders, and put all messages of the queue at the front of the next commit (rule 5)."""
+        """Renumber these senders, and put all messages of the queue at the front of the next commit."""
         super().rename(queue, numberings)
         if queue.batches:
             self._released += [batch for _, batch in queue.batches]

@@ -133,7 +133,7 @@ class PostFailures:
             alike.messages += failure.messages
 
     def sweep(self) -> None:
-        """Forget the seen failures, and drop the futures that nothing else refers to (rule 3)."""
+        """Forget the seen failures, and drop the futures that nothing else refers to."""
         unseen = [(weakref.ref(future), failure) for future, failure in self._of_futures.items() if not is_seen(future)]
         self._of_futures = {}
         for reference, failure in unseen:

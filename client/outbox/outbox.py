@@ -236,7 +236,7 @@ class Outbox:
     def enqueue_many(
         self, many: ManyMessages, future: Waiter, now_us: int, on_enqueued: Callable[[SessionQueue, int], object] | None = None
     ) -> None:
-        """Enqueue the messages of `post_many`, or raise its errors without enqueueing any (rule 4). This is a hot path.
+        """Enqueue the messages of `post_many`, or raise its errors without enqueueing any. This is a hot path.
 
         Afterwards `on_enqueued` is called for each message, with its queue and its ticket.
         """
@@ -540,7 +540,7 @@ class Outbox:
     # ------------------------------------------------------------------ backpressure and closing
 
     def has_room(self, wanted: OutboxRoom) -> bool:
-        """Return whether there is room for a message of any size, and for `wanted` (rules 3 and 4)."""
+        """Return whether there is room for a message of any size, and for `wanted`."""
         if self._attached and self._attached_bytes() > ATTACHED_BYTES_HIGH:
             return False
         if wanted.messages and not self._fits(*wanted):

@@ -285,7 +285,7 @@ class PartitionFlow:
         return (runs, given_up) if runs or given_up else None
 
     def _serve_waiting(self, messages_left: int, bytes_left: int, now: float) -> Submission:
-        """Give each waiting queue a turn, for runs or for given-up numbers, until the submission is full (rule 4)."""
+        """Give each waiting queue a turn, for runs or for given-up numbers, until the submission is full."""
         runs_max = self._limits.turn_runs_max
         turns_left = self.pacer.sessions_max(is_idle=not self.in_flight_messages)
         runs: list[list[Any]] = []
@@ -358,7 +358,7 @@ class PartitionFlow:
             upto = next((at for at in range(first, upto) if (fields[at * WIDTH + TICKET] in refusals) != is_given_up), upto)
         if is_given_up and all(fields[at * WIDTH + TICKET] in refusals for at in range(first)):
             return upto
-        if is_given_up or queue.is_careful or not self.has_predecessors:  # Rule 5.
+        if is_given_up or queue.is_careful or not self.has_predecessors:  # Predecessors cannot keep the order.
             upto = bisect_right(range(1, upto + 1), False, key=lambda end: not queue.is_one_run(0, end))
         elif refusals and not queue.is_one_run(0, first + 1) and not refusals.keys().isdisjoint(queue.column(TICKET, 0, first)):
             return 0
@@ -673,7 +673,7 @@ class PartitionFlow:
             self.ready(queue, first=True)
 
     def _continue_after_restore(self, numbering: Numbering, expected_n: int) -> None:
-        """Apply rule 8. Renumbering is safe at once, because the system refuses all of the queue's messages in flight."""
+        """Fail the messages with waiters, and renumber all. That is safe, because the system refuses those in flight."""
         queue = numbering.queue
         text = (
             f"session {queue.session!r} lacks the last {counted(numbering.first_n - expected_n, 'message')} that the system "

@@ -246,7 +246,7 @@ class OutboxFile:
         self._open(None)
 
     def _open(self, outbox_id: str | None) -> bool:
-        """Open and register the file, and return whether its WAL is lost. Protects the connection by rule 6."""
+        """Open and register the file, and return whether its WAL is lost. Only `close` may close the connection."""
         self._database, lock, log_is_lost = _opened(self.path, self._log, outbox_id)
         self._locks.append(lock)
         self._file_id = _file_id_of(self.path)

@@ -12,7 +12,7 @@ For the client, the SessionActor and the stores, an extra submission costs far m
 5. Callers of durable actors are woken by their results, not by the ack. So after a submission with such calls, rules 2 and 3
    wait for the results instead. A method may be slow, so the wait for results lasts at most `RESULT_ROUND_TRIPS` times the
    ack's latency, and at most `post_linger_s`.
-6. The messages of a `post_many` are a batch already. While they wait, only another such call counts for rule 3.
+6. The messages of a `post_many` are a batch already. While they wait, only another such call extends the delay.
 7. While syncs are slow, acks carry the partition's pace (``protocol.timing.slow_syncs``). If sends keep arriving later than
    that after a submission, their callers are *independent* of its response, and the pace ends their delay. Callers that send
    again whenever they are woken stay in one submission, because two groups would wait for each other's syncs.
@@ -51,7 +51,7 @@ class Pacer:
 
     The outbox sets `has_grown` when it adds messages. It counts those that come from `send` in `awaited`, and sets `has_bulk`
     for those of `post_many`. The flow sets `has_urgent` when an urgent message can be submitted. It also sets `pipeline`, which
-    returns the number of waiting messages, and how many partitions count for rule 9, or 1 if that rule does not apply.
+    returns the number of waiting messages, and the number of partitions that lengthen the delay (1 unless pipelining).
     """
 
     __slots__ = (
@@ -109,7 +109,7 @@ class Pacer:
         self._independence = 0
         self._has_late_send = False
         self.pipeline: Callable[[], tuple[int, int]] = lambda: (0, 1)
-        self._counted = 0  # The waiting messages at the last check of rule 9.
+        self._counted = 0  # The waiting messages when the submission's growth was last checked.
         self._extended_until = -inf  # When to check again whether rule 9 extends the delay.
 
     def sessions_max(self, *, is_idle: bool) -> float:

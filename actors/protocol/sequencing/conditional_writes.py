@@ -46,7 +46,7 @@ class RunOutcome(NamedTuple):
 
 
 def check_write_ids(runs: list[list[Any]]) -> None:
-    """Raise `ProtocolError` if a run of a WRITE has any other key than a write id (rule 4)."""
+    """Raise `ProtocolError` if a run of a WRITE has any other key than a write id."""
     for run in filter(has_keys, runs):
         keys = run[SUBMITTED_KEYS]
         if len(keys) != 1 or not (keys[0] or "").startswith(WRITE_ID_PREFIX):

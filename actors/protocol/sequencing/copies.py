@@ -42,15 +42,15 @@ GAP_SENDER_ID: Final = sender_id_of(IMPORT_SENDER, RELAYED.ljust(OUTBOX_ID_HEX_D
 
 
 class Copy(NamedTuple):
-    """Consecutive messages that the source has stored at one time. Without messages, it is the trimmed one of rule 3."""
+    """Consecutive messages that the source has stored at one time. Without messages, it is a trimmed one with a valid key."""
 
     session: str
     first_seq: int
     stored_at_us: int
     messages: list[PlacedMessage]
     keys: list[str | None]  # One for each message, or nothing if none has a key.
-    digest: bytes = b""  # Rule 3.
-    producer_id: str = ""  # Rule 4.
+    digest: bytes = b""  # Of the body of such a trimmed message.
+    producer_id: str = ""  # A producer's messages keep its sender id, so that its retries are recognized.
     first_n: int = 0
 
     @property

@@ -6,7 +6,7 @@ If every message has an idempotency key, [key …] follows the bodies.
 
 1. A mixed run means the same as one run for each of its messages, in which each names the previous one as its predecessor.
 2. If all its messages are plainly new and next, they become records in bulk, in one frame, and get one ack. That ack has the
-   first and the last sender id, and their numbers, as pairs. Otherwise the sequencer handles the runs of rule 1.
+   first and the last sender id, and their numbers, as pairs. Otherwise the sequencer handles one run per message.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def check_mixed(run: list[Any], messages_max: int) -> tuple[list[Any], list[Any]
 
 
 def unmixed(runs: Iterable[list[Any]]) -> Iterator[list[Any]]:
-    """Yield the runs, with those of rule 1 in place of each mixed one."""
+    """Yield the runs, with one run for each message of a mixed run."""
     for run in runs:
         if len(run) != MIXED_FIELDS:
             yield run

@@ -16,11 +16,11 @@ in memory. Rules, in the order in which they are applied:
 3. A run that starts at `last_n + 1` is checked against the limits *before* it gets the session's next seqs.
 4. An abandoned number becomes a *skip*, which consumes its n but no seq. A message that repeats an idempotency key becomes an
    *alias* of the original's seq, or is refused permanently and becomes a skip (``idempotency_keys``). Either way, its run
-   continues. If the key's state is not in memory, rule 0 applies.
+   continues. If the key's state is not in memory, it is looked up first.
 5. An ack is sent when the frame that contains the run is committed, never earlier (G1).
 6. Readers see a session up to its last committed seq (G7).
 7. Trims, low watermarks and clock jumps are records without a sender number. `RecordCommittedEffect` reports their commit.
-8. A closed session accepts no new runs. Mutations, imports and moves also follow rule 0, and are then decided by
+8. A closed session accepts no new runs. Mutations, imports and moves also wait for lookups, and are then decided by
    ``mutations``, ``placements`` and ``copies``.
 9. Mixed runs have a short path (``mixed_runs``).
 10. A commit updates the cache of recent messages (``message_cache``) before any of its effects is returned.

@@ -33,6 +33,7 @@ from trilogue.actors.index.disk_index import DiskIndex, DiskIndexDamaged
 from trilogue.actors.index.entries import POSITION_BITS, EditEntry, IndexPart, RecordLocation
 from trilogue.actors.index.entries import ReadRecord as ReadRecord
 from trilogue.actors.index.frame_batches import next_frames
+from trilogue.actors.index.neighbours import newest_in_range
 from trilogue.actors.index.recent import Recent, TrimOrEdit
 from trilogue.actors.index.recent_sessions import RecentSession
 from trilogue.actors.index.revised import maybe_revised
@@ -313,6 +314,19 @@ class PartitionIndex:
             return entry.newest_part
         disk_index = self._disk_index
         return disk_index.newest_part(segments or disk_index.segments_with(self.partition, session), session)
+
+    def newest_parts(self, sessions: list[str]) -> Iterator[IndexPart | None]:
+        """Yield each session's `newest_part`. This is much faster if few other names lie between theirs."""
+        if (on_disk := newest_in_range(sessions, self._disk_index, self.partition)) is None:
+            yield from map(self.newest_part, sessions)
+            return
+        for memory in filter(None, (self.leaving, self.recent)):
+            on_disk |= dict.fromkeys(memory.sessions.numbers.keys() & sessions)
+        for session in sessions:
+            if fields := on_disk.get(session):
+                yield tuple.__new__(IndexPart, fields[:3])
+            else:
+                yield self.newest_part(session) if session in on_disk else None
 
     def exists(self, session: str, last_seq: int) -> bool:
         """Return whether the session was created or got a message since its last deletion."""

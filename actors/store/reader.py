@@ -46,6 +46,7 @@ from trilogue.actors.index.key_pages import valid_keys
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.index.partition import SEQ_END, PartitionIndex, ReadRecord
 from trilogue.actors.index.search import find_times, list_sessions
+from trilogue.actors.journal.control_records import Position
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.delivery.pattern_pages import PACKED_PAGES_SINCE, PageBuilder, PageQuery, page_for
@@ -65,6 +66,7 @@ from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQue
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.process import aligned_delay_s
 from trilogue.actors.store.backlog import StoreBacklog
+from trilogue.actors.store.catch_up import catch_up
 from trilogue.actors.store.changed_sessions import changed_sessions
 from trilogue.actors.store.compactor import Compactor
 from trilogue.actors.store.contents import StoreContents
@@ -83,6 +85,7 @@ READS = (
     MessageType.STATES,
     MessageType.RUNS,
     MessageType.PAGES,
+    MessageType.CATCH_UP,
     MessageType.RECORDS,
     MessageType.SESSIONS,
     MessageType.CHANGED_SESSIONS,
@@ -253,6 +256,11 @@ class StoreReader:
                 return lambda: self._ask(partition, upto, partial(self._recall_many, wanted))
             case MessageType.PAGES, [int(partition), int(upto), list(wanted)] if all(map(_is_page_query, wanted)):
                 return lambda: self._ask(partition, upto, partial(self._pages_of, wanted))
+            case MessageType.CATCH_UP, [int(partition), int(upto), sessions, list(afters), int(messages), int(size)] if (
+                afters and _are_strings(sessions) and [*map(type, afters)] == [int] * len(sessions) and min(afters) >= 0
+            ):
+                batch = sessions, afters, messages, min(size, self._limits.history_bytes_max)
+                return lambda: self._ask(partition, upto, lambda index, _: catch_up(index, self._records(partition), *batch))
             case MessageType.KNOWN, [int(partition), int(upto), str(start), int(size)] if size > 0:
                 return lambda: self._ask(partition, upto, lambda index, _: index.known_names(start, min(size, most)))
             case MessageType.WITH_PROPERTIES, [int(partition), int(upto), str(start), int(size)] if size > 0:
@@ -510,8 +518,13 @@ class StoreReader:
             raise Unavailable(f"this store does not hold frame {index} of partition {partition} any more: ask another store")
         return self._read(partition, index, lambda: self._journal.read(position))
 
-    def _record(self, partition: int, session: str, place: RecordLocation) -> bytes:
-        position = self._places[partition].at(place.frame_index)
+    def _records(self, partition: int) -> ReadRecord:
+        """Return a reader for the many records of one request, which looks each frame up only once."""
+        position_of = cache(lambda frame: self._places[partition].at(frame))
+        return lambda session, place: self._record(partition, session, place, position_of(place.frame_index))
+
+    def _record(self, partition: int, session: str, place: RecordLocation, position: Position | None = None) -> bytes:
+        position = position or self._places[partition].at(place.frame_index)
         if position is None:
             raise Unavailable(f"this store does not hold frame {place.frame_index} any more: ask another store")
         if place.offset + place.size <= position.size:

@@ -1,0 +1,98 @@
+"""Serves CATCH_UP, which tells a new subscription's SessionActor what many sessions have after their given seqs.
+
+It returns a session's messages only if they are few, and are whole records that no trim or edit has changed. For any other
+session, the last seq tells the SessionActor to read ordinary pages, which apply the trims and edits.
+"""
+
+from __future__ import annotations
+
+from time import monotonic
+from typing import Any, Final
+
+import msgspec
+
+from trilogue.actors.index.disk_index import DiskIndexDamaged
+from trilogue.actors.index.entries import ENTRY_BYTES, IndexPart, ReadRecord, RecordLocation, unpack_entry
+from trilogue.actors.index.partition import PartitionIndex
+from trilogue.actors.protocol.delivery.fan_out import MESSAGE_COST_BYTES, SHORT_PAGE_MESSAGES_MAX, SessionBatch, cost_of_runs
+from trilogue.actors.protocol.format.records import BODIES, FIRST_SEQ, KEYED, KIND, RUN, SESSION, readable_run
+
+SESSION_BYTES_MAX: Final = 64 * 1024
+"""A session that lacks more than this is left to the pages."""
+STEP_S: Final = 0.025
+"""The response is cut short if its search of the index, or its reads, take this long."""
+
+_Wanted = tuple[int, str, RecordLocation]
+"""A record, after its session's number in the request and its name."""
+
+_decode: Final = msgspec.msgpack.Decoder().decode
+_new = tuple.__new__
+
+
+def catch_up(
+    index: PartitionIndex, read: ReadRecord, sessions: list[str], afters: list[int], messages: int, size_bytes: int
+) -> SessionBatch:
+    """Build the response for the first few sessions, and at least one. Its runs fit the given credit."""
+    heads, wanted = _locate(index, sessions, afters, messages, size_bytes)
+    if wanted:
+        oldest = min([location.frame_index for _, _, location in wanted])
+        revised = index.maybe_revised(oldest, {session for _, session, _ in wanted})
+        changed = {number for number, session, one in wanted if session in revised and _is_changed(index, session, one)}
+        wanted = [one for one in wanted if one[0] not in changed] if changed else wanted
+    reached = afters[: len(heads)]
+    runs: list[Any] = []
+    deadline = monotonic() + STEP_S
+    for number, session, location in wanted:
+        if runs and monotonic() > deadline and reached[number] == afters[number]:
+            del heads[number:], reached[number:]
+            break
+        item = _decode(read(session, location))
+        if item[SESSION] != session or item[FIRST_SEQ] != location.first_seq:
+            raise DiskIndexDamaged(f"another record is where seq {location.first_seq} of session {session!r} should be")
+        if (kind := item[KIND]) in (RUN, KEYED) and location.first_seq == reached[number] + 1:  # Bodies may be gone.
+            runs.append(item if kind == RUN else [*readable_run(item)])
+            reached[number] += len(item[BODIES])
+    return SessionBatch(heads, reached, msgspec.msgpack.encode(runs), *cost_of_runs(runs))
+
+
+def _locate(
+    index: PartitionIndex, sessions: list[str], afters: list[int], messages: int, size_bytes: int
+) -> tuple[list[int], list[_Wanted]]:
+    """Return the last seqs of as many sessions as fit the credit, and the records that they lack."""
+    heads: list[int] = []
+    wanted: list[_Wanted] = []
+    deadline = monotonic() + STEP_S
+    for number, (session, after, part) in enumerate(zip(sessions, afters, index.newest_parts(sessions), strict=True)):
+        head = part.last_seq if part is not None else 0
+        if part is not None and 0 < (count := head - after) <= SHORT_PAGE_MESSAGES_MAX:
+            locations = _whole_records(index, session, after, part)
+            cost_bytes = MESSAGE_COST_BYTES * count
+            for location in locations:
+                cost_bytes += location.size
+            if locations and cost_bytes <= SESSION_BYTES_MAX:
+                messages -= count
+                size_bytes -= cost_bytes
+                if messages < 0 or size_bytes < 0:
+                    return heads or [head], wanted
+                for location in locations:
+                    wanted.append((number, session, location))  # noqa: PERF401  # There is usually one.
+        heads.append(head)
+        if monotonic() > deadline:
+            break
+    return heads, wanted
+
+
+def _whole_records(index: PartitionIndex, session: str, after: int, newest: IndexPart) -> list[RecordLocation]:
+    """Return the records that have exactly the session's messages after this seq, if there are such."""
+    entries, head, _ = newest
+    last = unpack_entry(entries, len(entries) - ENTRY_BYTES)
+    if last[0] == after + 1:
+        return [_new(RecordLocation, (*last, head - after))]
+    locations = [*index.locations_from(session, after + 1)]
+    is_whole = locations and locations[0].first_seq == after + 1
+    return locations if is_whole and sum([one.messages for one in locations]) == head - after else []
+
+
+def _is_changed(index: PartitionIndex, session: str, location: RecordLocation) -> bool:
+    before, floor = index.removed(session)
+    return location.first_seq < before or location.frame_index <= floor or location.first_seq <= index.last_edited(session)

@@ -176,6 +176,8 @@ class PatternScan:
         """Add a frame's records, which the index has validated. Return False if the page has ended."""
         slotted = self._builder.slotted(payload, lambda packed: outline_of(*_runs_in(packed)))
         if slotted is None and self._expects_whole and (sessions := _sessions_of_runs(payload)) is not None:
+            if self._builder.room_bytes < min(len(payload) + MESSAGE_OVERHEAD_BYTES * len(sessions), self._builder.size_bytes):
+                return False  # As in `page`. Short runs take much more of a page than of a frame.
             if self._builder.add_whole(number, payload, sessions, partial(self._revised_among, number)):
                 return True
             self._expects_whole = self._builder.position.passed > 0

@@ -34,7 +34,7 @@ def test_the_issued_token_writes_only_to_its_rooms_and_through_the_check(system,
     (tmp_path / "jwt.key").write_text(SECRET + "\n")
     (tmp_path / "rules.py").write_text(block_with("def check(draft: Draft)"))
     monkeypatch.chdir(tmp_path)
-    token = output_of(block_with("print(jwt.encode("), tmp_path).strip()
+    token = output_of(block_with("print(jwt.encode(", "kitchen"), tmp_path).strip()
     with LocalGateway(system, "--before-write", "rules:check", has_key=True) as gateway, gateway.http(token) as alice:
         alice.headers["content-type"] = "application/json"
         assert [alice.put(f"stream/{name}").status_code for name in ("kitchen/tea", "kitchens")] == [201, 403]

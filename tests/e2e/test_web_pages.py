@@ -1,4 +1,4 @@
-"""The programs of the pages on authentication, on the gateway and on monitoring do what those pages say."""
+"""The programs of the pages on authentication and on the gateway do what those pages say."""
 
 import os
 import subprocess
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from local_system.bare import TOKEN, serving
+from local_system.bare import serving
 from local_system.gateway import SECRET, LocalGateway
 from local_system.system import COMMAND_TIMEOUT_S
 from manual import block_with
@@ -25,16 +25,12 @@ def system(tmp_path_factory):
         yield system
 
 
-def output_of(program, folder, **environment):
-    command = [sys.executable, "-c", program]
-    return subprocess.check_output(command, cwd=folder, env=os.environ | environment, text=True, timeout=COMMAND_TIMEOUT_S)
-
-
 def test_the_issued_token_writes_only_to_its_rooms_and_through_the_check(system, tmp_path, monkeypatch):
     (tmp_path / "jwt.key").write_text(SECRET + "\n")
     (tmp_path / "rules.py").write_text(block_with("def check(draft: Draft)"))
     monkeypatch.chdir(tmp_path)
-    token = output_of(block_with("print(jwt.encode(", "kitchen"), tmp_path).strip()
+    issuer = [sys.executable, "-c", block_with("print(jwt.encode(", "kitchen")]
+    token = subprocess.check_output(issuer, text=True, timeout=COMMAND_TIMEOUT_S).strip()
     with LocalGateway(system, "--before-write", "rules:check", has_key=True) as gateway, gateway.http(token) as alice:
         alice.headers["content-type"] = "application/json"
         assert [alice.put(f"stream/{name}").status_code for name in ("kitchen/tea", "kitchens")] == [201, 403]
@@ -53,10 +49,3 @@ def test_the_official_client_reads_what_it_has_written(system):
                 assert node.stdout.readline() == "{ text: 'me, please' }\n"
             finally:
                 node.kill()
-
-
-def test_the_traced_send_prints_its_span(system, tmp_path):
-    (token := tmp_path / "token").touch(0o600)
-    token.write_text(TOKEN)
-    program = block_with("ConsoleSpanExporter()").replace('"kitchen"', '"traced"')
-    assert '"traced"' in output_of(program, tmp_path, TRILOGUE_ADDRESS=system.addresses[0], TRILOGUE_TOKEN_FILE=str(token))

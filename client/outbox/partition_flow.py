@@ -287,6 +287,7 @@ class PartitionFlow:
     def _serve_waiting(self, messages_left: int, bytes_left: int, now: float) -> Submission:
         """Give each waiting queue a turn, for runs or for given-up numbers, until the submission is full."""
         runs_max = self._limits.turn_runs_max
+        share = max(TURN_RUNS_MIN, runs_max // len(self.waiting))
         turns_left = self.pacer.sessions_max(is_idle=not self.in_flight_messages)
         runs: list[list[Any]] = []
         given_up: list[list[Any]] = []
@@ -333,7 +334,7 @@ class PartitionFlow:
                 if queue.refusals and queue.fields[first * WIDTH + TICKET] in queue.refusals:
                     bytes_left -= self._add_given_up(given_up, queue, upto, bytes_left, now)
                 else:
-                    bytes_left -= self._add_runs(runs, queue, upto, bytes_left, now)
+                    bytes_left -= self._add_runs(runs, queue, upto, share, bytes_left, now)
                 messages_left -= queue.sent - first
                 turns_left -= 1
                 if queue.sent < queue.saved:
@@ -367,8 +368,11 @@ class PartitionFlow:
                 return at
         return upto
 
-    def _add_runs(self, runs: list[list[Any]], queue: SessionQueue, end: int, bytes_left: int, now: float) -> int:
-        """Add the queue's next messages below index `end` to `runs`, as far as they fit. Return the bytes that they use."""
+    def _add_runs(self, runs: list[list[Any]], queue: SessionQueue, end: int, share: int, bytes_left: int, now: float) -> int:
+        """Add the queue's next messages below index `end` to `runs`, as far as they fit. Return the bytes that they use.
+
+        If their senders differ, add at most `share` messages.
+        """
         fields = queue.fields
         first = queue.sent
         start = first * WIDTH
@@ -380,8 +384,7 @@ class PartitionFlow:
             if end - first > limits.run_messages_max:
                 end = first + limits.run_messages_max
             if not (is_one_run := queue.is_one_run(first, end)):  # Count each message as a run.
-                runs_max = limits.turn_runs_max
-                end = first + min(end - first, runs_max - len(runs), max(TURN_RUNS_MIN, runs_max // (len(self.waiting) + 1)))
+                end = min(end, first + min(share, limits.turn_runs_max - len(runs)))
                 overheads = map(_overhead_of, queue.column(NUMBERING, first, end))
                 messages, used = fit(map(add, queue.column(SIZE, first, end), overheads), bytes_left)
                 end = first + messages

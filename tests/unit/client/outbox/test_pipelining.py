@@ -8,12 +8,13 @@ from statistics import median
 
 import pytest
 
-from fake_session_actor import in_loop, systems, until
+from fake_session_actor import in_loop, single_runs, systems, until
 from outbox_harness import Caller, OutboxHarness, file_outbox
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client import Limits
+from trilogue.client.outbox.outbox import Outbox
 from trilogue.client.outbox.session_queue import Attachment
 from trilogue.client.outbox.submit_pacing import Pacer
 
@@ -161,3 +162,15 @@ async def test_a_backlog_is_submitted_as_soon_as_the_program_pauses():
         paused = clock()
         await until(lambda: not client.waiting, "all are acked")
         assert clock() - paused < DEFAULT_LIMITS.post_linger_ms / 1000 / 2
+
+
+@pytest.mark.parametrize("room_count", [5, 40])
+def test_the_oldest_posts_of_busy_rooms_leave_in_the_first_submission(room_count):
+    outbox = Outbox(DEFAULT_LIMITS, lambda: "0" * 32, lambda: None)
+    outbox.route(1)
+    outbox.flow(0).opened(0.0, 1)
+    for number in range(20_000):
+        outbox.enqueue(f"room-{number % room_count}", b"%d" % number, f"member-{number % 7}", Caller(), 0)
+    outbox.save()
+    runs, _ = outbox.flow(0).take(0.0)
+    assert {int(body) for run in single_runs(runs) for body in run[4]} >= {*range(1000)}

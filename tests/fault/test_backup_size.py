@@ -7,7 +7,6 @@ import sys
 
 import pytest
 
-from figures import report_figures
 from trilogue.client import SyncClient
 from trilogue.cluster import launch
 
@@ -47,7 +46,6 @@ def newest(client):
 @pytest.mark.parametrize("megabytes", [1000])
 def test_one_percent_more_data_costs_at_most_five_percent_in_constant_memory(tmp_path, megabytes):
     data, place = tmp_path / "data", tmp_path / "backup"
-    backups = []
 
     def back_up(step, to=place):
         """Return the bytes of the files that are new or changed, by the file system's account, and the peak memory."""
@@ -57,7 +55,6 @@ def test_one_percent_more_data_costs_at_most_five_percent_in_constant_memory(tmp
         written = sum(path.stat().st_size for path in files if (path, path.stat().st_mtime_ns) not in before)
         print(f"{step}: {written / 1e6:.1f} MB of {report['bytes_in_all'] / 1e6:.0f}, {len(files)} files, peak {peak:.0f} MB")
         assert report["warnings"] == []
-        backups.append({"step": step, "written_mb": written / 1e6, "peak_mb": peak})
         return written, peak
 
     settings = {"data": data, "in_process": True, "allow_tmpfs": True, "partitions": 4}
@@ -82,7 +79,6 @@ def test_one_percent_more_data_costs_at_most_five_percent_in_constant_memory(tmp
     print(f"restore: {report['bytes'] / 1e6:.0f} MB, peak {peak:.0f} MB")
     with launch(**settings | {"data": tmp_path / "restored"}), SyncClient("ann") as client:
         assert newest(client) == expected
-    report_figures(backups=backups[:4])
 
 
 def test_24_states_of_a_growing_gigabyte_take_little_more_space_than_the_newest(tmp_path):
@@ -98,4 +94,3 @@ def test_24_states_of_a_growing_gigabyte_take_little_more_space_than_the_newest(
     assert kept <= 1.5 * alone
     report, _ = trilogue("verify", "--backup", place)
     assert [state["ok"] for state in report["states"]] == [True] * 24
-    report_figures(states_ratio=kept / alone)

@@ -22,7 +22,6 @@ from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
 
-from figures import report_figures
 from local_system.bare import NEW, BareSystem
 from local_system.trimming import SMALL
 from local_system.working import working
@@ -125,7 +124,6 @@ def main() -> None:
     disk, growing, start_up = (many / few for few, many in zip(*figures, strict=True))
     print(f"ten times the calls: disk use x {disk:.2f}, start-up time x {start_up:.2f}")
     print(f"disk use without the reserves and SQLite's write-ahead logs: x {growing:.2f}")
-    report_figures(disk=disk, growing=growing, start_up=start_up)
     sys.exit(max(disk, start_up) > RATIO_MAX)
 
 

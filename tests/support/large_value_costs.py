@@ -27,7 +27,6 @@ from unittest import mock
 import numpy as np
 import psutil
 
-from figures import report_figures
 from local_system.system import LocalSystem
 from trilogue import App, Context, SyncClient, read_only
 
@@ -228,4 +227,4 @@ if __name__ == "__main__":
     result = measure(options.mb, options.callers, options.routes)
     if broken := [*broken_budgets(result)]:
         sys.exit("\n".join([json.dumps(result), *broken]))
-    report_figures(**result)
+    print(json.dumps(result))

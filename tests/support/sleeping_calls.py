@@ -22,7 +22,6 @@ from pathlib import Path
 
 import psutil
 
-from figures import report_figures
 from trilogue.client import Client
 from trilogue.cluster import App, Context, launch, read_only
 
@@ -92,7 +91,7 @@ async def run(worker, calls, sleep_s):
     few = min(CACHED_CALLS, calls // 2)
     async with Client() as client:
         await client.actor(Sleeper, "count").naps()
-        empty = await measure(worker, 0)
+        await measure(worker, 0)
         await start_calls(client, range(few), until_s)
         few_bytes, few_share = await measure(worker, few)
         await start_calls(client, range(few, calls), until_s)
@@ -102,9 +101,6 @@ async def run(worker, calls, sleep_s):
         print(f"{(each_bytes := (size_bytes - few_bytes) / (calls - few)):.0f} bytes for each further call", flush=True)
         await check_waking(client, calls, until_s)
         print(f"the worker then had {worker.memory_info().rss / 2**20:.0f} MiB")
-    steps = {0: empty, few: (few_bytes, few_share), calls: (size_bytes, share)}
-    rows = [{"calls": count, "mib": used_bytes / 2**20, "share": busy} for count, (used_bytes, busy) in steps.items()]
-    report_figures(steps=rows, bytes_each=each_bytes)
     return int(each_bytes > 1024 or share > few_share + IDLE_GROWTH_MAX)
 
 

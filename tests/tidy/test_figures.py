@@ -17,7 +17,7 @@ from trilogue.bench.cli import app
 
 def test_every_marker_has_a_block():
     markers = {found[2] for page in PAGES for found in MARKED.finditer((ROOT / page).read_text())}
-    assert BLOCKS.keys() - {"batch-job"} <= markers <= BLOCKS.keys()
+    assert markers == BLOCKS.keys()
 
 
 @pytest.mark.parametrize("name", RUNS)

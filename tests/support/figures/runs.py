@@ -41,15 +41,11 @@ class Run:
         if self.is_benchmark:
             plot = ["--plot", str(result.with_suffix(".png"))] if self.has_plot else []
             return ["-m", "trilogue.cluster", *words, "--json", str(result), *plot]
-        return ["-m", program, *words] if program == "pytest" else [program, *words]
+        return [program, *words]
 
 
 def _bench(command: str, small: str, has_plot: bool = False) -> Run:
     return Run(f"trilogue bench {command}", small, has_plot)
-
-
-def _script(command: str, small: str = "") -> Run:
-    return Run(f"tests/support/{command}", small)
 
 
 RUNS = {
@@ -59,34 +55,18 @@ RUNS = {
         "--seconds 1 --warm-up 1 --rounds 1",
     ),
     "calls": _bench("calls", "--seconds 1 --rounds 1"),
-    "chat": _bench("chat --workloads open-loop --seconds 3", "--seconds 1"),
     "throughput": _bench("throughput", "--messages 5000"),
     "throughput-bulk": _bench("throughput --bulk", "--messages 5000"),
     "throughput-wide": _bench("throughput --sessions 10000", "--messages 5000"),
-    "follow": _bench("throughput --sessions 10000 --follow", "--messages 5000"),
     "failover": _bench("failover --kills 10", "--kills 1", has_plot=True),
     "failover-store": _bench("failover --kills 10 --kill store", "--kills 1"),
     "neighbours": _bench("chat --workloads neighbours --seconds 4", "--seconds 1"),
     "scale": _bench("scale --control", "--machines 1,2 --seconds 1 --rounds 1", has_plot=True),
-    "divide": _bench("divide --messages 100000", "--messages 1000"),
-    "divide-large": _bench("divide --messages 1000000", "--messages 2000"),
     "sessions": _bench("sessions", "--sessions 100"),
     "idle": _bench("idle --seconds 20", "--seconds 1 --after 0"),
     "handlers": _bench("handlers --messages 200000 --probes 500", "--messages 5000 --probes 10 --kills 1 --seconds 1"),
-    "fanout": _bench("fanout", "--readers 4 --processes 1 --messages 500"),
-    "catchup": _bench("catchup --messages 500000", "--messages 5000"),
-    "table": _bench("table --messages 500000", "--messages 5000"),
-    "export": _bench("export --messages 500000", "--messages 5000"),
-    "finding": _bench("finding --sessions 100000", "--sessions 1000"),
-    "gateway": _bench("gateway --messages 2000 --seconds 10", "--messages 50 --idle 20 --readers 5 --sessions 50 --seconds 1"),
-    "messenger": _bench("gateway --messenger --members 1000", "--members 100"),
     "recipe": _bench("redis-recipe --compare", "--messages 2000 --crashes 2"),
-    "starting": _script("figures/starting.py"),
-    "sleeping-calls": _script("sleeping_calls.py --calls 50000 --sleep-s 240", "--calls 500 --sleep-s 85"),
-    "folding": _script("folding_scaling.py --calls 10000 --journal-kib 512", "--calls 400"),
-    "backups": Run("pytest -s tests/fault/test_backup_size.py"),
-    "large-values": _script("large_value_costs.py", "--callers 2 --routes argument"),
-    "batch-job": _script("figures/batch.py --documents 10000", "--documents 400"),
+    "starting": Run("tests/support/figures/starting.py"),
 }
 
 

@@ -204,27 +204,6 @@ def workflows(results: Results) -> Paragraphs:
 
 
 @block
-def sleeping_calls(results: Results) -> Paragraphs:
-    result = results["sleeping-calls"]
-    steps = result["steps"]
-    counts, busiest = listed(f"{one['calls']:,}" for one in steps), max(one["share"] for one in steps)
-    yield (
-        f"{commands(results, 'sleeping-calls')} with {counts} calls,\n"
-        f"the worker takes {numbers(one['mib'] for one in steps)} MiB, and at most {100 * busiest:.2f} % of a core. "
-        f"Each further call adds {result['bytes_each']:.0f} bytes."
-    )
-
-
-@block
-def chat(results: Results) -> Paragraphs:
-    def row(one: Json) -> list[str]:
-        return [f"{one['percent']} %", percentiles(one["latency_ms"]), cpu(one["cpu_us_per_operation"])]
-
-    yield commands(results, "chat")
-    yield table(("Share of the rate of 64 callers", "Latency, p50 / p99", SEND_CPU), map(row, results["chat"]["open_loop"]))
-
-
-@block
 def pipelining(results: Results) -> Paragraphs:
     def row(name: str) -> tuple[str, ...]:
         one = results[name]
@@ -283,18 +262,6 @@ def ceilings(results: Results) -> Paragraphs:
 
 
 @block
-def divide(results: Results) -> Paragraphs:
-    def row(name: str) -> tuple[str, ...]:
-        one = results[name]
-        acks = numbers(one["acks_ms"][when]["p50"] for when in ("before", "during"))
-        memory = "{session:.0f} and {store:.0f} MiB".format_map(one["memory_mib"])
-        return options(results, name), number(one["pause_ms"], "ms"), number(one["division_s"], "s"), f"{acks} ms", memory
-
-    headings = ("`trilogue bench …`", "Pause", "Duration", "Acks before and during, p50", "Largest SessionActor and store")
-    yield table(headings, map(row, ("divide", "divide-large")))
-
-
-@block
 def starting(results: Results) -> Paragraphs:
     one = results["starting"]
     yield f"{commands(results, 'starting')} the medians are {one['seconds']:.1f} s and {one['mib']:.0f} MiB."
@@ -337,105 +304,6 @@ def handlers(results: Results) -> Paragraphs:
         ("Peak memory of a worker, a SessionActor and a store", f"{peaks} MiB"),
         ("Two idle workers, and two empty Ray actors", f"{idle['workers']:.1f} and {idle['empty']:.1f} % of a core"),
     )
-
-
-@block
-def readers(results: Results) -> Paragraphs:
-    fanout, catchup, export, follow, finding = (results[name] for name in ("fanout", "catchup", "export", "follow", "finding"))
-    p99s = f"{number(catchup['writer_alone_ms']['p99'])} to {number(catchup['latency_ms']['p99'], 'ms')}"
-    lag, ack = (number(one["p50"], "ms") for one in (follow["follower"]["lag_ms"], follow["latency_ms"]))
-    page, time = (f"{number(finding[f'{key}_ms']['p50'], 'ms')} ({finding[f'{key}_growth']:.1f}×)" for key in ("page", "time"))
-    found = {
-        "fanout": f"{number(fanout['deliveries_per_s'])} deliveries/s to {fanout['readers']:,} readers of one session",
-        "catchup": f"{number(catchup['deliveries_per_s'])} messages/s; the sender's p99 goes from {p99s}",
-        "table": number(results["table"]["messages_per_s"], "messages/s"),
-        "export": f"{number(export['messages_per_s'])} messages/s, in {number(export['grew_mib'])} MiB of additional memory",
-        "follow": f"{number(follow['messages_per_s'])} messages/s; at p50, {ack} to the ack and {lag} to a pattern's reader",
-        "finding": f"At p50, {page} to list 100 sessions by prefix, and {time} to find a time",
-    }
-    yield table(("`trilogue bench …`", "Result"), ((options(results, name), text) for name, text in found.items()))
-
-
-@block
-def gateway(results: Results) -> Paragraphs:
-    one, result = results["gateway"], results["messenger"]
-    sizes, messenger, members = one["settings"], result["messenger"], result["settings"]["members"]
-    few_us, all_us = messenger["cpu_us_per_message_with_a_tenth"], messenger["cpu_us_per_message"]
-    kib = numbers(sum(messenger["kib_per_member"][key].values()) for key in ("connected", "stored"))
-    yield commands(results, "gateway", "messenger")
-    yield measures(
-        (
-            "A POST and a plain `send`, alternating, p50 / p99",
-            f"{percentiles(one['latency_ms'])} and {percentiles(one['send_ms'])}",
-        ),
-        (
-            f"{sizes['idle']:,} idle streams",
-            f"{number(one['idle_kib_each'])} KiB each, {one['idle_percent']:.1f} % of a core in total",
-        ),
-        (f"From a POST to each of {sizes['readers']:,} readers, p50 / p99", percentiles(one["crowd_ms"])),
-        (f"`GET /v1/unread-counts` of {sizes['sessions']:,} cached sessions, p50", number(one["unread_ms"]["p50"], "ms")),
-        (
-            f"Processor time per message, with {members // 10:,} and {members:,} members",
-            f"{number(few_us)} and {number(all_us, 'µs')}",
-        ),
-        ("Memory per connected member, and for her rooms and grants", f"{kib} KiB"),
-        (
-            f"Processor time per delivery in a room of {result['settings']['crowd']:,}",
-            number(messenger["cpu_us_per_delivery_in_crowd"], "µs"),
-        ),
-        ("Until all members have reconnected at once, under load", number(messenger["reconnection"]["seconds"], "s")),
-    )
-
-
-@block
-def disk_use(results: Results) -> Paragraphs:
-    backups, folding = results["backups"], results["folding"]
-    rows = [(one["step"], number(one["written_mb"], "MB"), number(one["peak_mb"], "MB")) for one in backups["backups"]]
-    yield commands(results, "backups")
-    yield table(("Backup", "Written", "Peak memory"), rows)
-    yield f"With `--keep-for`, 24 states that grow by 1 % each take {backups['states_ratio']:.2f} × the space of the newest."
-    yield (
-        f"{commands(results, 'folding')} under retention, ten times the calls to 100 actors\n"
-        f"take {folding['disk']:.1f} × the disk space, and {folding['start_up']:.1f} × the start-up time. "
-        f"Without reserves and write-ahead logs, the space is {folding['growing']:.1f} ×."
-    )
-
-
-@block
-def batch_job(results: Results) -> Paragraphs:
-    rows = [
-        (f"{one['documents']:,}", number(one["rate"]), number(one["per_s"]), number(one["processor_s"]))
-        for one in results["batch-job"]["jobs"]
-    ]
-    yield commands(results, "batch-job")
-    yield table(("Documents", "Limit per second", "Documents per second", "Processor seconds"), rows)
-
-
-@block
-def large_values(results: Results) -> Paragraphs:
-    one = results["large-values"]
-    routes = [
-        (
-            f"`{route}`",
-            number(large["mb_per_s"]),
-            f"{number(large['processor_s'])} ({large['processor_s'] / small['processor_s']:.1f}×)",
-            ", ".join(f"{large['memory'][role]:.1f}" for role in ROLES),
-        )
-        for route, (small, large) in one["routes"].items()
-    ]
-    loads = [(load["callers"], number(load["mb_per_s"]), " / ".join(map(number, load["light_ms"]))) for load in one["loads"]]
-    yield commands(results, "large-values", more=f", with arrays of {one['size_mb']} MB, and {one['failovers']} failovers")
-    yield table(
-        (
-            "The array passes as",
-            "MB/s",
-            "Processor seconds (× a tenth of the size)",
-            "Copies in memory: client, worker, SessionActor, store",
-        ),
-        routes,
-    )
-    yield table(("Callers with large arguments", "MB/s", "A light user's call, p50 / p99 in ms"), loads)
-    yield f"A call that leaves such a field unchanged takes {number(one['unchanged']['processor_s'])} processor seconds."
 
 
 @block

@@ -32,7 +32,7 @@ def jwk_of(algorithm: str, **more: str) -> dict[str, Any]:
 
 
 def token(algorithm: str = "HS256", kid: str = "", **claims: Any) -> str:
-    usual = {"sub": "auth0|ann", "exp": time.time() + 600, "trilogue": {"read": ["*"]}}
+    usual = {"sub": "auth0|ann", "exp": time.time() + 600, "trilogue": {"read": [{"prefix": ""}]}}
     return jwt.encode(usual | claims, PRIVATE.get(algorithm, SECRET), algorithm, {"kid": kid} if kid else None)
 
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from local_system.waiting import eventually
-from trilogue import App, Context, SyncClient
+from trilogue import App, CallStalled, Context, SyncClient
 from trilogue.client.sync import with_client
 from trilogue.durable.management import group_status
 
@@ -60,12 +60,16 @@ def release(confirms):
 @pytest.mark.guarantee("G12")
 def test_no_call_fails_through_a_deploy_a_rollback_and_the_next_deploy(system):
     (old, Stock, Order), (new, *_) = release(False), release(True)
-    numbers, results, is_done = itertools.count(), {}, threading.Event()
+    numbers, results, stalled, is_done = itertools.count(), {}, {}, threading.Event()
 
     def place_orders():
         while not is_done.is_set():
             number = next(numbers)
-            results[str(number)] = client.actor(Order, number).place.options(timeout_s=DEADLINE_S)(str(number % STOCKS))
+            place = client.actor(Order, number).place
+            try:
+                results[str(number)] = place.options(timeout_s=DEADLINE_S)(str(number % STOCKS))
+            except CallStalled as error:  # The old code parks an order whose confirmation the new code has begun.
+                stalled[str(number)] = place.handle(error.seq)
 
     def await_orders(what):
         count = len(results)
@@ -95,8 +99,10 @@ def test_no_call_fails_through_a_deploy_a_rollback_and_the_next_deploy(system):
         is_done.set()
         for caller in callers:
             caller.result()
+        stalled["behind"] = behind
+        eventually(lambda: all(one.done() for one in (audit, *stalled.values())), DEADLINE_S, "the parked calls have ended")
         audit.result(DEADLINE_S)
-        results["behind"] = behind.result(DEADLINE_S)
+        results |= {order: handle.result(DEADLINE_S) for order, handle in stalled.items()}
         ids = [*map(str, range(STOCKS)), "held"]
         for id in ids:
             client.actor(Stock, id).reserve.options(timeout_s=DEADLINE_S)("last")

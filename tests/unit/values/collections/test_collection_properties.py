@@ -8,7 +8,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from sizes import examples
-from trilogue.client import DEFAULT_LIMITS, CallFailed, DurableDict, DurableList
+from trilogue.client import DEFAULT_LIMITS, CallFailed, DurableDict, DurableList, TerminalError
 from trilogue.client.commits import chunked_log, state_log
 from trilogue.client.commits.byte_delta import delta_bytes, patched
 from trilogue.client.commits.table_delta import delta_with_tables
@@ -96,7 +96,7 @@ class Holder:
             await ctx.once("pause", int)
         results += run(self, some[2:])
         if fails:
-            raise ValueError
+            raise TerminalError("refused")
         return results
 
     @read_only

@@ -21,16 +21,19 @@ from .conftest import eventually
 pytestmark = pytest.mark.part("programs")
 
 ROWS = 1500
-"""Per session. The senders alternate, so each row needs a round trip, which leaves time to kill the task."""
+"""Per session."""
+BODY_BYTES = 60_000
+"""Writing such long bodies leaves time to kill the task."""
 
 
 def rows_of(*sessions: str) -> list[dict[str, Any]]:
-    return [{"session": name, "sender": f"s{k % 2}", "id": k, "body": str(k)} for k in range(ROWS) for name in sessions]
+    rows = ({"sender": f"s{k % 2}", "id": k, "body": str(k).ljust(BODY_BYTES)} for k in range(ROWS))
+    return [row | {"session": name} for row in rows for name in sessions]
 
 
 def bodies(session: str) -> list[str]:
     with SyncClient() as client:
-        return [body.decode() for body in client.table(session)["body"].to_pylist()]
+        return [body.decode().rstrip() for body in client.table(session)["body"].to_pylist()]
 
 
 def with_killed_tasks(write: Callable[[], dict[str, int]], session: str) -> dict[str, int]:
@@ -66,7 +69,7 @@ def test_a_repeated_job_that_computes_other_bodies_in_another_order_stores_each_
     import ray.data
 
     def sample(table: Any) -> Any:
-        rows = [row | {"body": f"{row['id']} {uuid.uuid4()}"} for row in table.to_pylist()]
+        rows = [row | {"body": f"{row['id']} {uuid.uuid4()}".ljust(BODY_BYTES)} for row in table.to_pylist()]
         attempt = len([*tmp_path.iterdir()])
         (tmp_path / str(attempt)).touch()
         return table.from_pylist(random.Random(attempt).sample(rows, len(rows)))

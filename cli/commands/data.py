@@ -51,7 +51,7 @@ def export(
     everything: Annotated[bool, flag("Export everything (the default).", "--all")] = False,
     last: Annotated[bool, flag("The last round of a move: first close this system to writers and workers.", "--last")] = False,
     abandon: Annotated[
-        bool, flag("Undo --last, and export nothing. Stop the new system for good before that.", "--abandon")
+        bool, flag("Undo --last, and export nothing. First stop the new system permanently.", "--abandon")
     ] = False,
     address: Address = None,
     data: Data = None,

@@ -4,7 +4,7 @@
 2. An awaited call that raises is not retried, unless its method has a retry policy. The error of the last attempt becomes the
    call's result, and the actor continues. A one-way call with `on_error` is treated the same way, but its error is sent to the
    `on_error` method. But if the error leaves the call half done (``half_done``), and the method has no policy, the call is
-   *stalled*: it is retried as a failed event, whoever has made it.
+   *stalled*: it is retried as a failed event, regardless of its caller.
 3. Any other call that raises is a failed event. Its method's retry policy applies, or the class's if the method has none.
 4. A message that is not a call gets an error as its result, so it cannot block the actor.
 5. A one-way call may name *receivers*: actor methods that get its result or its error. Only calls from handlers may do so.

@@ -5,7 +5,7 @@
 2. If the call has returned in spite of that, the branch gets its result, and is cancelled at its next `await` instead. That
    does not apply to the attempt's own stop, which a compensation must get where it has covered the call.
 3. A cancellation that an error has caused, as in a `TaskGroup`, may end in a retry, which needs the call. So the call is only
-   *left*, unless that error is a refusal. If the handler then goes on, the attempt restarts, and gives it up.
+   *left*, unless that error is a refusal. If the handler continues, the attempt restarts, and gives it up.
 4. If the attempt fails without having gone on, the call is void and its causes are revoked. But a call that had begun is made
    again only if the operator lets it, because it may have done work. If another request has failed, the retry is for that one.
 
@@ -97,7 +97,7 @@ class GivenUpCalls:
         return True
 
     def _may_be_retried(self, branch: Branch) -> bool:
-        """Return whether an error other than a refusal is on its way through the branch's ancestors."""
+        """Return whether an error other than a refusal is propagating through the branch's ancestors."""
         lineage, errors = [*branch.lineage()], list[BaseException]()
         if any(one.is_orphan or isinstance(one.expired, BranchTimer) for one in lineage):
             return False

@@ -146,10 +146,10 @@ class SyncClient:
         content = body if headers is None else with_headers(body, headers)
         future: Future[Ack] = PostFuture()
         if tracer.spans is None:
-            self._queue(loop, session, content, sender, future, key, deadline_s)
+            self._locked(self._queue, loop, session, content, sender, future, key, deadline_s)
         else:
             with tracer.spans.sending_until(future, session, content, self._client._limits.body_bytes_max) as traced:
-                self._queue(loop, session, traced, sender, future, key, deadline_s)
+                self._locked(self._queue, loop, session, traced, sender, future, key, deadline_s)
         return future
 
     def post_many(
@@ -170,10 +170,10 @@ class SyncClient:
         self._client._outbox.check_names(many)
         future: Future[Sequence[Ack]] = PostFuture()
         if tracer.spans is None:
-            self._queue(loop, "", many, None, future, None, deadline_s)
+            self._locked(self._queue, loop, "", many, None, future, None, deadline_s)
         else:
             with tracer.spans.sending_many_until(future, many, self._client._limits.body_bytes_max) as traced:
-                self._queue(loop, "", traced, None, future, None, deadline_s)
+                self._locked(self._queue, loop, "", traced, None, future, None, deadline_s)
         return future
 
     def _queue(
@@ -187,21 +187,20 @@ class SyncClient:
         deadline_s: float | None,
     ) -> None:
         key_bytes = len(key.encode()) if key is not None else 0
-        with self._lock:
-            if self._closed:
-                raise ClientClosed(CLOSED)
-            if isinstance(content, ManyMessages):
-                messages, size = len(content.sessions), content.size_bytes
-                self._client._outbox.check_room_for_many(self._queued_messages, self._queued_bytes, content)
-            else:
-                messages, size = 1, len(content)
-                self._client._outbox.check_room(self._queued_messages, self._queued_bytes, size, key_bytes)
-            at = monotonic() if deadline_s is not None else 0.0
-            if not self._posts:  # Schedule before appending, so that an interrupt in between cannot leave a message unsent.
-                loop.call_soon_threadsafe(self._take)
-            self._queued_messages += messages
-            self._queued_bytes += size + key_bytes
-            self._posts.append((session, content, sender, future, key, deadline_s, at))
+        if self._closed:
+            raise ClientClosed(CLOSED)
+        if isinstance(content, ManyMessages):
+            messages, size = len(content.sessions), content.size_bytes
+            self._client._outbox.check_room_for_many(self._queued_messages, self._queued_bytes, content)
+        else:
+            messages, size = 1, len(content)
+            self._client._outbox.check_room(self._queued_messages, self._queued_bytes, size, key_bytes)
+        at = monotonic() if deadline_s is not None else 0.0
+        if not self._posts:  # Schedule before appending, so that an interrupt in between cannot leave a message unsent.
+            loop.call_soon_threadsafe(self._take)
+        self._queued_messages += messages
+        self._queued_bytes += size + key_bytes
+        self._posts.append((session, content, sender, future, key, deadline_s, at))
 
     def send(
         self,
@@ -264,8 +263,7 @@ class SyncClient:
     def waiting(self) -> int:
         """The number of messages that have no outcome yet. See `Client.waiting`."""
         ownership.check(self._pid)
-        with self._lock:
-            return self._client.waiting + self._queued_messages
+        return self._locked(lambda: self._client.waiting + self._queued_messages)
 
     @property
     def state(self) -> ClientState:
@@ -491,8 +489,7 @@ class SyncClient:
             return
         if threading.current_thread() is thread:
             raise UsageError(OWN_THREAD)
-        with self._lock:
-            self._closed = True
+        self._locked(setattr, self, "_closed", True)
         self._stop()
         while self._get_ident is not threading.get_ident and not self._ended.done():
             time.sleep(CLOSING_LOOK_S)  # gevent would report a blocking wait for a real thread as a deadlock.
@@ -505,14 +502,15 @@ class SyncClient:
     def _report(self) -> Exception | None:
         if self._pid != ownership.pid:
             return None
-        with self._lock:
+
+        def report() -> Exception | None:
             program_end.release(self)
             return self._client._report()
 
+        return self._locked(report)
+
     def _close_at_exit(self) -> None:
-        with self._lock:
-            is_needed = self._is_left_to_exit or bool(self._posts) or self._client._has_anything_at_stake
-        if is_needed:
+        if self._locked(lambda: self._is_left_to_exit or bool(self._posts) or self._client._has_anything_at_stake):
             self._close()
             self._client._raise_if_lost()
 
@@ -566,6 +564,18 @@ class SyncClient:
             main.get_loop().call_soon_threadsafe(stop)
 
     # ------------------------------------------------------------------ calls from other threads
+
+    def _locked[*Arguments](self, work: Callable[[*Arguments], Result], *arguments: *Arguments) -> Result:
+        """Run `work` under the lock. In Python 3.14, `with` keeps a lock if a signal handler raises just as it is acquired."""
+        try:
+            self._lock.acquire()
+            result = work(*arguments)
+        finally:
+            try:  # noqa: SIM105  (a signal handler could raise inside `suppress`, before the release)
+                self._lock.release()
+            except RuntimeError:  # The wait for the lock was interrupted.
+                pass
+        return result
 
     def _running(self) -> asyncio.AbstractEventLoop:
         if self._loop is None or self._closed or self._pid != ownership.pid:

@@ -223,6 +223,50 @@ def test_after_an_interrupted_post_later_posts_are_sent_and_none_is_duplicated(a
     assert [body for body in bodies if body[:1] == b"b"] == [b"b%d" % step for step in range(1, steps + 1)]
 
 
+def interrupted_after_builtin(step: int, call: Callable[[], object]) -> bool:
+    """Run `call()`, and raise `Interrupt` out of the `step`-th call of a C function in sync.py, after it has done its work.
+
+    Return whether there was such a call. Python 3.14 handles a signal there even if the function is the `__enter__` of a lock.
+    """
+    steps = itertools.count(1)
+
+    def profile(frame: FrameType, event: str, _: object) -> None:
+        if event == "c_return" and frame.f_code.co_filename == SyncClient.post.__code__.co_filename and next(steps) == step:
+            raise Interrupt
+
+    sys.setprofile(profile)
+    try:
+        call()
+    except Interrupt:
+        return True
+    finally:
+        sys.setprofile(None)
+    return False
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda client: client.post("room", b"1"),
+        lambda client: client.post_many([("room", b"1")]),
+        lambda client: client.waiting,
+        SyncClient.close,
+    ],
+    ids=["post", "post_many", "waiting", "close"],
+)
+def test_an_interrupted_call_blocks_no_other_thread(actor: FakeSessionActor, call: Callable[[SyncClient], object]) -> None:
+    def interrupt(step: int) -> bool:
+        client = opened(actor).open()
+        was_interrupted = interrupted_after_builtin(step, lambda: call(client))
+        closing = threading.Thread(target=client.close, daemon=True)
+        closing.start()
+        closing.join(30)
+        assert not closing.is_alive(), f"interrupted at step {step}"
+        return was_interrupted
+
+    assert each_interrupt(interrupt) > 1
+
+
 def test_a_signal_handler_can_post_during_another_post(actor: FakeSessionActor) -> None:
     with opened(actor) as client:
 

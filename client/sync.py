@@ -565,7 +565,7 @@ class SyncClient:
 
     # ------------------------------------------------------------------ calls from other threads
 
-    def _locked[*Arguments](self, work: Callable[[*Arguments], Result], *arguments: *Arguments) -> Result:
+    def _locked[Value, *Arguments](self, work: Callable[[*Arguments], Value], *arguments: *Arguments) -> Value:
         """Run `work` under the lock. In Python 3.14, `with` keeps a lock if a signal handler raises just as it is acquired."""
         try:
             self._lock.acquire()

@@ -73,6 +73,8 @@ reference: $(READY)  ## rewrite the pages on commands, errors and settings from 
 
 # The order of a set must not change what a test does. Each run lists its tests and their durations in build/junit/NAME.xml.
 PYTEST = PYTHONHASHSEED=0 $(BIN)/pytest -p repeatable --junit-xml=build/junit/$(1).xml
+# A test that hangs again while it cleans up outlasts pytest-timeout. This prints all stacks, and ends its process.
+WATCHDOG := -o faulthandler_timeout=600 -o faulthandler_exit_on_timeout=true
 FAST = $(call PYTEST,$(1)) -n auto --dist worksteal --durations=25
 FAST_LEVELS := tests/tidy tests/unit tests/model tests/simulation tests/fuzz
 # Two real systems run at a time, so that one works while the other starts or waits. Tests that share a system share a process.
@@ -111,10 +113,10 @@ gate-setup: $(SERVERS)
 	$(MAKE) --no-print-directory --jobs=2 --output-sync docs jscheck
 
 gate-fast: $(SERVERS)
-	$(call FAST,gate-fast) --part gate -m "not $(IS_QUICK)" $(FAST_LEVELS)
+	$(call FAST,gate-fast) $(WATCHDOG) --part gate -m "not $(IS_QUICK)" $(FAST_LEVELS)
 
 gate-real: $(SERVERS)
-	$(call REAL,gate-real) --part gate -m "not $(IS_QUICK) and not alone" $(REAL_LEVELS) tests/fault
+	$(call REAL,gate-real) $(WATCHDOG) --part gate -m "not $(IS_QUICK) and not alone" $(REAL_LEVELS) tests/fault
 
 gate-machines: $(SERVERS)
 	$(call ALONE,gate-machines) --part gate -m "not $(IS_QUICK) and alone" tests/fault

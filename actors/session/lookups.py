@@ -22,9 +22,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
+from itertools import groupby
 from typing import Any, Final
 
 from trilogue.actors.net.request_strategies import next_batch_items, retry_until
@@ -141,15 +142,15 @@ class Lookups:
     async def _read_headers(self, asked: list[SessionStateQuery], states: list[StoredSessionState]) -> None:
         """Give each requested key in `states` the headers of its message. Raises `Unavailable`."""
 
-        async def read(session: str, keys: dict[str, KnownKey], key: str) -> None:
-            [headers] = await self._pages.headers(session, keys[key].seq, 1)
-            keys[key] = keys[key]._replace(headers=headers)
+        async def read(session: str, known: dict[str, KnownKey], keys: list[str]) -> None:
+            for key, headers in zip(keys, await self._pages.headers(session, known[keys[0]].seq, len(keys)), strict=True):
+                known[key] = known[key]._replace(headers=headers)
 
         used = [
-            (one.session, state.keys, key)
+            (one.session, state.keys, keys)
             for one, state in zip(asked, states, strict=False)
-            for key in one.keys
-            if key in state.keys
+            if state.keys
+            for keys in _consecutive(one.keys, state.keys)
         ]
         for at in range(0, len(used), HEADER_READS_MAX):
             await asyncio.gather(*(read(*one) for one in used[at : at + HEADER_READS_MAX]))
@@ -164,6 +165,13 @@ class Lookups:
             except StoresBehind:
                 if clock() - began >= BEHIND_WAIT_S:
                     raise
+
+
+def _consecutive(keys: Iterable[str], known: dict[str, KnownKey]) -> Iterator[list[str]]:
+    """Yield the known keys in lists whose messages have consecutive seqs, so that one read serves a whole list."""
+    ordered = sorted((known[key].seq, key) for key in keys if key in known)
+    for _, together in groupby(enumerate(ordered), lambda one: one[1][0] - one[0]):
+        yield [key for _, (_, key) in together]
 
 
 async def time_at_end(log: ReplicatedLog, upto: int, waits: Callable[[str], None], session: str) -> tuple[int, Times, int]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 
 import pytest
@@ -44,6 +45,23 @@ async def test_only_a_repeat_with_equal_headers_is_a_duplicate(system: System, s
             assert (ack.seq, ack.duplicate) == (seq, True)
             assert (await send(client, key, None)).seq == seq, "a repeat without headers loses none"
         assert await client.heads(["s"]) == {"s": seqs["headed"]}
+
+
+@in_system
+async def test_each_of_many_repeats_is_compared_with_its_own_original(system: System) -> None:
+    def post(client: Client, k: int, kind: str) -> Awaitable[Ack]:
+        return client.post("s", b"same", sender=f"user-{k % 3}", key=f"key-{k}", headers={"kind": kind})
+
+    await asyncio.gather(*(post(system.client, k, str(k)) for k in range(200)))
+    await system.client.trim("s", before=11)
+    await system.client.erase("s", 51)
+    await system.take_over()
+    repeated, changed = [k for k in reversed(range(200)) if k % 30], {5, 11, 50, 51, 149, 199}
+    async with system.new_client() as client:
+        posts = [post(client, k, "other" if k in changed else str(k)) for k in repeated]
+        outcomes = await asyncio.gather(*posts, return_exceptions=True)
+    found = {k: one.seq if isinstance(one, Ack) else type(one) for k, one in zip(repeated, outcomes, strict=True)}
+    assert found == {k: k + 1 for k in repeated} | dict.fromkeys([11, 51, 149, 199], ConflictingKey)
 
 
 @pytest.mark.parametrize("send", [by_send, by_batch])

@@ -15,7 +15,7 @@
    job ends, so a task has only one twin in the whole cluster. A task whose twin would behave differently is submitted itself.
 
 Ray has no hook for submissions, and a reference does not tell who has created it. So the methods through which all
-submissions pass are wrapped. Nothing happens in a process that has not imported Ray. Those methods are private. If a release of
+submissions pass are wrapped. This module never imports Ray first. Those methods are private. If a release of
 Ray lacks one, or calls it in an unknown way, the steps do not own that kind of work, and a warning is logged.
 """
 
@@ -63,8 +63,15 @@ _request: Final = ContextVar[ServeRequest | None]("serve_request", default=None)
 
 def own_ray_work(run: StepRun, work: Awaitable[Any]) -> Awaitable[Any]:
     """Apply the rules to a step's work, which has context variables of its own. This is a `StepWrapper`."""
+    _prepare_for_ray()
+    return _StepOnRay(run).result_of(work)
+
+
+@functools.cache
+def _prepare_for_ray() -> None:
+    """A step may be the first to import Ray, and submit work at once."""
     let_ray_outlive_threads()
-    return _StepOnRay(run).result_of(work) if sys.modules.get("ray") else work
+    after_import("ray", _hooked_ray)
 
 
 @functools.cache
@@ -119,12 +126,14 @@ class _StepOnRay:
 
     async def result_of(self, work: Awaitable[Any]) -> Any:
         """Await the step's work, and then the references that it has returned."""
-        ray, unwanted = _hooked_ray(), list[Any]()
+        ray, unwanted = _imported_ray(), list[Any]()
         _owner.set(self)
         if (client := sys.modules.get("ray.util.client")) is not None and client.ray.is_connected():
             _warn_once("through Ray Client, a cancelled step leaves its actor calls running: run the worker on a node")
         try:
             result = await work
+            if (ray := ray or _imported_ray()) is None:
+                return result
             if isinstance(result, (ray.ObjectRefGenerator, getattr(ray, "DynamicObjectRefGenerator", ()))):
                 unwanted = [result.completed()] if isinstance(result, ray.ObjectRefGenerator) else []
                 advice = "return a list from the task, or make the step an async function: `[await one async for one in …]`"
@@ -140,7 +149,7 @@ class _StepOnRay:
             unwanted += [one.reference for one in self._submissions if not one.handles_error]
             raise
         except asyncio.CancelledError as error:
-            if self._is_cancelled or not _comes_from_work(error):
+            if self._is_cancelled or (ray := _imported_ray()) is None or not _comes_from_work(error):
                 raise
             text = f"the Ray work of step {self._run.name!r} has raised CancelledError, although the step was not cancelled"
             raise ray.exceptions.RayError(f"{text}\n{error}".rstrip()) from None
@@ -211,11 +220,21 @@ def _comes_from_work(error: asyncio.CancelledError) -> bool:
 # ---------------------------------------------------------------------- submissions in the step's process
 
 
-@functools.cache
+def _imported_ray() -> Any:
+    """Like `_hooked_ray`, but return None if the program has not imported Ray."""
+    return _hooked_ray() if sys.modules.get("ray") else None
+
+
 def _hooked_ray() -> Any:
     """Return the module `ray`, whose submissions are reported to their steps from now on."""
-    import ray
+    import ray  # If another thread is importing it, this waits until that thread has hooked it.
 
+    _hook(ray)
+    return ray
+
+
+@functools.cache
+def _hook(ray: Any) -> None:
     for module, name, is_task in ("remote_function", "RemoteFunction", True), ("actor", "ActorMethod", False):
         try:
             cls = getattr(getattr(ray, module), name)
@@ -223,7 +242,6 @@ def _hooked_ray() -> Any:
         except AttributeError, TypeError:
             _warn_of_unowned(f"its ray.{module}.{name}._remote cannot be wrapped", _kind(is_task))
     after_import(_SERVE_HANDLES, _hook_serve)
-    return ray
 
 
 @functools.cache

@@ -55,6 +55,35 @@ async def work():
     ray.init(address="local", num_cpus=1, include_dashboard=False, object_store_memory=80_000_000, ignore_reinit_error=True)
     return ray.get(ray.put(7))
 """
+OWNED_LATE = """
+import sys
+from dataclasses import dataclass
+from trilogue import App, Context
+from trilogue.testing import TestSystem
+
+app, tasks = App("late"), []
+
+def work():
+    assert "ray" not in sys.modules
+    import ray
+
+    ray.init(address="local", num_cpus=1, include_dashboard=False, object_store_memory=80_000_000)
+    tasks.append(ray.remote(resources={"absent": 1})(lambda: 7).remote())
+    raise TimeoutError
+
+@app.actor
+@dataclass
+class Job:
+    async def run(self, ctx: Context) -> None:
+        try:
+            await ctx.once("work", work)
+        except TimeoutError:
+            pass
+
+with TestSystem(app) as system:
+    system.client.actor(Job, "1").run()
+sys.modules["ray"].get(tasks, timeout=20)
+"""
 BEGINNING = """
 import sys, time
 import psutil
@@ -100,3 +129,12 @@ def test_ray_outlives_the_thread_and_ends_with_the_program(tmp_path, program, en
                 for one in family:
                     with contextlib.suppress(psutil.Error):
                         one.kill()
+
+
+def test_the_step_that_first_imports_ray_owns_its_tasks(tmp_path):
+    (tmp_path / "program.py").write_text(OWNED_LATE)
+    with tempfile.TemporaryDirectory(dir="/tmp") as short:
+        environment = {**os.environ, **OWN_RAY_ENVIRONMENT, "RAY_ADDRESS": "local", "RAY_TMPDIR": short}
+        command = [sys.executable, "program.py"]
+        done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=DEADLINE_S)
+    assert "TaskCancelledError" in done.stderr, done.stderr

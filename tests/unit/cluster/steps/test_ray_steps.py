@@ -52,7 +52,7 @@ def install_ray(
     ray.is_initialized = lambda: True
     ray.wait = lambda references, **_: ([one for one in references if one in ray.cancelled], [])
     monkeypatch.setitem(sys.modules, "ray", ray)
-    for name in "_hooked_ray", "_warn_once":  # Each process does these only once.
+    for name in "_prepare_for_ray", "_warn_once":  # Each process does these only once.
         monkeypatch.setattr(ray_steps, name, functools.cache(getattr(ray_steps, name).__wrapped__))
     return ray
 

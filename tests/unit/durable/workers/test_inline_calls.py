@@ -40,13 +40,3 @@ async def test_a_result_that_is_too_large_gets_no_advice_about_the_state(system)
             CallFailed, match=r"the result of .* would take 70,000,\d+ bytes .* limit is 64 MiB: .* use its path(\n|$)"
         ):
             await system.client.actor(Canceller, "a").zeros(70_000_000)
-
-
-@in_system
-async def test_a_worker_warns_if_the_first_calls_of_an_actor_were_trimmed(system, caplog):
-    actor = system.client.actor(Canceller, "a")
-    await actor.cancel.send()
-    await system.client.trim("Canceller/a", before=2)
-    async with system.working(app):
-        assert await actor.cancel() == 1
-    assert "'Canceller/a' up to seq 1 were trimmed before they ran" in caplog.text

@@ -128,8 +128,7 @@ async def rescue(
             return None
 
         async def note_loss() -> None:
-            if warning := await note_setback(system, is_move=False):
-                progress(f"warning: {warning}")
+            await note_setback(system, is_move=False)
 
         return {"data": status["data"], **await work.carry_out(facts, progress, note_loss, accept_loss=accept_loss)}
 

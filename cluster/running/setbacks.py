@@ -14,20 +14,25 @@ from trilogue.actors.protocol.errors import DirectoryUnusable
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.cluster.files import ClusterRecord, write_whole
 from trilogue.cluster.running.changes import request_supervisor
-from trilogue.cluster.running.locate import LocatedSystem
-from trilogue.cluster.running.status import gather, leading
+from trilogue.cluster.running.locate import LocatedSystem, ask_all, is_response
+from trilogue.cluster.running.status import gather, leading, stores_in
 
 WITNESS: Final = ".witness"
 FINGERPRINT: Final = ".witness-seen"
 
 
-async def note_setback(system: LocatedSystem, *, is_move: bool) -> str:
-    """Have the running system stamp its keys from now on. Return "", or a warning if it cannot. Raises `Unavailable`."""
-    supervisor = leading((await gather(system))["actors"])
-    if supervisor is None:
-        return "no Supervisor responds, so a new call may get the ctx.key of a call that this system lacks"
+async def note_setback(system: LocatedSystem, *, is_move: bool) -> None:
+    """Have the running system stamp its keys from now on. Raises `Unavailable` if no Supervisor does that.
+
+    A system that no Supervisor has started, such as a `TestSystem`, has no record for stamps, and is left alone.
+    """
+    actors = (await gather(system))["actors"]
+    if leading(actors) is None:
+        stores = [store["address"] for store in stores_in(actors).values()]
+        routes = (await ask_all(stores, system.trust, MessageType.WHERE)).values()
+        if routes and all(is_response(route) and not route["actors"] for route in routes):  # Only a Supervisor names these.
+            return
     await request_supervisor(system, MessageType.SET_BACK, is_move)
-    return ""
 
 
 def noting_copy(record: ClusterRecord, data: Path) -> ClusterRecord:

@@ -324,8 +324,8 @@ class ImportJob:
                 if not self._options.dry_run:
                     export = self._source.export
                     is_foreign = export is not None and export[1].cluster != parts_of(client).tables.cluster
-                    if export is not None and is_foreign and (warning := await note_move(client, export[1])):
-                        meter.warn([warning])
+                    if export is not None and is_foreign:
+                        await note_move(client, export[1])
                     meter.begin("storing", *share(lambda: loader.present + loader.stored, staging.message_count, "message"))
                     await loader.store(meter.tick)
             except Unavailable as error:

@@ -55,10 +55,10 @@ def system_of(client: Client) -> LocatedSystem:
     return LocatedSystem([*routes.addresses], routes.trust.token, None, routes.trust.token_file, routes.trust.tls)
 
 
-async def note_move(client: Client, manifest: ExportManifest) -> str:
-    """Keep new calls from the keys that the export's system has used. Return "", or a warning. Raises `Unavailable`."""
+async def note_move(client: Client, manifest: ExportManifest) -> None:
+    """Keep new calls from the keys that the export's system has used. Raises `Unavailable`."""
     # If that system had gone back itself, even an imported call's seq may be that of a lost call.
-    return await note_setback(system_of(client), is_move=not any(manifest.setbacks[:2]))
+    await note_setback(system_of(client), is_move=not any(manifest.setbacks[:2]))
 
 
 class MoveRound:
@@ -262,8 +262,7 @@ class MoveRound:
 
     async def _finish(self, grants: GrantImport, states: StateImport, retention: RetentionPolicy) -> None:
         meter = self._meter
-        if warning := await note_move(self._client, self._manifest):
-            meter.warn([warning])
+        await note_move(self._client, self._manifest)
         text = f"{counted(states.changed, 'state')} and {counted(grants.count, 'grant')}"
         meter.begin("placing", lambda: text, float)
         await states.hold(meter.tick)

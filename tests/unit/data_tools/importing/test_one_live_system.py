@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 import subprocess
 import sys
@@ -10,10 +11,13 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from moving import abandon, closed, export_to, load
+from moving import abandon, closed, export_to, load, located
 from trilogue import App, SyncClient, launch
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client import ConflictingKey, ImportConflict, Unavailable, UsageError
+from trilogue.cluster.running.locate import connection_to
+from trilogue.cluster.running.status import gather
 from trilogue.data_tools.export.target import ExportTarget
 from trilogue.testing import TestSystem
 
@@ -148,6 +152,22 @@ def test_a_used_system_takes_only_the_messages(old, new, tmp_path) -> None:
     with pytest.raises(ImportConflict, match=r"in use: it has the session 'own'.*--messages-only"):
         move(old, new, tmp_path)
     assert (load(new, tmp_path, messages_only=True).move, new.client.send("room", b"second").seq) == ("", 2)
+
+
+@pytest.mark.parametrize("messages_only", [False, True])
+def test_an_import_stops_if_no_supervisor_can_keep_new_keys_apart(old, new, tmp_path, monkeypatch, messages_only) -> None:
+    monkeypatch.setattr("trilogue.cluster.running.changes.notice_deadline", lambda: 0)
+    system = located(new)
+
+    async def announce_a_supervisor_that_then_ends() -> None:
+        for address in (one["address"] for one in (await gather(system))["stores"]):
+            async with connection_to(address, system.trust) as connection:
+                await connection.request(MessageType.WHERE, {"supervisor": address}, timeout_ms=60_000)
+
+    asyncio.run(announce_a_supervisor_that_then_ends())
+    with pytest.raises(Unavailable, match="no Supervisor responds"):
+        move(old, new, tmp_path, last=True, messages_only=messages_only)
+    assert new.client.history("room") == [] if messages_only else closed(new)
 
 
 def test_stored_times_move_and_stay_in_order_across_sessions_and_rounds(old, new, tmp_path) -> None:

@@ -7,7 +7,7 @@ import html
 import os
 import stat
 import sys
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
 from trilogue.actors.protocol.errors import DirectoryUnusable
@@ -17,6 +17,8 @@ from trilogue.cluster.files import make_directory, write_whole
 if TYPE_CHECKING:
     from trilogue.gateway.serving.standalone import GatewayOptions
 
+FIRST_PROCESS_OUTPUT: Final = "/proc/1/fd/1"
+
 
 def sign_in_lines(url: str, options: GatewayOptions, system_token: str) -> list[str]:
     """Return the lines for standard output that say how to sign in. A gateway with key files has none."""
@@ -25,8 +27,16 @@ def sign_in_lines(url: str, options: GatewayOptions, system_token: str) -> list[
     if options.keys:
         return []
     link = sign_in_link(url, system_token)
-    shown = link if _is_output_private() else _redirect_to(link) or f"{url}/#token=$({COMMAND})"
-    return [f"to sign in to the chat page and the console, open {shown}"]
+    shown = "" if _is_container_log() else link if _is_output_private() else _redirect_to(link)
+    return [f"to sign in to the chat page and the console, open {shown or f'{url}/#token=$({COMMAND})'}"]
+
+
+def _is_container_log() -> bool:
+    """A container's log is the output of its first process. Its readers cannot open a file inside the container either."""
+    try:
+        return os.path.samestat(os.fstat(sys.stdout.fileno()), os.stat(FIRST_PROCESS_OUTPUT))
+    except OSError, ValueError:
+        return False
 
 
 def _is_output_private() -> bool:

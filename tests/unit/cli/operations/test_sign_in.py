@@ -35,6 +35,13 @@ def test_a_pipe_and_a_private_file_get_the_token(tmp_path):
     os.close(reader)
 
 
+def test_the_log_of_a_container_gets_only_the_command_for_a_token(monkeypatch):
+    reader, writer = os.pipe()
+    monkeypatch.setattr("trilogue.cli.operations.sign_in.FIRST_PROCESS_OUTPUT", f"/proc/self/fd/{writer}")
+    assert line_for(open(writer, "w")).endswith("/#token=$(trilogue tokens http)")  # noqa: SIM115
+    os.close(reader)
+
+
 def test_a_shared_log_gets_only_the_way_to_a_private_file(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     with socket.socket(socket.AF_UNIX) as journal:

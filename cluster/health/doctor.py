@@ -260,7 +260,7 @@ def of_actors(actors: Mapping[str, AnyActorStatus]) -> Iterator[Finding]:
     addresses = {name: split_address(one["address"]) for name, one in actors.items()}
     is_open, leader = any(host not in LOOPBACK for host, _ in addresses.values()), leading(actors)
     if leader is not None and leader["ray_has_token"] is False:
-        advice = "anyone who can reach Ray can read trilogue's token: start Ray 2.52 or newer with RAY_AUTH_MODE=token"
+        advice = "anyone who can reach Ray can read trilogue's token: start Ray with RAY_AUTH_MODE=token"
         yield _check(kinds.RAY_WITHOUT_TOKEN, "", "it runs without a token", advice)
     wanted = leader["record"]["places"]["ports"] if leader is not None else {}
     moved = [

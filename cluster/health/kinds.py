@@ -369,7 +369,7 @@ PORT_TAKEN: Final = _add(ProblemKind(
     topic="ports",
 ))
 RAY_WITHOUT_TOKEN: Final = _add(ProblemKind(
-    "ray_without_token", "info", "1h", "Ray runs without a token", "start Ray 2.52 or newer with RAY_AUTH_MODE=token",
+    "ray_without_token", "info", "1h", "Ray runs without a token", "start Ray with RAY_AUTH_MODE=token",
     topic="Ray",
 ))
 NO_TLS: Final = _add(ProblemKind(

@@ -117,6 +117,7 @@ class ActorRunner:
     ) -> None:
         self.interface = interface
         self._retry = retry
+        self._one_attempt = replace(ONE_ATTEMPT, timeout_s=retry.timeout_s)
         self._policies = policies
         self.concurrency = concurrency
         self.lend_permits = lend_permits
@@ -349,7 +350,7 @@ class ActorRunner:
             return self._retry
         is_answered = call.kind == CALL or _receivers_of(event, call).on_error is not None
         restricted = party_of(event).is_restricted
-        policy = self._policies.get(call.method) or (ONE_ATTEMPT if is_answered or restricted else self._retry)
+        policy = self._policies.get(call.method) or (self._one_attempt if is_answered or restricted else self._retry)
         if restricted and policy.attempts is None:
             policy = replace(policy, attempts=DEFAULT_RETRY.attempts)
         return policy if is_answered or policy.dead_letter else replace(policy, dead_letter=self._retry.dead_letter)

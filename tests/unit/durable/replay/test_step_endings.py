@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from local_system.waiting import eventually
-from trilogue import App, Context, RetryPolicy, retried
+from trilogue import App, Context, RetryPolicy, TerminalError, retried
 from trilogue.client import CallFailed, UsageError
 from trilogue.client.sync import with_client
 from trilogue.durable.management.operator_commands import order
@@ -235,6 +235,15 @@ class Capped:
         await asyncio.to_thread(may_end.wait, DEADLINE_S)
 
 
+@app.actor(retry=RetryPolicy(timeout_s=2))
+@dataclass
+class TimedJob:
+    async def leave(self, ctx: Context) -> None:
+        tasks.append(asyncio.ensure_future(ctx.once("work", hang)))
+        await asyncio.to_thread(has_begun.wait, DEADLINE_S)
+        raise TerminalError("refused")
+
+
 @app.on("timed/*", retry=RetryPolicy(attempts=2, first_delay_s=0.001, timeout_s=2))
 async def timed(event, ctx):
     if event.timer:
@@ -405,3 +414,12 @@ def test_the_delay_before_a_steps_retry_takes_no_real_time():
         handle = system.client.actor(Mailer, "1").send.start()
         system.advance(hours=1)
         assert handle.done()
+
+
+def test_the_timeout_of_a_class_cancels_the_step_that_an_awaited_call_has_left_running(system):
+    handle = system.client.actor(TimedJob, "a").leave.start()
+    assert has_begun.wait(DEADLINE_S)
+    system.advance(3)
+    assert has_ended.wait(DEADLINE_S)
+    with pytest.raises(CallFailed, match="refused"):
+        handle.result()

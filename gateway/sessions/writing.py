@@ -137,6 +137,8 @@ class Writer:
         if not (other.seq and count) or (sent.batch and split_number(other.last_n)[1] != count - 1):
             return other
         stored = await self._parts.history.left(sent.session, other.seq - 1, other.seq - 1 + count)
+        if not stored and self._checker is None:  # They were trimmed, and no check here could have rewritten them.
+            return other
         is_same = rewrites.are_rewritten_from(stored, rewrites.mark_of(sent, member, producer, self._system_token()))
         return other._replace(outcome=MutationOutcome.DUPLICATE) if is_same else other
 

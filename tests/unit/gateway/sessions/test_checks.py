@@ -211,3 +211,14 @@ async def test_a_rewrite_that_is_too_large_is_refused(system):
 def test_a_check_that_cannot_take_a_draft_is_refused_at_once(check):
     with pytest.raises(UsageError, match="takes one Draft"):
         Gateway(before_write=check)
+
+
+@in_system
+async def test_without_a_check_another_body_under_the_key_of_a_trimmed_message_is_refused(system):
+    async with keyed_gateway(system.new_client) as gateway:
+        bob = holder(gateway, "bob", write=["room"])
+        await bob("PUT", "stream/room")
+        await bob("POST", "stream/room", "one", idempotency_key="k")
+        await system.client.trim("room", before=2)
+        repeats = [await bob("POST", "stream/room", body, idempotency_key="k") for body in ("other", "one")]
+    assert [one.status for one in repeats] == [409, 204]

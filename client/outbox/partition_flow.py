@@ -73,6 +73,7 @@ from trilogue.client.outbox.session_queue import (
     TICKET,
     WAITER,
     WIDTH,
+    Fields,
     N,
     Numbering,
     SessionQueue,
@@ -508,40 +509,47 @@ class PartitionFlow:
         oldest = inf  # The earliest time at which one of them was submitted.
         progressed: list[SessionQueue] = []
         buffered: dict[SessionQueue, None] = {}
+        # A deletion moves the queue's whole backlog, so consecutive runs of one queue share it. They end at `start`.
+        fields: Fields = []
+        start = 0
         try:
             for session, sender_id, first_n, messages, seq, duplicate in runs:
                 queue = queues.get(session)
                 if queue is None:
                     continue
-                fields = queue.fields
-                stop = messages * WIDTH
+                if queue.fields is not fields:
+                    del fields[:start]
+                    fields, start = queue.fields, 0
+                stop = start + messages * WIDTH
                 if duplicate or seq <= 0 or not 0 < messages <= queue.sent or queue.early or queue.refusals or queue.conflicted:
                     is_plain = False
                 elif type(sender_id) is str:
-                    numbering = fields[NUMBERING]
+                    numbering = fields[start + NUMBERING]
                     if is_plain := (
-                        fields[N] == first_n
+                        fields[start + N] == first_n
                         and numbering.sender_id == sender_id
                         and fields[stop - WIDTH + NUMBERING] is numbering
                         and fields[stop - WIDTH + N] - first_n == messages - 1
                     ):
                         numbering.first_n = first_n + messages
                         stored.append((queue.session, seq, messages, numbering.sender_id, first_n))
-                elif is_plain := queue.has_mixed_run(0, messages, sender_id, first_n):
-                    numberings, numbers = fields[NUMBERING:stop:WIDTH], fields[N:stop:WIDTH]
+                elif is_plain := queue.has_mixed_run(start // WIDTH, messages, sender_id, first_n):
+                    numberings, numbers = fields[start + NUMBERING : stop : WIDTH], fields[start + N : stop : WIDTH]
                     for numbering, n in zip(numberings, numbers, strict=True):
                         numbering.first_n = n + 1
                     stored.append((queue.session, seq, messages, [one.sender_id for one in numberings], numbers))
                 if not is_plain:
+                    del fields[:start]
+                    start = 0
                     buffer = self._buffer if type(sender_id) is str else self._buffer_mixed
                     buffer(queue, sender_id, first_n, messages, SubmitOutcome(seq, duplicate, copies, epoch, machines))
                     buffered[queue] = None
                     continue
-                waiters += fields[WAITER:stop:WIDTH]
-                size += sum(fields[SIZE:stop:WIDTH])
+                waiters += fields[start + WAITER : stop : WIDTH]
+                size += sum(fields[start + SIZE : stop : WIDTH])
                 if has_bulk:
-                    tickets += fields[TICKET:stop:WIDTH]
-                del fields[:stop]
+                    tickets += fields[start + TICKET : stop : WIDTH]
+                start = stop
                 queue.sent -= messages
                 queue.saved -= messages
                 if queue.tried_at < oldest:
@@ -554,6 +562,7 @@ class PartitionFlow:
                 if (seq := seq + messages - 1) > heads.get(session, 0):
                     heads[session] = seq
         finally:
+            del fields[:start]
             self.in_flight_messages -= len(waiters)
             self.in_flight_bytes -= size
             outbox.messages -= len(waiters)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from golden_actor_scenario import hide_this_machine
 from golden_library_scenario import CHECKPOINTS_S
-from golden_scenario import DEADLINE_S, create_data, python
+from golden_scenario import DEADLINE_S, HAS_CAUSES, create_data, python
 from golden_travel_scenario import until_halted
 
 from golden_sales import Sale, app, bugs, charges
@@ -59,7 +59,7 @@ def run_workers(_):
     handle = failed(client, "anyway", refunds=True)
     client.actor(Sale, "anyway").visit()
     handle.resume(anyway=True)
-    expected = {"afresh": "suspended", "anyway": "running", "parked": "parked"}
+    expected = {"afresh": "suspended", "anyway": "suspended" if HAS_CAUSES else "running", "parked": "parked"}
     eventually(lambda: {one.id: one.status for one in app.calls(client)} == expected, DEADLINE_S, "the calls are listed")
     eventually(lambda: len([*app.calls(client, waits_for="signal:go")]) == 2, DEADLINE_S, "two calls wait for a signal")
     time.sleep(CHECKPOINTS_S)

@@ -37,9 +37,11 @@ HAS_BUNDLES = (Path(trilogue.client.__file__).parents[1] / "actors/index/bundles
 HAS_LARGE_VALUES = (Path(trilogue.client.__file__).parent / "calls/large_calls.py").exists()
 HAS_KEPT_FAILURES = hasattr(SyncClient, "badges") or hasattr(SyncClient, "unread_counts")
 HAS_CHOICES = hasattr(SyncClient, "post_many")
+HAS_CAUSES = "reshare" in trilogue.client.__all__
 FOLDED_WRITES = 2_000
 POSITION_UPDATES = 260
 SMALL_SESSIONS = 120
+SPEAKERS = ("ann", "bob", "Søren 王", "cy", "dee")
 
 
 class Scenario:
@@ -83,6 +85,27 @@ class Scenario:
             self.send(f"room-{k}", b"first in room %d" % k)
         self.send("payments", b"10 EUR", "till", key="payment-1")
         self.send("payments", b"20 EUR", "till", key="Überweisung 2")
+
+    def chat(self):
+        """The sender changes with each message, and some have a key or headers. The index bundles those sessions too."""
+        posts = [(f"forum-{k % 8}", b"post %d" % k) for k in range(48)]
+        senders = [SPEAKERS[k % len(SPEAKERS)] for k in range(48)]
+        keys = [None if k % 3 else f"post-{k}" for k in range(48)]
+        headers = [{} if k % 7 else {"reply-to": str(k)} for k in range(48)]
+        acks = self.client.post_many(posts, sender=senders, keys=keys, headers=headers).result()
+        for (session, body), sender, key, ack in zip(posts, senders, keys, acks, strict=True):
+            self.note(session, ack.seq, sender, body)
+            if key:
+                self.record["keys"].append([session, key, body, ack.seq])
+
+    def share_cursors(self):
+        """Two shares have got differently far, so the cursors of three shares have several pieces."""
+        cursors, seen = [], []
+        for number, count in enumerate((3, 8)):
+            with self.client.follow("forum-*", live=False, share=(number, 2)) as messages:
+                seen += [[one.session, one.seq] for one in islice(messages, count)]
+                cursors.append(messages.cursor)
+        self.facts["share cursors"] = {"2": cursors, "3": trilogue.client.reshare(cursors, 3), "seen": seen}
 
     def bundles(self):
         """The index keeps sessions with one sender and few messages in shared rows. These fill several in each partition."""
@@ -349,6 +372,23 @@ class Scenario:
             http.put("message/prices/2", content=b"3.10").raise_for_status()
         self.client.replace("prices", 1, b"3.10", sender="erin")
 
+    def rentals(self):
+        """Digests, causes, accepted differences, new reasons for parking, and the last three fields of a commit."""
+        output = python(Path(__file__).with_name("golden_rental_scenario.py"), "run_workers", self.root, GOLDEN_WRITING="1")
+        self.facts["locks"] = json.loads(output.splitlines()[-1])
+
+    def moves(self):
+        """Three further systems, and an export with two rounds, idempotency keys and a grant that begins after a seq."""
+        python(Path(__file__).with_name("golden_rental_scenario.py"), "moves", self.root)
+
+    def partial_grants(self):
+        """Two grants begin after a seq. A third has ended with its session."""
+        self.client.grant("ivy", "forum-0", after=2)
+        self.client.grant("ivy", "forum-1", write=False, after=5)
+        self.client.send("closed-down", b"bye", sender="alice")
+        self.client.grant("ivy", "closed-down")
+        self.client.delete("closed-down", sender="alice")
+
     def earlier_state(self):
         """The place keeps this state when `backup` adds to it."""
         self.facts["earlier state"] = json.loads(self.backup("--json"))["states"][-1]
@@ -358,7 +398,7 @@ class Scenario:
         self.backup()
 
     def backup(self, *options):
-        keeping = ("--keep-for", "7d") if "earlier state" in self.facts else ()
+        keeping = ("--keep-for", "7d") if "earlier state" in self.facts else ("--keep-for", "none") * HAS_CAUSES
         return command(self.root, "backup", "--to", self.root / "backup", *keeping, *options)
 
     def division(self):
@@ -432,6 +472,11 @@ def post_offline(root):
             dave.post("headed-offline", b"without")
             dave.post("headed-offline", b"with a key", key="offline-1", headers={"trace": "ü-3"})
             dave.saved()
+        if HAS_CAUSES:
+            grace, posts = offline("grace"), [(f"forum-offline-{k % 2}", b"post %d" % k) for k in range(4)]
+            options = {"keys": [None, None, "post-2", None], "headers": [{}, {}, {}, {"reply-to": "1"}]}
+            grace.post_many(posts, sender=["ann", "bob", None, "ann"], **options)
+            grace.saved()
         os._exit(0)
 
 
@@ -453,6 +498,8 @@ def store(root):
             scenario.messages()
             if HAS_ACTORS:
                 scenario.add("headers", "batches")
+            if HAS_CAUSES:
+                scenario.add("chat", "share_cursors")
             if HAS_BUNDLES:
                 scenario.add("bundles")
             if HAS_LONG_CALLS:
@@ -479,6 +526,8 @@ def store(root):
                 scenario.add("orders", "imported_grants", "imported_text", "changes_cursor", "left_position")
             if HAS_CHOICES:
                 scenario.add("sales", "edit_forms")
+            if HAS_CAUSES:
+                scenario.add("rentals", "moves", "partial_grants")
             if HAS_BUNDLES:
                 scenario.until_bundled()
             if HAS_HANDLERS:

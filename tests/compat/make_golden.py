@@ -18,6 +18,7 @@ from local_system.system import directory_on_disk
 from ray_home import quiet_home
 
 PARTS = ("data", "outbox", "export", "backup", "divided", "divided-export", "grants-export", "states-export")
+PARTS += ("left", "receiving", "move-export", "arrived")
 
 
 def run_scenario(commit, scratch):

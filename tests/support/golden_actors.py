@@ -13,6 +13,8 @@ from trilogue.cluster import App, Context, RetryPolicy, TerminalError, read_only
 WRITING = "GOLDEN_WRITING" in os.environ
 AUTHOR = "the release" if WRITING else "the current code"
 steps_stored = []
+fails_at_once = retried(RetryPolicy(attempts=1)) if WRITING else lambda method: method
+"""From 0.9.0 on, a call with a finished step ends at an accidental error only under its method's own policy."""
 
 app = App("shop")
 alarms = App("alarms", begin="now")

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pandas as pd
 
-from golden_actors import AUTHOR, WRITING
+from golden_actors import AUTHOR, WRITING, fails_at_once
 from golden_travels import signed, suspended
 from trilogue.cluster import App, Context, RetryPolicy, TerminalError, retried
 
@@ -65,6 +65,7 @@ def deliver():
 @app.actor
 @dataclass
 class Order:
+    @fails_at_once
     async def pay(self, ctx: Context, waits: bool = False) -> list[str]:
         """Return the key under which it has charged, who has done that, and its present key."""
         charged = await ctx.once("charge", signed, ctx.key)

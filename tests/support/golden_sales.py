@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 
+from golden_actors import fails_at_once
 from golden_travels import signed, suspended
 from trilogue.cluster import App, Context
 
@@ -27,6 +28,7 @@ class Sale:
         self.visits += 1
         return self.visits
 
+    @fails_at_once
     async def place(self, ctx: Context, refunds: bool = False, waits: bool = True) -> list[str]:
         """Return the key under which it has charged, who has done that, and its present key."""
         charged = await ctx.once("charge", charge, ctx.id, ctx.key)

@@ -115,7 +115,8 @@ def test_the_text_of_pandas_3_is_loaded_by_any_version():
     layout = {"forms": [form], "allows_duplicates": True, "attrs": [{}, None], "index": unnamed | {"range": [0, 2, 1]}}
     layout["columns"] = unnamed | {"form": form, "stream": texts("name")}
     restored = load(join([texts("a", None), layout], ["table", "pandas.DataFrame", None]))
-    assert_same(restored, pd.DataFrame({"name": ["a", np.nan]}))
+    text = pd.StringDtype("pyarrow", na_value=np.nan)
+    assert_same(restored, pd.DataFrame([["a"], [np.nan]], columns=pd.Index(["name"], dtype=text), dtype=text))
     layout["forms"] = [["of a later release"]]
     with pytest.raises(UsageError, match=f"needs a later version than this process has .pandas {pd.__version__} and pyarrow"):
         load(join([texts("a", None), layout], ["table", "pandas.DataFrame", None]))

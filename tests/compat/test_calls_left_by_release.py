@@ -13,8 +13,10 @@ import asyncio, json, sys, time, uuid
 from collections import defaultdict
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from trilogue import App, CallFailed, Context, SyncClient
+from trilogue import App, CallFailed, Context, RetryPolicy, SyncClient, retried
 app, is_release, effects = App("hotel"), sys.argv[1] == "release", defaultdict(list)
+room_keys = defaultdict(list)
+fails_at_once = retried(RetryPolicy(attempts=1)) if is_release else lambda method: method
 
 async def do(ctx, name, *arguments):
     await ctx.once(name, lambda *_: effects[ctx.id].append(name), *arguments)
@@ -35,10 +37,13 @@ class Room:
         self.visits += 1
 
     async def hold(self, ctx: Context, at: datetime | None = None, at_s: float = 0, token: uuid.UUID | None = None) -> str:
+        room_keys[ctx.id].append(ctx.key)
         await do(ctx, "hold", at, at_s, token)
         return ctx.key
 
+    @fails_at_once
     async def clean(self, ctx: Context, at: datetime | None = None, at_s: float = 0, token: uuid.UUID | None = None) -> str:
+        room_keys[ctx.id].append(ctx.key)
         await do(ctx, "clean", at, at_s, token)
         bug()
         await do(ctx, "inspect")
@@ -93,6 +98,7 @@ class Stay:
         await handle.signal("leave", await self.finish(ctx))
         return await handle.result()
 
+    @fails_at_once
     async def draw(self, ctx: Context, fails: bool) -> list[bool]:
         drawn, recorded = [], []
         for turn in range(3):
@@ -104,6 +110,7 @@ class Stay:
                 recorded.append(await ctx.once("spare", str, drawn[-1]))
         return [drawn == recorded, len({{*map(str, drawn)}}) == 4]
 
+    @fails_at_once
     async def prepare(self, ctx: Context, has_stamps: bool) -> list[str]:
         await do(ctx, "greet")
         room, stamps = ctx.actor(Room, ctx.id), fresh if has_stamps else tuple
@@ -144,14 +151,22 @@ def release(request):
 
 
 @pytest.fixture(scope="module")
-def new(release, tmp_path_factory):
-    """Return a program of this code, whose worker has replaced the release's."""
+def room_keys(release, tmp_path_factory):
+    """Run a system on the release's store, and return the keys of each room's calls. Up to 0.8.0, those are their seqs."""
 
     def leave(code_of):
         with program(PROGRAM, code_of(release), "release") as old:
             leave_calls(old)
+            return old("room_keys")
 
-    with left_by(release, "calls", leave, tmp_path_factory.mktemp("left")), program(PROGRAM, None, "current") as new:
+    with left_by(release, "calls", leave, tmp_path_factory.mktemp("left")) as keys:
+        yield keys or {id: [f"hotel/Room/{id}/1", f"hotel/Room/{id}/2"] for id in PARENTS}
+
+
+@pytest.fixture(scope="module")
+def new(room_keys):
+    """Return a program of this code, whose worker has replaced the release's."""
+    with program(PROGRAM, None, "current") as new:
         new("(workers := app.start())")
         yield new
 
@@ -200,8 +215,8 @@ def test_a_resumed_call_draws_the_same_values_and_then_further_ones(new):
 
 
 @pytest.mark.parametrize("id", PARENTS)
-def test_a_resumed_parent_continues_its_failed_child_under_the_same_keys(new, release, id):
-    keys = [f"hotel/Room/{id}/1", f"hotel/Room/{id}/2", f"hotel/Stay/{id}/1"]
+def test_a_resumed_parent_continues_its_failed_child_under_the_same_keys(new, room_keys, id):
+    keys = [*room_keys[id], f"hotel/Stay/{id}/1"]
     ending = new(f"ending({id!r}, resumed := stay({id!r}).prepare.handle(1).resume())")
     if "stamped" in id:  # The parent passes other stamps in each attempt, and its child then passes them to a step.
         for cls in ("Stay", "Room"):

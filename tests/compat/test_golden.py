@@ -7,6 +7,7 @@ golden files.
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -15,6 +16,7 @@ from datetime import UTC, date, datetime
 from decimal import Decimal
 from types import SimpleNamespace
 
+import msgpack
 import pandas as pd
 import pyarrow.dataset
 import pytest
@@ -24,6 +26,7 @@ import golden_actors
 import golden_app
 import golden_library
 import golden_orders
+import golden_rentals
 import golden_reports
 import golden_sales
 import golden_travels
@@ -34,6 +37,7 @@ from golden_app import Basket, Invoice
 from golden_library import Card, Desk, Errand, Guestbook, Index, Shelf, Tally, Vault, books
 from golden_orders import Cart, Declined, Order, Stage, Stock, named, samples, window
 from golden_payments import Payment
+from golden_rentals import Bike, Rental, Repair
 from golden_reports import Report, large, tables
 from golden_sales import Sale
 from golden_system import NEW, started
@@ -48,6 +52,7 @@ from trilogue.actors.protocol.provenance import form_of_message, json_values
 from trilogue.cli.operations.verifying import verify_directory
 from trilogue.client import (
     CallFailed,
+    CallStalled,
     ConflictingKey,
     ConflictingRetry,
     Corrupt,
@@ -959,9 +964,15 @@ def payment(opened, id, seq=1):
     return method_of(opened, Order, id, "pay").options(timeout_s=COMMAND_TIMEOUT_S).handle(seq)
 
 
-def paid_once(id):
+def paid_once(id, place="1"):
     """Return the result of a payment that has kept the release's step, and the key of its first call."""
-    return [f"orders/Order/{id}/1", RELEASE, f"orders/Order/{id}/1"]
+    return [f"orders/Order/{id}/{place}", RELEASE, f"orders/Order/{id}/{place}"]
+
+
+def place_of_child(opened, session, seq=1):
+    """Return the end of the key of a call that an actor has made: its stored cause, or up to 0.8.0 its seq."""
+    fields = msgpack.unpackb(opened.client.history(session)[seq - 1].body)
+    return f"c{fields[5]:016x}" if "rentals" in opened.files.features else str(seq)
 
 
 def stock_of(opened, id):
@@ -991,7 +1002,8 @@ def test_a_continuation_ends_with_the_steps_and_the_key_of_the_first_call_and_is
 def test_a_retried_parent_gets_the_results_of_its_continued_child_and_of_its_outstanding_one(orders):
     assert payment(orders, "sibling").signal("go")
     assert payment(orders, "child", 2).signal("go")
-    assert result(orders, Cart, "retried", "buy", 1) == [paid_once("sibling"), paid_once("child")]
+    expected = [paid_once(id, place_of_child(orders, f"Order/{id}")) for id in ("sibling", "child")]
+    assert result(orders, Cart, "retried", "buy", 1) == expected
     assert orders.client.heads(["Order/sibling", "Order/child"]) == {"Order/sibling": 1, "Order/child": 2}
 
 
@@ -1152,3 +1164,154 @@ def test_an_export_with_states_moves_to_another_system(release):
 def test_an_edit_keeps_the_form_in_which_it_was_sent(opened):
     found = opened.client.history("prices")
     assert [(one.body, form_of_message(one)) for one in found] == [(b"3.10", BodyForm.WRITTEN), (b"3.10", BodyForm.POSTED)]
+
+
+# ------------------------------------------------------------------ chats, shares, partial grants and moves
+
+
+@stored("chat")
+def test_an_outbox_file_sends_posts_with_their_own_senders_keys_and_headers(opened):
+    with opened.connect("grace", outbox=opened.files.outbox.with_name("grace.db")) as grace:
+        grace.flush()
+    found = [[(one.sender, one.body, one.headers) for one in opened.client.history(f"forum-offline-{k}")] for k in range(2)]
+    assert found[0] == [("ann", b"post 0", {}), ("grace", b"post 2", {})]
+    assert found[1] == [("bob", b"post 1", {}), ("ann", b"post 3", {"reply-to": "1"})]
+    assert opened.client.send("forum-offline-0", b"post 2", key="post-2").duplicate
+
+
+@stored("share_cursors")
+@pytest.mark.parametrize("shares", [2, 3])
+def test_following_from_the_cursors_of_all_shares_yields_each_later_message_once(opened, shares):
+    fact, found = opened.files.facts["share cursors"], []
+    for number, cursor in enumerate(fact[str(shares)]):
+        with opened.client.follow("forum-*", cursor=cursor, live=False, share=(number, shares)) as messages:
+            found += [[one.session, one.seq] for one in messages if one.session in opened.files.sessions]
+    assert len(fact["seen"]) == 11
+    assert sorted(found + fact["seen"]) == [[f"forum-{k}", seq] for k in range(8) for seq in range(1, 7)]
+
+
+@stored("partial_grants")
+def test_grants_begin_after_their_seqs_and_one_has_ended_with_its_session(opened):
+    assert opened.client.grants("ivy") == {"forum-0": {"level": "write", "after": 2}, "forum-1": {"level": "read", "after": 5}}
+
+
+def is_closed_by_a_move(opened):
+    return "closed_by_move" in [one["kind"] for one in opened.report("status")["problems"]]
+
+
+@pytest.mark.parametrize("release", golden.releases_with("moves"))
+def test_the_source_of_a_move_stays_closed_until_the_move_is_abandoned(release):
+    with started(release, "left", "move-export", in_process=True) as source:
+        assert is_closed_by_a_move(source)
+        source.command("export", "--to", source.files.root / "move-export", "--abandon")
+        assert source.client.send("porch", b"today").seq == 4
+
+
+@pytest.mark.parametrize("release", golden.releases_with("moves"))
+def test_the_target_of_a_move_takes_the_last_round_with_its_keys_and_grants(release):
+    with started(release, "receiving", "move-export", in_process=True) as target:
+        client = target.client
+        assert (is_closed_by_a_move(target), client.heads(["porch"])) == (True, {"porch": 2})
+        target.command("import", target.files.root / "move-export")
+        assert client.grants("ivy") == {"porch": {"level": "write", "after": 2}}
+        acks = [client.send("porch", text.encode(), key=text) for text in ("first", "second", "third", "today")]
+        assert [(ack.seq, ack.duplicate) for ack in acks] == [(1, True), (2, True), (3, True), (4, False)]
+
+
+@pytest.mark.parametrize("release", golden.releases_with("moves"))
+def test_the_states_and_sessions_that_a_move_has_placed_continue(release):
+    with started(release, "arrived", in_process=True) as target:
+        target.keep_running("golden_sales:app")
+        assert_the_move_is_whole(target)
+
+
+# ------------------------------------------------------------------ digests, causes, parked calls and what commits remember
+
+
+@pytest.fixture
+def rentals(opened):
+    opened.keep_running("golden_rentals:app")
+    return opened
+
+
+def rental(opened, id, method="agree"):
+    return method_of(opened, Rental, id, method).options(timeout_s=COMMAND_TIMEOUT_S).handle(1)
+
+
+def keys_of(opened, id):
+    return opened.state(golden_rentals.app, f"Bike/{id}").keys
+
+
+def choose_anyway(opened, id):
+    def parked():
+        return [one for one in golden_rentals.app.calls(opened.client, Rental, status="parked") if one.id == id]
+
+    [call] = until(parked, f"{id} is parked")
+    assert call.needs_choice
+    golden_rentals.app.resume(opened.client, [call], anyway=True)
+
+
+@stored("rentals")
+@pytest.mark.parametrize("id", ["unchanged", "accepted", "other-step", "other-child"])
+def test_a_replay_needs_a_choice_only_for_other_arguments_that_nobody_has_accepted(rentals, id):
+    assert rental(rentals, id).signal("go")
+    if id.startswith("other"):
+        choose_anyway(rentals, id)
+    assert rental(rentals, id).result() == [RELEASE, RELEASE]
+    assert rentals.client.heads([f"Bike/{id}"]) == {f"Bike/{id}": 1}
+
+
+@stored("rentals")
+@pytest.mark.parametrize("id", ["sent", "awaited", "scheduled"])
+def test_calls_that_an_actor_has_made_have_the_keys_of_their_causes(rentals, id):
+    """The first call of each bike has begun under the release."""
+    until(lambda: len(keys_of(rentals, id)) >= 2, "both calls have run")
+    first, second = keys_of(rentals, id)
+    assert first == rentals.files.facts["locks"][id] != second
+    place = "c[0-9a-f]{16}" if id == "scheduled" else place_of_child(rentals, f"Bike/{id}", 2)
+    assert re.fullmatch(f"rentals/Bike/{id}/{place}", second)
+
+
+@stored("rentals")
+def test_a_stalled_call_tells_its_caller_and_continues_with_the_next_worker(opened):
+    with pytest.raises(CallStalled) as stalled:
+        result(opened, Repair, "stalled", "fix", 1)
+    assert stalled.value.type_name == "OSError"
+    with opened.worker("golden_rentals:repairs"):
+        until(method_of(opened, Repair, "stalled", "fix").handle(1).done, "the call has ended")
+    assert result(opened, Repair, "stalled", "fix", 1) == RELEASE
+
+
+@stored("rentals")
+def test_a_compensation_that_cannot_finish_stays_parked_until_it_gets_a_choice(rentals):
+    choose_anyway(rentals, "stopped")
+    with pytest.raises(CallFailed) as failed:
+        rental(rentals, "stopped", "extend").result()
+    assert failed.value.type_name == "CallCancelled"
+
+
+@stored("rentals")
+def test_a_rebuild_gets_the_outcome_of_a_finished_calls_last_child(opened):
+    report = golden_rentals.app.rebuild(opened.client, "Rental/finished")
+    assert (report.changed, report.unchanged, report.refused) == (0, 1, {})
+
+
+@stored("rentals")
+def test_a_named_schedule_that_has_run_runs_again_only_for_another_time(rentals):
+    for at_s, runs in ((golden.WRITTEN_AT_S, 1), (golden.WRITTEN_AT_S + 1, 2)):
+        method_of(rentals, Bike, "once", "ring").schedule(at=datetime.fromtimestamp(at_s, UTC), name="first")()
+        call(rentals, Bike, "once", "quote", {})  # A call waits for the timers that were due before it.
+        assert len(keys_of(rentals, "once")) == runs
+
+
+@stored("rentals")
+def test_the_key_of_a_skipped_and_forgotten_call_holds(rentals):
+    with pytest.raises(NoResult):
+        call(rentals, Bike, "late", "ring", key="kept")
+    assert rentals.client.heads(["Bike/late"]) == {"Bike/late": 2}
+
+
+@stored("rentals")
+def test_a_signal_that_no_wait_has_got_is_listed(opened):
+    [group] = opened.report("handlers", "status", "rentals")["groups"]
+    assert [(one["session"], one["seq"], one["name"]) for one in group["unreceived_signals"]] == [("Rental/misspelt", 1, "og")]

@@ -70,7 +70,12 @@ def is_of_0_2(log):
     return "Shelf/main" not in log
 
 
-def assert_fields(value, **expected):
+def has_causes(log):
+    """Only the releases from 0.9.0 on have stored the rentals."""
+    return "Rental/finished" in log
+
+
+def assert_fields(value, /, **expected):
     assert SimpleNamespace(**{name: getattr(value, name) for name in expected}) == SimpleNamespace(**expected)
 
 
@@ -88,7 +93,8 @@ def assert_fields(value, **expected):
 def test_a_call_is_read_and_written_in_the_stored_form(log, session, seq, kind, method, arguments, is_json, detail):
     body = log[session][seq]
     assert_fields(unpack_call(body), kind=kind, method=method, arguments=arguments, is_json=is_json, detail=detail)
-    assert pack_call(kind, method, arguments, is_json, detail) == body
+    cause = msgpack.unpackb(body)[5] if has_causes(log) and detail is RECEIVERS else 0  # An actor has made that call.
+    assert pack_call(kind, method, arguments, is_json, detail, cause) == body
 
 
 def test_schedules_are_read_in_the_stored_form(log):
@@ -119,6 +125,10 @@ def test_a_commit_with_timers_is_read_in_the_stored_form(log):
     commit = newest_commit(log, "alarms", "Alarm/set")
     call = log["Alarm/set"][6]
     body = call if is_of_0_2(log) else msgpack.packb([*msgpack.unpackb(call), ["customer", False]])
+    if has_causes(log):
+        cause = msgpack.unpackb(commit.timer_body("ring:cron"))[7]
+        assert 0 < cause < 1 << 63
+        body = msgpack.packb([*msgpack.unpackb(body), 0, cause, 0])
     assert [*commit.timers["ring:cron"]] == [WRITTEN_AT_US + 3 * HOUR_US // 2, body]
     assert commit.alarm_us == min(due_us for due_us, _ in commit.timers.values())
 
@@ -360,3 +370,26 @@ def test_the_header_of_a_large_value_has_its_crc(log):
     for bodies in values:
         _, _, size, piece_size, crc = msgpack.unpackb(bodies[1])
         assert zlib.crc32(b"".join(bodies[2 + k] for k in range(-(-size // piece_size)))) == crc
+
+
+# ------------------------------------------------------------------ causes of parking, and the last three fields of a commit
+
+with_rentals = pytest.mark.parametrize("frames", golden.releases_with("rentals"), indirect=True)
+
+
+@with_rentals
+def test_the_causes_of_parked_calls_are_read_in_the_stored_form(log):
+    stalled = newest_commit(log, "repairs", "Repair/stalled").parked
+    assert_fields(stalled, cause=0, error_type="OSError", error_message="there is no spare part", is_stalled=True)
+    assert_fields(newest_commit(log, "sales", "Sale/parked").parked, cause=2)
+    assert_fields(newest_commit(log, "rentals", "Rental/stopped").parked, cause=9)
+
+
+@with_rentals
+def test_late_calls_past_runs_and_the_end_of_a_journal_are_read_in_the_stored_form(log):
+    [(first, last, ended_us)] = newest_commit(log, "rentals", "Bike/late").late
+    assert (first, last) == (2, 2)
+    assert WRITTEN_AT_US < ended_us < WRITTEN_AT_US + HOUR_US
+    assert [at_us for at_us, _ in newest_commit(log, "rentals", "Bike/once").past_runs.values()] == [WRITTEN_AT_US]
+    _, entries = newest_commit(log, "rentals", "Rental/finished").journal_end
+    assert_fields(entry_of(entries[-1]), kind=Kind.RETURNED, subject=0, value=b"\x00\xabthe release")

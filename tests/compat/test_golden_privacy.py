@@ -66,7 +66,7 @@ def test_expected_json_contains_no_private_data(release):
     limited_token = json.loads(record).get("facts", {}).get("limited token", "")
     assert private_details("expected.json", record.replace(limited_token.encode(), b"")) == []
     optional = {"backup": ["backup"], "division": ["divided", "divided-export"], "imported_grants": ["grants-export"]}
-    optional["sales"] = ["states-export"]
+    optional |= {"sales": ["states-export"], "moves": ["left", "receiving", "move-export", "arrived"]}
     parts = {"data", "outbox", "export"}.union(*(optional.get(feature, ()) for feature in json.loads(record)["features"]))
     assert {path.name for path in ARCHIVES if path.parent.name == release} == {f"{part}.tar.xz" for part in parts}
 

@@ -264,6 +264,7 @@ class Run:
 
 
 @pytest.mark.guarantee("G5", "G16", "G17", "G18")
+@pytest.mark.case("1", "2", "4", "15", marks=pytest.mark.part("core"))  # Seed 7 has every kind of operation.
 @pytest.mark.parametrize("seed", SEEDS)
 def test_every_reader_agrees_with_the_model_while_data_is_deleted_copied_and_restored(seed: int, tmp_path: Path) -> None:
     run = Run(seed, tmp_path)

@@ -287,6 +287,7 @@ def builder(monkeypatch):
     return Builder(monkeypatch)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("seeds", [CI_SEEDS, full_size(range(22, 250))], ids=str)
 def test_a_call_writes_the_same_commits_whenever_its_parts_are_built(builder, seeds):
     moments = [check(builder, seed) for seed in seeds]

@@ -113,6 +113,7 @@ def test_the_root_imports_work_from_a_git_url(tmp_path: Path) -> None:
     assert environment.source_files(cwd=tmp_path) == environment.files_in_site_packages
 
 
+@pytest.mark.part("programs")
 def test_the_root_imports_work_in_an_editable_install_from_inside_and_beside_a_clone(tmp_path: Path) -> None:
     clone, environment = copy_source(tmp_path / "trilogue"), Environment(tmp_path / "venv")
     environment.install("--editable", clone)

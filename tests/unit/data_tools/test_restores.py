@@ -237,6 +237,7 @@ async def problems_of(system: System, place: Path) -> set[str]:
     return {one["kind"] for one in (await compare(system.known, str(place), mock.Mock()))["problems"]}
 
 
+@pytest.mark.part("programs")
 @GROWN
 @pytest.mark.parametrize("keeps_marks", [True, False], ids=["with marks", "of an earlier release"])
 @in_system

@@ -114,6 +114,7 @@ def start_branches(system, **kinds):
     return start(system, body)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("kind", WORK)
 def test_a_long_sleep_overtakes_each_kind_of_work_in_some_order(system, kind):
     @at_every_crash_point(orders=10)
@@ -125,6 +126,7 @@ def test_a_long_sleep_overtakes_each_kind_of_work_in_some_order(system, kind):
         test(system)
 
 
+@pytest.mark.part("programs")
 def test_the_orders_are_repeatable(system):
     @at_every_crash_point(orders=2)
     def collect(twin, found):

@@ -151,6 +151,7 @@ class SnapshotFileSystem:
         return call if name.startswith(("open_output", "move", "delete", "create")) else getattr(self.system, name)
 
 
+@pytest.mark.part("programs")
 @in_loop
 async def test_migration_resumes_after_a_kill_at_any_file_operation(old, any_file_system, monkeypatch):
     """A killed process cleans nothing up, so it leaves exactly what a snapshot has."""

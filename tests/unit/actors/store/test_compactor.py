@@ -177,6 +177,7 @@ def small_messages(directory: Path) -> Store:
     return store
 
 
+@pytest.mark.part("core")
 @pytest.mark.parametrize("in_disk_index", [False, True])
 @pytest.mark.parametrize("record", [(FLOOR, 4000, 9), (TRIM, "s", 4001, 9)])
 def test_a_restart_does_not_rewrite_compacted_segments(

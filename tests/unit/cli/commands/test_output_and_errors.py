@@ -352,6 +352,7 @@ cli.main()
 """
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 @pytest.mark.parametrize(
     ("arguments", "printed"),

@@ -92,6 +92,7 @@ def expected_times(cron, readings):
     return sorted(due)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("cron", [*ONCE_PER_LOCAL_TIME, *AROUND_THE_CLOCK])
 def test_a_cron_schedule_runs_once_when_clocks_change(cron):
     """The next time is right after each run, and from any other moment, as after an outage."""

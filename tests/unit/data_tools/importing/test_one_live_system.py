@@ -91,6 +91,7 @@ def test_only_one_system_takes_writes_and_an_outbox_waits_for_the_last_round(old
     assert (waiting.result().seq, closed(new), bool(closed(old))) == (3, "", True)
 
 
+@pytest.mark.part("programs")
 def test_both_systems_stay_closed_after_restarts_and_the_retention_rules_move(tmp_path) -> None:
     with (
         started(tmp_path / "old", partitions=2, keep={"room": "30d"}, keep_bytes="1GiB") as old,

@@ -148,6 +148,7 @@ def test_accepting_one_reason_leaves_the_others():
         assert parked_after_deploy(system, new) == {*left.calls}
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("edit", [{"fee": 1}, {"charges": False}])
 def test_a_choice_before_the_deploy_suits_the_old_code_too_and_accepts_no_later_edit(edit):
     (old, order), (new, _), (later, _) = shop(), shop(**edit), shop(**edit, tip=1)
@@ -246,6 +247,7 @@ def test_code_that_cannot_load_a_call_is_reported_and_a_method_without_a_journal
         assert all(words in one.text and not one.needs_choice for one in report.reasons)
 
 
+@pytest.mark.part("programs")
 def test_sleeping_handlers_scheduled_calls_and_large_journals_are_tried():
     def version(amount):
         app = App("mixed")
@@ -279,6 +281,7 @@ def test_sleeping_handlers_scheduled_calls_and_large_journals_are_tried():
         assert sessions_in(new.check(system.client)) == {"inbox/1", "Job/long", "Job/large", "Job/scheduled"}
 
 
+@pytest.mark.part("programs")
 def test_it_reads_more_than_one_page_of_calls(monkeypatch):
     monkeypatch.setattr(deploy_check, "PAGE_SESSIONS", 20)
     (old, order), (new, _) = shop(), shop(fee=1)

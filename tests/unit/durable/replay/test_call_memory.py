@@ -183,6 +183,7 @@ def remaining_calls(system):
     return sum(type(one) in (HandlerCall, Attempt) for one in gc.get_objects(0))
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("method", ["alone", "gathered", "grouped"])
 @pytest.mark.parametrize("work", WORKS)
 def test_a_call_holds_nothing_once_it_has_ended_or_is_suspended(system, method, work):

@@ -409,6 +409,7 @@ def test_a_parked_call_goes_on_anyway_under_its_key(system, padding):
     assert (world.effects, len({*world.keys}), system.failures) == (["charge", "refund", "ship"], 1, [])
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("padding", [0, 300], ids=["small journal", "logged journal"])
 @pytest.mark.parametrize("crash", [None, "after_step", "after_commit"])
 def test_a_parked_call_starts_afresh_under_one_new_key(system, padding, crash):

@@ -62,6 +62,7 @@ CASES = {
 }
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("case", CASES)
 @in_system
 async def test_which_waits_time_out(system, case):

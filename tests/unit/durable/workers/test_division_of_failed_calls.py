@@ -44,6 +44,7 @@ async def fail(system, order, id, *_, refuses=False):
     return handle
 
 
+@pytest.mark.part("programs")
 @each_growth
 @in_system
 async def test_failures_from_before_during_and_after_are_listed_once_and_resume_with_their_steps(system, counts):

@@ -103,6 +103,7 @@ async def test_each_call_takes_effect_once(system, counts, workers):
         assert len((await app.state(system.client, f"Account/notes-{name}")).notes) == 8 * count
 
 
+@pytest.mark.part("programs")
 @each_growth
 @in_system
 async def test_running_steps_finish_and_run_once(system, counts):
@@ -156,6 +157,7 @@ def reminders():
     return app, broken
 
 
+@pytest.mark.part("programs")
 @each_growth
 @pytest.mark.parametrize("keeps_running", [False, True])
 @in_system

@@ -101,6 +101,7 @@ def edited(name):
     return ORDER.replace(old, new)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize(
     ("edit", "caller"), [*((one, "client") for one in EDITS), ("a field", "parent"), ("a signal", "one-way")]
 )
@@ -250,6 +251,7 @@ NEWER = {
 }
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("hours", [0.1, 3], ids=["retrying", "parked"])
 @pytest.mark.parametrize("novelty", [one for one in NEWER if one != "a class"])
 def test_an_awaited_call_that_reaches_an_outdated_worker_waits_and_so_do_those_behind_it(shop, novelty, hours):

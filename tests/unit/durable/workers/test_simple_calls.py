@@ -121,6 +121,7 @@ def equal_causes(monkeypatch):
     monkeypatch.setattr(causes, "_pack", lambda _: b"")
 
 
+@pytest.mark.part("programs")
 @pytest.mark.usefixtures("equal_causes")
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize(("module", "name"), [(worker, "run_if_simple"), (dispatcher, "plain_commit_after")])

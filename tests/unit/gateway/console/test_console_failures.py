@@ -125,6 +125,7 @@ async def all_pages(system: System, limit: int) -> list[Any]:
 # ---------------------------------------------------------------------- the timeline
 
 
+@pytest.mark.part("web")
 @pytest.mark.parametrize(("first_seq", "limit"), [(1, 200), (1, 3), (3, 200), (143, 1), (143, 2), (143, 3), (145, 2)])
 @in_system
 async def test_each_failure_is_shown_once_with_its_steps_after_its_commits_and_its_message_are_gone(system, first_seq, limit):

@@ -331,6 +331,7 @@ async def act(system: System, chat: Chat, chance: random.Random, member: str, po
         links.link_of(room).leave(links.link_of(room).connection, "a test")
 
 
+@pytest.mark.part("web")
 @sizes("seeds", ci=2, long=30)
 def test_random_changes_lost_connections_and_a_division_leave_each_stream_equal_to_the_log(
     seeds: int, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch

@@ -194,6 +194,7 @@ EDITS = {
 }
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("edit", EDITS)
 @pytest.mark.parametrize("route", ROUTES)
 def test_a_value_keeps_its_meaning_wherever_it_was_stored(deployed, edit, route):

@@ -118,6 +118,7 @@ def test_work_whose_commit_was_never_written_is_freed_too(system, monkeypatch):
     assert stored(system) == {}
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("actors", [1, 7, 80])
 def test_a_flood_of_refusals_with_steps_keeps_the_newest_and_evicts_no_other_kind(system, monkeypatch, actors):
     monkeypatch.setattr(failure_eviction, "LISTED_REFUSALS_MAX", 8)

@@ -441,6 +441,7 @@ def test_a_parent_that_acts_on_a_failure_closes_it(system, then, method):
     assert open_failures(system) == (failed if then == "raises" else [])
 
 
+@pytest.mark.part("programs")
 @at_every_crash_point
 def test_the_caught_failures_of_a_loop_are_closed_through_every_crash(system):
     async def scenario(ctx):

@@ -137,6 +137,7 @@ def test_sent_started_and_awaited_calls_keep_their_order(system):
     assert got(system) == [1, 2, 3, 4]
 
 
+@pytest.mark.part("programs")
 @at_every_crash_point
 def test_a_result_can_be_awaited_again_after_timeouts(system):
     async def scenario(ctx):
@@ -447,6 +448,7 @@ def test_a_client_finds_the_oldest_unfinished_call_of_a_method(system):
         actor.collect.handle(None)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("signals", [0, 200])
 def test_a_client_finds_a_call_whose_message_was_trimmed(system, signals):
     system.start(app)

@@ -183,6 +183,7 @@ def test_a_difference_parks_the_call_before_new_work_until_a_rollback(shop, edit
     assert shop.paid == [*before, 7]
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("edit", DIFFERENCES)
 def test_one_choice_accepts_a_difference_for_all_later_replays(shop, edit):
     old, new, _, paid = DIFFERENCES[edit]

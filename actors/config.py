@@ -1,15 +1,11 @@
 """The configuration passed to each actor's constructor. The classes are frozen because Ray pickles them (see `by_name`)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
-
-Kind = TypeVar("Kind")
 
 
 def by_name(self: Any) -> tuple[Callable[..., Any], tuple[Any, ...]]:
@@ -23,7 +19,7 @@ def by_name(self: Any) -> tuple[Callable[..., Any], tuple[Any, ...]]:
     return made_of, (type(self), values)
 
 
-def made_of(kind: type[Kind], values: Mapping[str, Any]) -> Kind:
+def made_of[Kind](kind: type[Kind], values: Mapping[str, Any]) -> Kind:
     """Build a dataclass or NamedTuple from `values`, ignoring unknown fields. Raises `TypeError` if a required one is missing.
 
     Ray's stored pickles refer to this function by name, so it must not be renamed.

@@ -1,7 +1,5 @@
 """Checks this machine and one disk for `trilogue doctor`. Runs in a store or in the command's own process."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import platform

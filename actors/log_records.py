@@ -5,8 +5,6 @@ configured. A filter could not do this, because a logger's filters do not see th
 loggers are left alone.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from typing import Any, Final

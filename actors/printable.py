@@ -4,8 +4,6 @@
 lines through ``log_records``.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 import unicodedata

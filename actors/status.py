@@ -7,7 +7,7 @@ lists on the wire, so they are declared as sequences.
 from collections.abc import Sequence
 from typing import Any, Literal, NotRequired, TypedDict
 
-TlsMode = Literal["off", "on", "mutual"]
+type TlsMode = Literal["off", "on", "mutual"]
 
 
 class CountsStatus(TypedDict):

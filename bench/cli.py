@@ -4,8 +4,6 @@ Each command passes its options to a scenario function, which is imported lazily
 if the run verified; 1 for lost, duplicated or reordered messages, stale acks or a failed run; 2 for a usage error.
 """
 
-from __future__ import annotations
-
 import functools
 import importlib
 import inspect
@@ -138,8 +136,8 @@ COMMON_OPTIONS = [
         ("plot", Annotated[Path | None, _file("Plot the result to a .png or .svg file.")], None),
     )
 ]
-Overrides = dict[str, Any]
-Declaration = Callable[..., Overrides | None]
+type Overrides = dict[str, Any]
+type Declaration = Callable[..., Overrides | None]
 
 
 class VictimRole(StrEnum):

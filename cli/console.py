@@ -1,7 +1,5 @@
 """A Rich console and progress lines, for the commands and the benchmarks. Unlike `terminal.py`, it is slow to import."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator

@@ -6,8 +6,6 @@ subcommands come from the entry points `trilogue.commands`. These are `handlers`
 packages add.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import logging

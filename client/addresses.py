@@ -1,7 +1,5 @@
 """Validates network addresses that users type. Error messages never quote text that could be a password."""
 
-from __future__ import annotations
-
 import re
 
 from trilogue.actors.protocol.errors import UsageError

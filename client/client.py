@@ -4,8 +4,6 @@ This module has the public API, and ``parts`` has the components behind it. ``ou
 responses, ``links`` and ``routes`` connect to the system, and ``queries``, ``subscriptions`` and ``tables`` read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy
@@ -18,7 +16,7 @@ from datetime import timedelta
 from functools import partial
 from time import time_ns
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import (
@@ -87,7 +85,6 @@ if TYPE_CHECKING:
     import pyarrow
 
 logger = logging.getLogger(__name__)
-A = TypeVar("A")
 
 SWEEP_AFTER_S = 5.0
 LOOP_RESPONDS_S = 10.0
@@ -439,7 +436,7 @@ class Client:
 
     # ------------------------------------------------------------------ durable actors
 
-    def actor(self, cls: type[A], id: ActorId) -> ActorRef[A]:
+    def actor[A](self, cls: type[A], id: ActorId) -> ActorRef[A]:
         """Return a reference to the durable actor of this class and id: ``await client.actor(Account, "ann").deposit(amount)``.
 
         An actor exists from its first call, and a reference costs nothing. Raises `UsageError` if `cls` is not decorated with

@@ -1,7 +1,5 @@
 """Builds the installation hint for a missing optional extra."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from importlib import metadata

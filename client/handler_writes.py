@@ -1,7 +1,5 @@
 """Keeps a handler from writing through a client outside of its steps. Each attempt would repeat such a write."""
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from typing import Final, Protocol
 

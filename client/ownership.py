@@ -6,8 +6,6 @@ harm the parent.
 `pid` caches `os.getpid()`, to save a system call in each check (50 ns, or 500 ns in some containers).
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import os

@@ -1,7 +1,5 @@
 """The components of an open client. Code inside trilogue reaches them through `parts_of` in ``client``."""
 
-from __future__ import annotations
-
 from functools import cached_property
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 A program may run without a home directory, in a removed working directory, or inside Ray's copy of a `working_dir`.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -10,8 +10,6 @@
 5. A pool ignores the exit codes of its workers. So such a worker also leaves a file, which makes its parent fail in the end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import concurrent.futures.thread  # noqa: F401  # uvloop needs it, and it cannot be imported once the program exits.

@@ -1,7 +1,5 @@
 """Selects a member's rooms, for its streams and for back ends, and counts their unread messages (``direct.unread_counts``)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from typing import NamedTuple
 

@@ -8,8 +8,6 @@
 3. A forked child lacks the client's thread and must not use the sockets, so each call checks for a fork before it takes a lock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect
@@ -24,7 +22,7 @@ from functools import partial
 from itertools import islice
 from time import monotonic, time_ns
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, UsageError
 from trilogue.actors.protocol.format.headers import BatchHeaders, Content, Headers
@@ -61,14 +59,12 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-Result = TypeVar("Result")
-A = TypeVar("A")
 
 OWN_THREAD = "this call would deadlock: inside an event loop's callback use Client, not SyncClient"
 PATCHED_LATER = "gevent has patched this process since this client was opened: patch first, and then open a new client"
 CLOSING_LOOK_S = 0.01
 
-_QueuedPost = tuple[str, Content | ManyMessages, str | None, Future[Any], str | None, float | None, float]
+type _QueuedPost = tuple[str, Content | ManyMessages, str | None, Future[Any], str | None, float | None, float]
 """Session, content, sender, future, key, deadline_s and the time of the call. `ManyMessages` has its own names and keys."""
 
 
@@ -283,7 +279,7 @@ class SyncClient:
 
     # ------------------------------------------------------------------ durable actors
 
-    def actor(self, cls: type[A], id: ActorId) -> SyncActorRef[A]:
+    def actor[A](self, cls: type[A], id: ActorId) -> SyncActorRef[A]:
         """Return a reference to a durable actor, like `Client.actor`. Its calls block until they return."""
         return SyncActorRef(self._call, self._client.actor(cls, id))
 
@@ -587,7 +583,7 @@ class SyncClient:
             raise UsageError(PATCHED_LATER)
         return self._loop
 
-    def _call(self, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
+    def _call[Result](self, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
         """Run `work()` in the client's loop after all earlier posts, and wait for its result.
 
         An interrupt cancels `work`, but a very early interrupt leaves it running. `work` must tolerate both.
@@ -608,7 +604,7 @@ class SyncClient:
         finally:
             self._calls.discard(call)
 
-    def _submit(self, work: Callable[[], Coroutine[Any, Any, Result]], call: Future[Result]) -> None:
+    def _submit[Result](self, work: Callable[[], Coroutine[Any, Any, Result]], call: Future[Result]) -> None:
         """Start `work()` in the client's loop, and settle `call` with its outcome. The caller removes `call` from `_calls`."""
         loop = self._running()
 
@@ -666,7 +662,7 @@ class SyncClient:
                     self._client._outbox.failures.fail_as(where, future, error)
 
 
-def with_client(client: SyncClient, work: Callable[[Client], Coroutine[Any, Any, Result]]) -> Result:
+def with_client[Result](client: SyncClient, work: Callable[[Client], Coroutine[Any, Any, Result]]) -> Result:
     """Run `work` with the underlying `Client` in its thread and return the result.
 
     This lets the same code serve a `Client` and a `SyncClient`.
@@ -674,7 +670,7 @@ def with_client(client: SyncClient, work: Callable[[Client], Coroutine[Any, Any,
     return client._call(lambda: work(client._client))
 
 
-async def with_client_async(client: SyncClient, work: Callable[[Client], Coroutine[Any, Any, Result]]) -> Result:
+async def with_client_async[Result](client: SyncClient, work: Callable[[Client], Coroutine[Any, Any, Result]]) -> Result:
     """Like `with_client`, but awaitable from another event loop without blocking a thread.
 
     Cancellation only stops the waiting: `work` runs to completion.
@@ -841,7 +837,7 @@ class SyncPatternSubscription(Iterator[Message]):
         """See `PatternSubscription.table`. Raises `StopIteration` at the end."""
         return self._next_batch(table_in)
 
-    def _next_batch(self, convert: Convert[Result]) -> Result:
+    def _next_batch[Result](self, convert: Convert[Result]) -> Result:
         """The batch is taken in the caller's thread, so that an interrupted wait loses no message."""
         while self._client._call(self._source._fill):
             if (batch := self._source._take_batch(convert)) is not None:

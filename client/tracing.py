@@ -1,7 +1,5 @@
 """The switch for OpenTelemetry tracing."""
 
-from __future__ import annotations
-
 import os
 from typing import Any, Final
 

@@ -10,8 +10,6 @@ classes and methods must not change (see ``trilogue.cluster``). Add new settings
 Every actor process imports this module at each start, so each class imports its implementation lazily.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -19,7 +17,7 @@ import os
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from trilogue.actors.config import SessionConfig, StoreConfig, by_name
 from trilogue.actors.net.addresses import join_address
@@ -67,10 +65,12 @@ class Place:
 class _Remote:
     """Base of the thin wrappers that Ray runs. A wrapper has only the remotely called methods, and delegates to the real actor.
 
-    The real class is hidden from Ray, because Ray would intercept all its methods, even in local calls.
+    The real class is hidden from Ray, because Ray would intercept all its methods, even in local calls. Ray would also
+    intercept the function that evaluates a class's hints, so the wrappers have no hints at class level.
     """
 
-    _actor: store_actor.StoreActor | session_actor.SessionActor | supervisor.Supervisor
+    def __init__(self, actor: store_actor.StoreActor | session_actor.SessionActor | supervisor.Supervisor) -> None:
+        self._actor = actor
 
     async def ready(self) -> str:
         """Return the actor's address once it is listening. Raises `DataError` if the actor is a store that cannot serve."""
@@ -130,7 +130,7 @@ class StoreActor(_Remote):
         further_checks.append(guard_facts)
         refuse_if_moved(config.data, config.cluster_id, config.ray_moves)
         _start_logs_and_metrics(self, config.data, config.system, config.cluster_id, config.name)
-        self._actor = store_actor.StoreActor(replace(config, listen=_listen_here(config.listen)))
+        super().__init__(store_actor.StoreActor(replace(config, listen=_listen_here(config.listen))))
 
 
 class SessionActor(_Remote):
@@ -142,14 +142,12 @@ class SessionActor(_Remote):
         refuse_if_moved(config.data, config.cluster_id, config.ray_moves)
         _start_logs_and_metrics(self, config.data, config.system, config.cluster_id, config.name)
         own_book = BookWithFormerRay(book, config.data) if config.ray_moves else book
-        self._actor = session_actor.SessionActor(replace(config, listen=_listen_here(config.listen)), own_book)
+        super().__init__(session_actor.SessionActor(replace(config, listen=_listen_here(config.listen)), own_book))
         spawn(defer_collections(), "garbage collections")
 
 
 class Supervisor(_Remote):
     """The Supervisor as a Ray actor. It creates the other actors through Ray."""
-
-    _actor: supervisor.Supervisor
 
     def __init__(self, desired: Desired, here: str, name: str) -> None:
         from trilogue.cluster.control import supervisor
@@ -158,26 +156,27 @@ class Supervisor(_Remote):
         _start_logs_and_metrics(self, desired.data, desired.record.label, desired.record.cluster, name)
         own, book = replace(desired, host=_host_here(desired.host)), RayAddressBook(desired.record.namespace)
         book.names_slow_nodes = True
-        self._actor = supervisor.Supervisor(own, book, deployment_of(desired, here), name=name)
+        self._supervisor = supervisor.Supervisor(own, book, deployment_of(desired, here), name=name)
+        super().__init__(self._supervisor)
         labels = system_labels(desired.record.label, desired.record.cluster)
-        spawn(_export_whole_system(self._actor, labels), "metrics of the whole system")
+        spawn(_export_whole_system(self._supervisor, labels), "metrics of the whole system")
 
     async def where(self) -> dict[str, Any]:
-        return await self._actor.where()
+        return await self._supervisor.where()
 
     async def desired(self) -> Desired:
-        return await self._actor.desired()
+        return await self._supervisor.desired()
 
     async def rest(self) -> None:
-        await self._actor.rest()
+        await self._supervisor.rest()
 
 
 class Worker:
     """A handler worker as a Ray actor. After a failure Ray restarts its process; after `stop` it exits permanently."""
 
     _may_run_anywhere = False  # A restart would not move a worker that the user has tied to a node.
-    _preferred: Sequence[dict[str, list[str]]] = ()  # The selectors of the lasting nodes, if Ray has an autoscaler.
-    _avoided: dict[str, list[str]] | None = None  # What the worker's first selector excludes, if it is of that form.
+    _preferred = cast(Sequence[dict[str, list[str]]], ())  # The selectors of the lasting nodes, if Ray has an autoscaler.
+    _avoided = cast(dict[str, list[str]] | None, None)  # What the worker's first selector excludes, if it is of that form.
 
     def __init__(self, group: Any, namespace: str, place: int, places: int) -> None:
         import ray

@@ -1,7 +1,5 @@
 """`App`: the public API for defining and running a group of handlers. See docs/guides/actors/handlers.md."""
 
-from __future__ import annotations
-
 import math
 import signal
 import sys
@@ -11,7 +9,7 @@ from contextlib import AbstractContextManager, ExitStack, suppress
 from datetime import datetime, timedelta
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, overload
 
 from trilogue.actors.protocol.errors import InvalidRange, UsageError
 from trilogue.actors.protocol.limits import WORKERS_MAX
@@ -44,11 +42,6 @@ if TYPE_CHECKING:
     from trilogue.cluster.on_ray.workers import WorkerActor
     from trilogue.cluster.running.locate import LocatedSystem
 
-Handler = TypeVar("Handler", bound=Function)
-A = TypeVar("A")
-SetUp = TypeVar("SetUp", bound=Callable[[], Any])
-Item = TypeVar("Item")
-
 
 class App:
     """A set of actor classes and handlers. Each call or message affects its session's state exactly once, in seq order.
@@ -79,10 +72,10 @@ class App:
         self.group = lasting_group(group, sys._getframe(1))
 
     @overload
-    def actor(self, cls: type[A], /) -> type[A]: ...
+    def actor[A](self, cls: type[A], /) -> type[A]: ...
 
     @overload
-    def actor(
+    def actor[A](
         self,
         /,
         *,
@@ -92,7 +85,7 @@ class App:
         lend_permits: bool | None = None,
     ) -> Callable[[type[A]], type[A]]: ...
 
-    def actor(
+    def actor[A](
         self,
         cls: type[A] | None = None,
         /,
@@ -128,7 +121,7 @@ class App:
 
         return add if cls is None else add(cls)
 
-    def on(
+    def on[Handler: Function](
         self, pattern: str, *, state: type = dict, retry: RetryPolicy = DEFAULT_RETRY, concurrency: int | None = None
     ) -> Callable[[Handler], Handler]:
         """Register a function `(event, ctx)` as a handler: `@app.on("order-*", state=Order)`.
@@ -151,7 +144,7 @@ class App:
 
         return add
 
-    def resource(self, set_up: SetUp, /) -> SetUp:
+    def resource[SetUp: Callable[[], Any]](self, set_up: SetUp, /) -> SetUp:
         """Register a function that sets up a pool, a client or a model once in each worker: `@app.resource`.
 
         The function takes no arguments, and may be async. It returns the resource, or yields it and then tears it down. Methods
@@ -442,7 +435,7 @@ def _call_with(client: Client | SyncClient, work: Callable[[Client], Coroutine[A
     return work(client) if isinstance(client, Client) else with_client(client, work)
 
 
-def _iterate_with(client: SyncClient, start: Callable[[Client], AsyncGenerator[Item]]) -> Iterator[Item]:
+def _iterate_with[Item](client: SyncClient, start: Callable[[Client], AsyncGenerator[Item]]) -> Iterator[Item]:
     items: AsyncGenerator[Item] | None = None
 
     async def following(inner: Client) -> Item | None:

@@ -1,7 +1,5 @@
 """Tells which system a data directory belongs to, so that no other system writes there."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Callable

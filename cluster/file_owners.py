@@ -10,8 +10,6 @@
 4. A single file is given to its user before it appears.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pwd

@@ -12,8 +12,6 @@ Each file is replaced atomically, even across a crash. Only the token file holds
 contents before acting on them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import operator

@@ -10,8 +10,6 @@
    (``trilogue.cluster``).
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json
@@ -21,7 +19,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from trilogue.actors.config import Credentials, by_name
 from trilogue.actors.net.tls import check_actors_files
@@ -63,8 +61,6 @@ from trilogue.cluster.restoring.unpacking import restore_in_place
 from trilogue.cluster.running.outside_stores import note_home
 
 RESTORE_WAIT_MS: Final = 24 * 3_600_000
-
-Result = TypeVar("Result")
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,7 +155,7 @@ def others(record: ClusterRecord, nodes: Iterable[RayNode]) -> list[RayNode]:
     return [node for node in nodes if node.host in hosts - {machine_name(this_host())}]
 
 
-def on_each(
+def on_each[Result](
     nodes: Iterable[RayNode],
     task: Callable[..., Result],
     *arguments: object,
@@ -176,7 +172,7 @@ def on_each(
     return _by_host(tasks.results)
 
 
-def on_all(
+def on_all[Result](
     nodes: Iterable[RayNode],
     task: Callable[..., Result],
     *arguments: object,
@@ -217,7 +213,7 @@ def _is_only_here(nodes: Iterable[RayNode]) -> bool:
     return all(node.node_id == here.get_node_id() for node in nodes)
 
 
-def _by_host(results: Mapping[RayNode, Result]) -> dict[str, Result]:
+def _by_host[Result](results: Mapping[RayNode, Result]) -> dict[str, Result]:
     return {node.host: result for node, result in results.items()}
 
 

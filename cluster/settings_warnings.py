@@ -1,7 +1,5 @@
 """Warnings about settings that are accepted, but are probably a mistake."""
 
-from __future__ import annotations
-
 from trilogue.actors.protocol.caller_warnings import warn_caller
 
 

@@ -10,7 +10,7 @@ from typing import Any, Final, Literal, NotRequired, TypedDict
 from trilogue.actors.protocol.delivery.named_limits import LimitStatus
 from trilogue.actors.status import ActorStatus, ServerStatus
 
-GatewayState = Literal["open", "silent", "stopped"]
+type GatewayState = Literal["open", "silent", "stopped"]
 
 
 class RayStatus(TypedDict):
@@ -158,7 +158,7 @@ class SupervisorStatus(ServerStatus):
     failovers: int
 
 
-AnyActorStatus = ActorStatus | SupervisorStatus
+type AnyActorStatus = ActorStatus | SupervisorStatus
 """Any response to `STATUS`. Comparing its `role` narrows the type."""
 
 
@@ -246,7 +246,7 @@ class UnservedGroup(TypedDict):
     waiting: int | None
 
 
-StuckKind = Literal["blocking", "parked", "retrying", "failing", "hung"]
+type StuckKind = Literal["blocking", "parked", "retrying", "failing", "hung"]
 
 
 class StuckSessions(TypedDict):
@@ -262,7 +262,7 @@ class StuckSessions(TypedDict):
     has_failed: NotRequired[bool]  # present only for hung calls with an earlier attempt that has failed
 
 
-Severity = Literal["critical", "warning", "info"]
+type Severity = Literal["critical", "warning", "info"]
 
 
 class ProblemStatus(TypedDict):

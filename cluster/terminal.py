@@ -7,8 +7,6 @@
 This module imports little, so that `trilogue send` starts quickly.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io
@@ -22,17 +20,16 @@ import threading
 import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import IO, Any, Final, Protocol, TypeVar
+from typing import IO, Any, Final, Protocol
 
 from trilogue.actors.printable import printable_text
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
 INTERRUPTED: Final = 130
 BAR_STEPS: Final = 1000  # The total of a bar that shows a share.
-Result = TypeVar("Result")
 _RAY_PROCESS: Final = re.compile(r"\(pid=\d+, ip=(?P<host>[^,)]+).*\)$", re.MULTILINE)
 _TRACEBACK_FRAME: Final = re.compile(r'^  File ".*\n(?:  .*\n)*', re.MULTILINE)
-Progress = Callable[[str], None]
+type Progress = Callable[[str], None]
 """A callback that shows the user the command's current step."""
 
 
@@ -196,7 +193,7 @@ def _on_signal(number: int, _frame: object) -> None:
     _Stop.cancel()
 
 
-def run(work: Coroutine[Any, Any, Result], runner: Callable[[Any], Result] | None = None) -> Result:
+def run[Result](work: Coroutine[Any, Any, Result], runner: Callable[[Any], Result] | None = None) -> Result:
     """Run the coroutine `work` from synchronous code, even if this thread already has a running event loop. In a command, a
     signal cancels `work` at its next `await`, and `KeyboardInterrupt` is then raised."""
     try:

@@ -3,8 +3,6 @@
 Each page ends with the text below its `<!-- generated … -->` line. With `--check`, the program only reports outdated pages.
 """
 
-from __future__ import annotations
-
 import html
 import inspect
 import re

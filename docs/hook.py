@@ -3,8 +3,6 @@
 It adds the Markdown files outside docs/ to the site, and a page for each file in examples/.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 import shutil

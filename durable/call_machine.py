@@ -14,8 +14,6 @@ the machine has a second part, which decides about its slot, its permit and its 
 5. A claim lasts for one event. A call whose commit was not stored is over.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum, auto

@@ -1,7 +1,5 @@
 """The retry policy for failed events, and the message that a dead-letter session receives."""
 
-from __future__ import annotations
-
 import json
 import math
 from base64 import b64decode

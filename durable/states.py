@@ -4,8 +4,6 @@ Every `trilogue` command imports this module. The value codec needs pydantic, wh
 first use.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import cache, partial
 from types import FunctionType

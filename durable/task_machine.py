@@ -13,8 +13,6 @@ steps, waits, queues and uses of limits leads to one of the *activities* among t
 6. A call that is suspected of killing workers is isolated until it has awaited something for a while.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

@@ -5,8 +5,6 @@
 2. A watch that starts before the body was read keeps the body's events for `receive`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterator, MutableMapping

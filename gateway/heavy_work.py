@@ -7,8 +7,6 @@
 4. The child processes start when they are first needed, and exit when the gateway does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc
@@ -21,14 +19,12 @@ import threading
 from collections.abc import Callable, Hashable
 from concurrent.futures import ThreadPoolExecutor
 from time import process_time, thread_time
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import ClientClosed, Unavailable
 from trilogue.actors.runtime.tasks import shielded
 from trilogue.gateway.auth.authentication import AdmittedRequest
 from trilogue.gateway.responses import BadRequest
-
-T = TypeVar("T")
 
 TRIVIAL_S: Final = 0.001
 INLINE_S_MAX: Final = 0.025
@@ -55,7 +51,7 @@ class HeavyWork:
         self._shared: dict[Hashable, asyncio.Future[_Outcome]] = {}
         self._is_closed = False
 
-    async def run(
+    async def run[T](
         self, call: AdmittedRequest, estimate_s: float, function: Callable[..., T], *arguments: Any, key: Hashable = None
     ) -> T:
         """Return `function(*arguments)`, or raise its error. Above `INLINE_S_MAX`, all of these are pickled.

@@ -6,8 +6,6 @@
    because the proxy's own rules and caches have seen the other path.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 from urllib.parse import quote, unquote

@@ -1,7 +1,5 @@
 """HTTP request, response and error types, and body decoding. No I/O."""
 
-from __future__ import annotations
-
 import codecs
 import json
 import re
@@ -15,10 +13,10 @@ from urllib.parse import parse_qsl
 from trilogue.actors.protocol.ids import check_key
 from trilogue.actors.protocol.provenance import no_constant
 
-Scope = MutableMapping[str, Any]
-Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]
-Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
-Header = tuple[bytes, bytes]
+type Scope = MutableMapping[str, Any]
+type Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]
+type Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
+type Header = tuple[bytes, bytes]
 JSON: Final = "application/json"
 NO_STORE: Final = b"cache-control", b"no-store"
 QUERY_PARAMETERS_MAX: Final = 1_024

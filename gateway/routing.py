@@ -12,8 +12,6 @@
    it has cached. Requests get a 503 meanwhile.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -123,7 +121,7 @@ STOPPING_S: Final = 120
 """For this many seconds after a stop signal, the gateway keeps ending streams, because the server may still accept new ones."""
 
 
-Route = Callable[[AdmittedRequest], Awaitable[HttpResponse | None]]
+type Route = Callable[[AdmittedRequest], Awaitable[HttpResponse | None]]
 """A route handler. It returns None if it has already sent the response."""
 
 

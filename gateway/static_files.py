@@ -1,7 +1,5 @@
 """The files of the chat page, the JavaScript client and the console. They hold no data, so they need no token."""
 
-from __future__ import annotations
-
 import json
 import mimetypes
 from functools import cache

@@ -1,7 +1,5 @@
 """Continues a request's W3C trace in the messages that it stores. While tracing is off, the trace is ignored."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

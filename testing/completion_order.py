@@ -7,8 +7,6 @@
 5. A sleep never overtakes a timeout that is due before it.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable

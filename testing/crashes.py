@@ -1,7 +1,5 @@
 """Records the points at which a worker can crash, and decides at which of them it crashes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 from fnmatch import fnmatchcase

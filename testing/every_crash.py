@@ -1,13 +1,11 @@
 """Runs a test once for each point at which its workers can crash."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect
 from collections import Counter
 from collections.abc import Callable, Iterator
-from typing import Any, Final, TypeVar, cast, overload
+from typing import Any, Final, cast, overload
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.connection.queries import check_count
@@ -15,15 +13,16 @@ from trilogue.testing.crashes import CrashPoint, may_bypass
 from trilogue.testing.failures import HandlerFailed, NotSettled
 from trilogue.testing.system import TestSystem
 
-Test = TypeVar("Test", bound=Callable[..., Any])
 ORDERS_MAX: Final = 10_000
 
 
 @overload
-def at_every_crash_point(test: Test, *, orders: int = 0) -> Test: ...
+def at_every_crash_point[Test: Callable[..., Any]](test: Test, *, orders: int = 0) -> Test: ...
 @overload
-def at_every_crash_point(*, orders: int = 0) -> Callable[[Test], Test]: ...
-def at_every_crash_point(test: Test | None = None, *, orders: int = 0) -> Test | Callable[[Test], Test]:
+def at_every_crash_point[Test: Callable[..., Any]](*, orders: int = 0) -> Callable[[Test], Test]: ...
+def at_every_crash_point[Test: Callable[..., Any]](
+    test: Test | None = None, *, orders: int = 0
+) -> Test | Callable[[Test], Test]:
     """Decorate a plain or async test that takes a `TestSystem`, so that it also runs once for each possible crash.
 
     The first run has no crash, and records each point at which a worker could crash. Each further run gets a new system, whose

@@ -1,7 +1,5 @@
 """What a test system reports when handlers fail or do not finish."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

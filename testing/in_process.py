@@ -1,7 +1,5 @@
 """A real store and real SessionActors in one event loop. By default they use neither files nor sockets."""
 
-from __future__ import annotations
-
 import os
 import threading
 import uuid

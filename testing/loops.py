@@ -1,7 +1,5 @@
 """The event loops of a test system. Each runs in its own thread, so that a test may block, or run a loop of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import selectors
@@ -10,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from types import FrameType
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 from weakref import WeakSet
 
 from trilogue.actors.net.connection import Connection
@@ -20,7 +18,6 @@ from trilogue.durable.replay.attempt_timeouts import AttemptTimeout
 from trilogue.durable.replay.step_retries import await_next_run
 from trilogue.testing.completion_order import CompletionOrder
 
-T = TypeVar("T")
 TIMERS_UNPRUNED_MAX: Final = 1_024
 BRIEF_DELAY_S: Final = 1.0
 """A shorter delay before a step's retry counts as a sleep, because it would race with `settle` in real time."""
@@ -31,7 +28,7 @@ _HANDLER_MODULES: Final = "trilogue.durable.replay.", "trilogue.durable.handlers
 class ActorLoop(asyncio.SelectorEventLoop):
     """A loop that runs executor jobs inline instead of in threads. With in-memory storage, no such job blocks."""
 
-    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
+    def run_in_executor[T](self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
         return run_inline(self, func, *args)
 
 
@@ -123,7 +120,7 @@ class WorkerLoop(asyncio.SelectorEventLoop):
         self._last_read_s = now_s = super().time()
         return now_s
 
-    async def in_turn(self, description: str, work: Awaitable[T]) -> T:
+    async def in_turn[T](self, description: str, work: Awaitable[T]) -> T:
         """Await `work`. If `order` is set, hold back the result or the error until its turn."""
         try:
             result = await work
@@ -253,7 +250,7 @@ class WorkerLoop(asyncio.SelectorEventLoop):
         if delay_s < math.inf:  # `asyncio.timeout` reads the time twice, which makes its delay slightly shorter.
             self._deadlines[expire] = _Deadline(wall_us() + 1000 * math.ceil(1000 * max(0, delay_s - 1e-6)), handle)
 
-    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
+    def run_in_executor[T](self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
         future = super().run_in_executor(executor, func, *args)
         self.jobs += 1
         future.add_done_callback(self._job_ended)

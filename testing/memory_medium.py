@@ -1,7 +1,5 @@
 """An in-memory storage backend for tests and the simulation. It can simulate a full disk and a crash during a write."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """A real system for one test: Ray actors, TCP, and three copies in files in a temporary directory."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 import uuid

@@ -1,7 +1,5 @@
 """The pytest plugin. Pytest loads it in every run, so the rest of trilogue is imported only when a test uses the fixture."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from importlib.machinery import ModuleSpec, PathFinder

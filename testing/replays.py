@@ -5,8 +5,6 @@
 3. Only a difference counts. The call goes on as it would in production, and the test gets the reason.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Sets the draws of test systems apart, whose virtual clocks may show the same time (``durable.handlers.keys``)."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import sys

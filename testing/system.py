@@ -1,7 +1,5 @@
 """`TestSystem`: a system for one test, with its workers, its clients and a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib
@@ -14,7 +12,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from datetime import UTC, datetime
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.protocol.errors import InvalidRange, UsageError
 from trilogue.actors.protocol.ids import check_session
@@ -42,7 +40,6 @@ from trilogue.testing.workers import VirtualClock, WorkerRunner
 if TYPE_CHECKING:
     from trilogue.testing.on_ray import RayBackend
 
-T = TypeVar("T")
 LAST_START: Final = datetime(2200, 1, 1, tzinfo=UTC)
 SENDER: Final = "test"
 PARTITIONS_MAX: Final = 16
@@ -443,7 +440,7 @@ class TestSystem:
         if self._is_closed:
             raise UsageError("this TestSystem was closed: make a new one")
 
-    def _wait(self, work: Coroutine[Any, Any, T]) -> T:
+    def _wait[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` in the workers' loop. Raises `NotSettled` if a handler blocks that loop."""
         __tracebackhide__ = True  # Pytest then shows the test's line and the handler's traceback, instead of this code.
         try:

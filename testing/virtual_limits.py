@@ -1,7 +1,5 @@
 """The named limits of a test system. The real table grants their uses, but their costs expire on the virtual clock."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from typing import Final

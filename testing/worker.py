@@ -1,7 +1,5 @@
 """The real handler worker, with probes: it reports its timers, failures and progress, and can crash at each crash point."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import heapq
@@ -11,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequen
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 from trilogue.actors.protocol.delivery.feed_filters import FeedFilters
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
@@ -64,8 +62,6 @@ from trilogue.testing.crashes import SUSPENSION, Crashed, CrashPlan, Moment
 from trilogue.testing.loops import WorkerLoop
 from trilogue.testing.replays import Replays
 from trilogue.testing.virtual_limits import VirtualUses, use_virtual_clock
-
-T = TypeVar("T")
 
 
 class AwaitedResult(NamedTuple):
@@ -166,7 +162,7 @@ class _ProbedOutcomes(CallOutcomes):
                     seen.effects += 1
         return None
 
-    async def ask(self, request: Callable[[Caller], Awaitable[T]]) -> T:
+    async def ask[T](self, request: Callable[[Caller], Awaitable[T]]) -> T:
         return await _job(super().ask(request))
 
     async def stop(self, call: OutgoingCall, seq: int) -> StopOutcome:
@@ -508,7 +504,7 @@ class ProbedPartition(_PartitionWorker):
             finally:
                 seen.effects += 1
 
-    async def read_value(self, handled: HandledSession, wanted: ValueRead[T]) -> T | None:
+    async def read_value[T](self, handled: HandledSession, wanted: ValueRead[T]) -> T | None:
         return await _job(super().read_value(handled, wanted))
 
     async def is_newest(self, handled: HandledSession) -> bool:
@@ -518,7 +514,7 @@ class ProbedPartition(_PartitionWorker):
         return await _job(super().history(session, upto, last))
 
 
-async def _job(work: Awaitable[T]) -> T:
+async def _job[T](work: Awaitable[T]) -> T:
     """Await work that ends without the test's help."""
     loop = cast(WorkerLoop, asyncio.get_running_loop())
     loop.jobs += 1
@@ -540,7 +536,7 @@ def _commit_key(write: WriteCommitEffect) -> tuple[str, str]:
 
 
 @contextlib.contextmanager
-def _counted(counts: Counter[T], key: T) -> Iterator[None]:
+def _counted[T](counts: Counter[T], key: T) -> Iterator[None]:
     counts[key] += 1
     try:
         yield

@@ -13,8 +13,6 @@
    because no timer of this loop fires if the test has frozen `time.monotonic`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import heapq

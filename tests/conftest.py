@@ -4,8 +4,6 @@ A test in `unit` or `simulation` that imports Ray fails immediately, with a mess
 not import Ray either, because that takes a second.
 """
 
-from __future__ import annotations
-
 import functools
 import gc
 import signal

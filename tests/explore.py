@@ -4,8 +4,6 @@ A run can be interrupted, and the next one continues it. The record and the outp
 The exit code is 1 while the record has a failure, 2 if exploration could not start, and 128 plus the signal if it was stopped.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import os

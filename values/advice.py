@@ -1,7 +1,5 @@
 """Says what to do with a value that cannot be stored. Classes are recognized by name, so nothing is imported."""
 
-from __future__ import annotations
-
 from collections import abc
 from datetime import datetime
 from typing import Final

@@ -4,8 +4,6 @@
 docs/guides/actors/values.md lists the supported types.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ pydantic runs a model's "after" and "wrap" validators even on an instance of the
 dataclasses and models through untouched, because their validators ran when they were created.
 """
 
-from __future__ import annotations
-
 import types
 import typing
 from collections import abc

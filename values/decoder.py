@@ -4,8 +4,6 @@ This reverses ``encoder``, but also accepts data that other code wrote. Stored d
 run only where the data must change: see `Decoder._or_validated`, `Decoder._upgraded` and `Decoder._deserialized`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 from collections import defaultdict, deque
@@ -92,7 +90,7 @@ from trilogue.values.value_format import (
 )
 
 _BY_TAG: Final = {tag: cls for cls, tag in TAGS.items()}
-_Field = tuple[str, dict[str, Any], RecordSchema]
+type _Field = tuple[str, dict[str, Any], RecordSchema]
 """A field's name, and the data and the class of its instance."""
 _NO_MARK: Final = (None, None, None)
 _WRAPPING_TAGS: Final = frozenset({ARRAY, TABLE, PANDAS, DECLARED, INPUT, VALIDATED})

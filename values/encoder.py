@@ -1,7 +1,5 @@
 """Encodes a value as data and a type annotation (see ``value_format``), or raises `BadValue` with the failing item's path."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 from collections import Counter, OrderedDict, defaultdict, deque
@@ -87,7 +85,7 @@ FACTORIES: Final = {cls.__name__: cls for cls in BUILT_IN if cls.__name__ in ("D
 BASES: Final = (OrderedDict, defaultdict, *COLLECTIONS, int, float, str, bytes)
 """Subclasses of these types can be stored."""
 _MSGPACK_BASES: Final = (*PRIMITIVES, dict, list, tuple)
-Encoded = tuple[Any, Mark]
+type Encoded = tuple[Any, Mark]
 
 
 def record_for(cls: type, option: Option) -> RecordSchema:

@@ -1,7 +1,5 @@
 """Describes an exception for storage, and rebuilds it without running any user-defined constructor."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache, lru_cache

@@ -1,7 +1,5 @@
 """Encodes the items of a `DurableList` or a `DurableDict`, each as a value of its own."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum
 from functools import cached_property, lru_cache

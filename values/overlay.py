@@ -4,8 +4,6 @@ An *overlay* is None, or ``[unset fields or dtype, {field or position: overlay}]
 enclosing dataclass or model, under a key that names no field.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from typing import Any

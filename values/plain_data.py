@@ -1,7 +1,5 @@
 """Follows a hint through *plain data*, which has no marks and is input for pydantic: JSON, or a serializer's output."""
 
-from __future__ import annotations
-
 from enum import Enum
 from functools import lru_cache
 from itertools import repeat

@@ -1,7 +1,5 @@
 """Scalar types that msgpack lacks, such as datetime and UUID. They are stored as text that pydantic can parse."""
 
-from __future__ import annotations
-
 import ipaddress
 import pathlib
 from collections.abc import Callable

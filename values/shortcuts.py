@@ -4,8 +4,6 @@ A `Shortcut` gives the same result as ``encoder`` or ``decoder``. If it cannot, 
 back to those modules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Container, Iterable
 from enum import Enum
 from typing import Any, Final, NamedTuple
@@ -19,7 +17,7 @@ from trilogue.values.type_hints.hints import Hint, Option, is_record
 from trilogue.values.type_hints.models import RecordSchema, record_of
 from trilogue.values.value_format import PRIMITIVES, Mark
 
-Convert = Callable[[Any], Any]
+type Convert = Callable[[Any], Any]
 _DEPTH_MAX: Final = 6
 _UNSAMPLED_ITEMS_MAX: Final = 64
 

@@ -23,8 +23,6 @@ These tags name no class. A release that does not know one of them refuses the v
     input       an argument that only its parameter's validators can convert; the detail is its mark without a hint
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable
 from io import BytesIO
@@ -102,7 +100,7 @@ class Raw(NamedTuple):
     mark: Mark
 
 
-UnknownFields = dict[int, tuple[Any, dict[str, Raw]]]
+type UnknownFields = dict[int, tuple[Any, dict[str, Raw]]]
 """The instances that have unknown fields, and those fields, by the `id` of the instance."""
 
 

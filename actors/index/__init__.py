@@ -13,5 +13,3 @@ filters     in-memory Bloom filters that show which of the newer on-disk segment
 partition   one partition's index, combining the in-memory and on-disk parts
 manager     manages a store's indexes: flushes them to disk and discards invalid ones
 """
-
-from __future__ import annotations

@@ -1,7 +1,5 @@
 """Finds one sender's messages in a session, including trimmed ones, whose bodies may still be in files and exports."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ Pure. This module loads numpy, so it is imported only when it is needed. A colum
 so no view is kept in a variable while frames are indexed.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections import defaultdict
 from collections.abc import Generator, Iterator, Sequence

@@ -9,8 +9,6 @@
     (segment, last) -> first, sessions: in `bundles`, a msgpack map from the names, in order, to their values
 """
 
-from __future__ import annotations
-
 import sqlite3
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -6,8 +6,6 @@
    the commits cannot be read.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Linked lists in two arrays, which need no object for each list or item. Pure."""
 
-from __future__ import annotations
-
 import sys
 from array import array
 from typing import Final

@@ -8,8 +8,6 @@ Not thread-safe. Rules:
 2. A read of edited messages needs none of the stored bodies. It keeps the run without them, so that many more runs fit.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Final, NamedTuple
 

@@ -34,8 +34,6 @@
 The modules ``bundles``, ``disk_keys`` and ``folds`` have further tables, and ``disk_writer`` changes the file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 from collections.abc import Iterator

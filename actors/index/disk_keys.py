@@ -6,8 +6,6 @@
 3. A segment of an earlier format is converted before its keys are searched or merged (``old_keys``).
 """
 
-from __future__ import annotations
-
 import sqlite3
 from array import array
 from bisect import bisect_left, bisect_right

@@ -1,7 +1,5 @@
 """Flushes, merges and deletes the segments of the on-disk index. The module ``disk_index`` has the tables and the rules."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator
 from itertools import chain, islice

@@ -7,8 +7,6 @@
 3. An entry stores only a CRC of the sender_id, so the full sender_id must be compared when the record is read.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterator, Sequence
 from itertools import count
@@ -56,7 +54,7 @@ class RecordLocation(NamedTuple):
         return self.frame_index << POSITION_BITS | self.offset
 
 
-ReadRecord = Callable[[str, RecordLocation], bytes]
+type ReadRecord = Callable[[str, RecordLocation], bytes]
 """Reads the bytes of one record of a session."""
 
 

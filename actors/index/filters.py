@@ -4,8 +4,6 @@ Each name sets four bits in one word. A session's bits come from Python's hash, 
 No filter is stored.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable, Sequence
 from math import inf

@@ -8,8 +8,6 @@
 4. An index entry has only a CRC of its sender's id. If that is ambiguous, the record is read.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import Any, Final

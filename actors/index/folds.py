@@ -11,8 +11,6 @@
                   deletion of the session must erase their bodies
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Reads small frames in batches, so that they share the fixed cost of being indexed as columns (``run_columns``)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, NamedTuple
 

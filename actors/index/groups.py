@@ -3,8 +3,6 @@
 Pure. This module loads numpy, so it is imported only when it is needed.
 """
 
-from __future__ import annotations
-
 from array import array
 from typing import Final
 

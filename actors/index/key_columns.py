@@ -3,8 +3,6 @@
 Pure. This module loads numpy, so it is imported only when it is needed.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from itertools import chain, count

@@ -1,7 +1,5 @@
 """Lists the idempotency keys that still hold, for an export."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Any
 

@@ -4,8 +4,6 @@ The index has only a key's hash, with the seq and the time of its message. The k
 from the journal (``session_keys``). On disk, keys are sorted by session and hash, and cut into blocks.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from typing import Final

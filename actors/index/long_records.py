@@ -1,7 +1,5 @@
 """Spares the index two copies and a checksum of long bodies, which it does not need. Pure."""
 
-from __future__ import annotations
-
 from io import BytesIO
 from typing import Any, Final
 

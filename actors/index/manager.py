@@ -16,8 +16,6 @@ Only `status` is thread-safe. Rules:
    entries to make that cheap.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import sqlite3
@@ -44,7 +42,7 @@ from trilogue.actors.status import IndexStatus
 
 logger = logging.getLogger(__name__)
 
-CrcAt = Callable[[int, int], int | None]
+type CrcAt = Callable[[int, int], int | None]
 """(partition, index) -> the CRC of that frame in the journal, or None if the frame is missing."""
 
 RETRY_S = 10.0

@@ -1,7 +1,5 @@
 """Finds many sessions whose names lie close together by one pass over that range, without a search for each."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

@@ -5,8 +5,6 @@
 No row is added. ``disk_keys`` moves the keys to `key_bundles`.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from typing import TYPE_CHECKING, Final
 

@@ -15,8 +15,6 @@ Not thread-safe. Rules:
 8. A session's entries in the frames that a fold covers may be missing, wholly or in part. Their numbers come from the fold.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache
@@ -86,10 +84,10 @@ KEY_ITEM_BYTES = 64
 
 _RUN_SHAPES = (RUN, 8), (KEYED, 9), (RUN, 9), (KEYED, 10)  # (record kind, array length), without and with headers
 
-ReadFrame = Callable[[int], bytes]
+type ReadFrame = Callable[[int], bytes]
 """Reads and verifies the frame with the given index."""
 
-MayContinue = Callable[[int], bool]
+type MayContinue = Callable[[int], bool]
 """Returns True if a response of the given size may grow further."""
 
 

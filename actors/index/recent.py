@@ -7,8 +7,6 @@
 4. Frames that have many runs together are indexed as columns (``bulk``), and others record by record, with the same result.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -66,10 +64,10 @@ INSERTED_NAMES_MAX = 256
 """Up to this many new names are inserted into the sorted list one by one, which is faster than sorting it again."""
 
 
-LastSeq = Callable[[str], int]
+type LastSeq = Callable[[str], int]
 """Returns a session's last seq in the frames that precede this in-memory index."""
 
-TrimmedBefore = Callable[[str], int]
+type TrimmedBefore = Callable[[str], int]
 """Returns the seq below which a session's messages are trimmed, or 0 if it was never trimmed."""
 
 

@@ -3,8 +3,6 @@
 The keys are linked by session and by hash only once a query needs that, because most stores get none.
 """
 
-from __future__ import annotations
-
 import sys
 from array import array
 from collections.abc import Iterable, Iterator

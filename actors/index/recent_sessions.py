@@ -8,8 +8,6 @@
 4. `add` appends one entry. ``bulk`` appends a whole frame to the same columns, and sorts them for a flush.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Finds the few sessions of a frame that may have lost or changed messages, without a look-up for each of the others."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from trilogue.actors.index.disk_index import DiskIndex

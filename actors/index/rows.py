@@ -1,7 +1,5 @@
 """What all tables of the on-disk index share: the CRC of a row, transactions, and the error for damage."""
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 from collections.abc import Iterator, Sequence
@@ -12,7 +10,7 @@ from zlib_ng.zlib_ng import crc32
 
 SLICE_ROWS: Final = 128
 
-Job = Iterator[None]
+type Job = Iterator[None]
 """A long task, written as a generator so that the thread can do other work at each `yield`."""
 
 

@@ -4,8 +4,6 @@ msgspec only finds where each record begins. numpy then reads one field of all r
 imported only when it is needed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import chain
 from typing import Any, Final, NamedTuple
@@ -19,7 +17,7 @@ from zlib_ng.zlib_ng import crc32
 from trilogue.actors.index.frame_batches import FrameLayout
 from trilogue.actors.protocol.format.records import KEYED, RUN, RUN_FIELDS
 
-Column = NDArray[Any]
+type Column = NDArray[Any]
 
 _SHORT_ARRAY: Final = 0x90
 _SHAPES: Final = np.zeros(1 << 16, np.uint8)

@@ -9,8 +9,6 @@
    would have to be decoded to find it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Final
 

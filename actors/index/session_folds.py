@@ -1,7 +1,5 @@
 """Looks up one partition's folds, on disk and in memory, and the numbers that they restate (``protocol.format.folds``)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 

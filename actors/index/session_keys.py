@@ -5,8 +5,6 @@
 3. A key that was used again means its newest message.
 """
 
-from __future__ import annotations
-
 import contextlib
 from array import array
 from bisect import bisect_right
@@ -35,7 +33,7 @@ The writer then knows that any unlisted key is new."""
 PASSED_MESSAGES_MAX: Final = 32
 """Passing the entries of this many messages is cheaper than a new search."""
 
-_Located = Iterable[tuple[RecordLocation, list[int]]]
+type _Located = Iterable[tuple[RecordLocation, list[int]]]
 
 
 class Entries(Protocol):

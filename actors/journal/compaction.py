@@ -13,8 +13,6 @@
    between them. So a replay passes through the same states, apart from those within the span.
 """
 
-from __future__ import annotations
-
 import contextlib
 from array import array
 from collections import defaultdict
@@ -53,18 +51,18 @@ STEP_BYTES: Final = 256 * 1024
 RECORD_COST_BYTES: Final = 32 * 1024
 """Each record counts as this many extra bytes of a step, because copying even a small record takes 0.1 ms."""
 
-LeftOf = Callable[[int, int, Position, bytes], bytes]
+type LeftOf = Callable[[int, int, Position, bytes], bytes]
 """(partition, index, position, frame) -> the compacted frame, or the same bytes if none of its messages was trimmed.
 
 The result is empty if the frame's log was dropped."""
 
-IsHeld = Callable[[int, int, Position], bool]
+type IsHeld = Callable[[int, int, Position], bool]
 """(partition, index, position) -> True if the store still uses the frame at this position, and has not replaced it."""
 
-AsSpan = Callable[[int, int, Position, bytes], Span | None]
+type AsSpan = Callable[[int, int, Position, bytes], Span | None]
 """(partition, index, position, compacted frame) -> the frame as a span, or None if it must not be merged."""
 
-Record = tuple[int, Header, bytes]
+type Record = tuple[int, Header, bytes]
 """A record's offset, header and bytes."""
 
 

@@ -24,8 +24,6 @@ two are 8 bytes each, and 0 if never compacted) · FENCE [writer, address] · IN
 number, first, prev_crc, [[from, to] …]] · FILL: the frame's bytes · CLOSED, GAP [].
 """
 
-from __future__ import annotations
-
 from array import array
 from typing import NamedTuple
 
@@ -187,7 +185,7 @@ class HeadRecord(NamedTuple):
         return "" if 0 <= self.end <= self.original_bytes else f"it ends at {self.end}, and at {self.original_bytes} before"
 
 
-Entry = (
+type Entry = (
     FrameFound
     | FramesFound
     | FrameFilled
@@ -198,7 +196,7 @@ Entry = (
     | JoinRecord
     | IncarnationRaised
 )
-ControlRecord = FenceRecord | JoinRecord | FillRecord | IncarnationRaised | HeadRecord | SegmentClosed | Gap
+type ControlRecord = FenceRecord | JoinRecord | FillRecord | IncarnationRaised | HeadRecord | SegmentClosed | Gap
 SEGMENT_FORMAT = 4
 
 FLAGS = {

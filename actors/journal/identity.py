@@ -10,8 +10,6 @@ HEAD records, which name their store. The store's latest incarnation is then unk
 reusing an earlier number.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json

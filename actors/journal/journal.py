@@ -12,8 +12,6 @@ The log is a sequence of segments. One thread appends; any thread may read. Rule
    closed segments. Those that share the `append` lie before the release in the new segment.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -54,7 +52,7 @@ _new = tuple.__new__
 
 Record = FenceRecord | JoinRecord | FillRecord
 """The types of control record that can be appended to the journal."""
-Copied = Buffer | Record | IncarnationRaised | Gap
+type Copied = Buffer | Record | IncarnationRaised | Gap
 """The entries that can be copied from another log."""
 
 

@@ -9,8 +9,6 @@ A log is a sequence of *segments*, numbered from 1. Only the last one grows; the
 3. Any thread may read. One thread appends. Closed segments are replaced by the store's reader thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise

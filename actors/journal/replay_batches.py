@@ -9,8 +9,6 @@ act as a spare until its journal is open. Rules:
 2. Any other record ends the batch. ``scan`` replays the batch and then handles that record.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Mapping
 

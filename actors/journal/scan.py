@@ -35,8 +35,6 @@ and later damage is detected by reads and by the store's background check (``sto
 in full.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field

@@ -16,8 +16,6 @@
     [2, offset, partition, header, size]                                            a FILL: its frame's header and stored size
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from array import array

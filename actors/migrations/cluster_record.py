@@ -5,8 +5,6 @@
   Because that list is part of the record, the stores are migrated at startup even if the record is copied to another machine.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path
@@ -15,7 +13,7 @@ from typing import Any, Final
 from trilogue.actors.migrations.steps import MigrationStep, steps_between
 from trilogue.actors.protocol.errors import DirectoryUnusable
 
-Fields = dict[str, Any]
+type Fields = dict[str, Any]
 PLACES_FILE: Final = "places.json"
 
 

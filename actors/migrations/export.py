@@ -20,8 +20,6 @@ current manifest. A migration follows these rules:
 4. A missing or damaged file stays missing or damaged, and `verify --export` reports it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json
@@ -51,7 +49,7 @@ JSON_LAYOUT: Final = 0
 """The format number that `STEPS` uses for exports with a JSON manifest. This number is never written to a manifest."""
 NOTE_OVERHEAD_BYTES: Final = 8 * 1024
 
-Fields = dict[str, Any]
+type Fields = dict[str, Any]
 """A manifest as parsed JSON."""
 
 

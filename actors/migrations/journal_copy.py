@@ -1,7 +1,5 @@
 """Writes the entries of an old journal into a new one, and verifies the result by reading it back."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -31,7 +29,7 @@ BATCH_BYTES: Final = 1024 * 1024
 JUMP_BITS: Final = 40
 """The width in bits of the random number that is added to a store's incarnation if its last incarnation is unknown."""
 
-Progress = Callable[[str, float], None]
+type Progress = Callable[[str, float], None]
 """Receives the current phase, and the fraction of it that is done."""
 
 

@@ -13,8 +13,6 @@ converted data. A process that is killed at any point therefore leaves either th
 same contents.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import logging

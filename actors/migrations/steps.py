@@ -1,16 +1,11 @@
 """Numbered migration steps, and the choice of the steps that lead from a stored format to the current one."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Generic, TypeVar
-
-Action = TypeVar("Action")
 
 
 @dataclass(frozen=True, slots=True)
-class MigrationStep(Generic[Action]):
+class MigrationStep[Action]:
     """`apply` converts data of format `source` to the higher format `target`."""
 
     source: int
@@ -18,7 +13,9 @@ class MigrationStep(Generic[Action]):
     apply: Action
 
 
-def steps_between(steps: Sequence[MigrationStep[Action]], found: int, current: int) -> list[MigrationStep[Action]] | None:
+def steps_between[Action](
+    steps: Sequence[MigrationStep[Action]], found: int, current: int
+) -> list[MigrationStep[Action]] | None:
     """Return the steps that lead from format `found` to `current`, in order; None if no release has written format `found`."""
     by_source = {step.source: step for step in steps}
     chosen = []

@@ -5,8 +5,6 @@ crash at any point, running the migration again completes it. `register.db` need
 in every release.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -11,8 +11,6 @@ Damage is handled in the same way as when a store opens. Unreadable records are 
 missing frames are backfilled from other stores.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

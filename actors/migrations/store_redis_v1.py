@@ -14,8 +14,6 @@ crash happens before that commit, the segments are written again. The old keys a
 unreadable.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import json
@@ -76,7 +74,7 @@ end
 return page
 """
 
-_Entry = bytes | FenceRecord | JoinRecord | FillRecord | IncarnationRaised | Gap
+type _Entry = bytes | FenceRecord | JoinRecord | FillRecord | IncarnationRaised | Gap
 
 
 class _Connections:

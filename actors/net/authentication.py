@@ -1,7 +1,5 @@
 """Runs a connection's ``handshake`` against a deadline, and repeats it when the peer's token has ended."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

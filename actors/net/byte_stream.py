@@ -7,8 +7,6 @@ A connector without certificates learns from the acceptor's first bytes whether 
 but changing them gains nothing: an acceptor with TLS gives and takes only proofs that are bound to its certificate (``tls``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sys

@@ -10,8 +10,6 @@ Rules:
 4. Every request completes. If the connection is lost, it raises `Unavailable`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -42,8 +40,8 @@ NO_HANDSHAKE: Final = "did not finish the handshake"
 _CODES: Final = frozenset(map(int, Code))
 _REPLY_FIELDS: Final = 4
 
-OnMessage = Callable[["Connection", list[Any]], None]
-OnClosed = Callable[["Connection", str], None]
+type OnMessage = Callable[[Connection, list[Any]], None]
+type OnClosed = Callable[[Connection, str], None]
 
 
 class Refused(Exception):

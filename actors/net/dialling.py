@@ -1,7 +1,5 @@
 """Opens an authenticated connection to an actor."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

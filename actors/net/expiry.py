@@ -1,7 +1,5 @@
 """Finds the certificates and tokens that an actor depends on, or that its peers use, and that expire soon."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator
 from functools import lru_cache

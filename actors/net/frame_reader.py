@@ -8,8 +8,6 @@
 4. A long wire frame of a trusted peer gets a buffer of its own, into which the rest of it is read.
 """
 
-from __future__ import annotations
-
 import asyncio
 from time import thread_time
 from typing import Any, Final, Protocol

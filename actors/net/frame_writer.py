@@ -5,8 +5,6 @@ or end in one loop iteration are batched too. Any other message is written immed
 never changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

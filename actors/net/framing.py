@@ -1,7 +1,5 @@
 """The wire frame format: ``magic u16 · framing u8 · 0 u8 · length u32 · crc u32``, then a msgpack array."""
 
-from __future__ import annotations
-
 import struct
 import threading
 from bisect import bisect_left

@@ -18,8 +18,6 @@ Rules:
     acceptor    [0, proof, info]  or  [1, text]           verdict
 """
 
-from __future__ import annotations
-
 import hmac
 import secrets
 from collections.abc import Callable, Sequence
@@ -43,7 +41,7 @@ TOO_OLD: Final = "is too old for the one that it talks to"
 """A connector of any version recognizes a mismatch by this text in the rejection, so the text must not change."""
 _CLIENT_IS_OLDER: Final = " (the client is the older side)"
 _SERVER_IS_OLDER: Final = " (the server is the older side)"
-Send = Callable[[list[Any]], None]
+type Send = Callable[[list[Any]], None]
 
 
 class Handshake:

@@ -3,8 +3,6 @@
 Like TCP, a connection delivers the written bytes in order, and pauses a writer whose peer does not read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno
@@ -14,7 +12,7 @@ import typing
 from collections import deque
 from collections.abc import Callable
 from contextvars import copy_context
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 HOST: Final = "memory.invalid"
 """The host name in the addresses of in-memory connections. `.invalid` is reserved, so no machine has this name."""
@@ -30,8 +28,6 @@ class _Receiver(typing.Protocol):
     def pause_writing(self) -> None: ...
     def resume_writing(self) -> None: ...
 
-
-Protocol = TypeVar("Protocol", bound=_Receiver)
 
 _listeners: dict[int, MemoryListener] = {}
 _ports = itertools.cycle(range(1, 65_536))
@@ -52,7 +48,7 @@ class MemoryListener:
             del _listeners[self.port]
 
 
-def connect_in_memory(new_protocol: Callable[[], Protocol], port: int) -> Protocol:
+def connect_in_memory[Protocol: _Receiver](new_protocol: Callable[[], Protocol], port: int) -> Protocol:
     """Connect a new protocol to the listener at `port`, and return it. Raises `ConnectionRefusedError`."""
     if (listener := _listeners.get(port)) is None:
         raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))

@@ -1,7 +1,5 @@
 """The requests that one side of a connection has sent, and that await their responses."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

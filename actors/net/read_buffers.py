@@ -1,7 +1,5 @@
 """The buffers into which the connections of one thread read their sockets."""
 
-from __future__ import annotations
-
 import threading
 from typing import Final
 

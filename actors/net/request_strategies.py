@@ -1,21 +1,18 @@
 """Request strategies: retry until a deadline, hedge across several stores, or gather responses with a timeout."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from itertools import count, islice
-from typing import Any, TypeVar
+from typing import Any
 
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.actors.runtime.tasks import cancel_and_wait
 
-Answer = TypeVar("Answer")
-Ask = Callable[[], Coroutine[Any, Any, Answer]]
+type Ask[Answer] = Callable[[], Coroutine[Any, Any, Answer]]
 """A request to one store. Raises `Unavailable` or `Refused` on failure."""
 
 
@@ -31,7 +28,7 @@ def next_batch_items(answered_items: int) -> int:
     return max(1, 2 * answered_items)
 
 
-async def retry_until(
+async def retry_until[Answer](
     deadline: float,
     once: Callable[[], Awaitable[Answer]],
     failed: Callable[[Unavailable], object] = lambda _: None,
@@ -54,7 +51,9 @@ async def retry_until(
     raise AssertionError
 
 
-async def first_response(asks: Iterable[Ask[Answer]], patience_s: float, *, at_once: int = 1, at_once_max: int = 64) -> Answer:
+async def first_response[Answer](
+    asks: Iterable[Ask[Answer]], patience_s: float, *, at_once: int = 1, at_once_max: int = 64
+) -> Answer:
     """Return the first successful response. Several requests may be executed, so they must be read-only.
 
     Starts `at_once` requests. One more request starts after each failure, and whenever `patience_s` passes without a response
@@ -85,7 +84,7 @@ async def first_response(asks: Iterable[Ask[Answer]], patience_s: float, *, at_o
             task.cancel()
 
 
-async def responses_within(
+async def responses_within[Answer](
     asks: Iterable[Ask[Answer]], patience_s: float, enough: int | None = None, *, first_s: float = 0.0
 ) -> list[Answer]:
     """Send all requests concurrently, and return the responses that arrive within `patience_s`.

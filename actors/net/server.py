@@ -13,8 +13,6 @@
    it is disconnected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -13,8 +13,6 @@ which a client needs only for mutual TLS. Rules:
    must show another certificate, so the proofs fail. Nobody checks such a certificate's name or dates.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib

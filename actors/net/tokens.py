@@ -6,8 +6,6 @@
 3. A token with rights is valid until it expires, or until the system token that issued it is retired.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import glob
@@ -17,7 +15,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field, fields, replace
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from trilogue.actors.protocol.caller_warnings import warn_caller
 from trilogue.actors.protocol.errors import Forbidden, NotAuthorized, UsageError
@@ -25,8 +23,6 @@ from trilogue.actors.protocol.ids import check_sender
 from trilogue.actors.protocol.limits import GRANT_BYTES_MAX, TOKENS_MAX
 from trilogue.actors.protocol.rights import NEEDS_ALL, Rights
 from trilogue.actors.text_files import read_text
-
-SomeRights = TypeVar("SomeRights", bound=Rights)
 
 PREFIX: Final = "trl1."
 PATTERNS: Final = ("read", "write", "trim", "senders")
@@ -151,7 +147,7 @@ def rights_in(grant: str) -> Rights | None:
         raise NotAuthorized("the token is damaged, or is from a newer trilogue: copy it again, or ask for a new one") from None
 
 
-def check_rights(rights: SomeRights) -> SomeRights:
+def check_rights[SomeRights: Rights](rights: SomeRights) -> SomeRights:
     """Validate the rights and return them with their patterns as tuples. Raises `UsageError` if they are invalid."""
     check_sender(rights.name)
     for name in PATTERNS:

@@ -55,8 +55,6 @@ therefore passes positional arguments to ``super().__init__``.
         └── SettingsDiffer        it is running with different settings, or its data was created with them
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -7,8 +7,6 @@
    share one `Automaton`.
 """
 
-from __future__ import annotations
-
 import re
 from array import array
 from bisect import bisect_left, bisect_right
@@ -34,7 +32,7 @@ _CLASS_ITEM: Final = re.compile(r"(.)(?:-(.))?", re.DOTALL)
 _PLAIN: Final = re.compile(r"(?:[^*?\[]++|\[[*?\[]\])*+\*?")
 _ESCAPED: Final = re.compile(r"\[(.)\]")
 
-Predicate = Callable[[str], object]
+type Predicate = Callable[[str], object]
 
 
 class Globs(NamedTuple):

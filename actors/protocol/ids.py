@@ -3,8 +3,6 @@
 `slot_of` must never change; tests check its exact values. A *sender_id* combines a sender's name with the id of its outbox.
 """
 
-from __future__ import annotations
-
 import hashlib
 import unicodedata
 from collections.abc import Collection

@@ -4,8 +4,6 @@ A broken invariant is a bug in trilogue, never a user error. The process exits (
 continuing could lose or duplicate a message.
 """
 
-from __future__ import annotations
-
 from typing import NoReturn
 
 

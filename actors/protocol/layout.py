@@ -8,8 +8,6 @@
    pattern reader's position or a mark means the same in each child as it did in the parent.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError

@@ -4,8 +4,6 @@ The comments in `Limits` become the settings reference: a comment after an empty
 comment explains the field on its line or below it. A new bound that concerns one module is a constant in that module.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """The result types that trilogue returns to programs. Ray's pickles refer to them by this module's name."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple, Self
 
 import msgpack

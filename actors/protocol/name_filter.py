@@ -6,8 +6,6 @@
 3. Names are ordered by code point, which is also the order of their UTF-8 bytes.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
@@ -22,7 +20,7 @@ PATTERN_BYTES_MAX: Final = 4 * SESSION_BYTES_MAX
 _LITERAL_START: Final = re.compile(r"(?:[^*?\[]|\[[^!]\])*")
 _ESCAPED: Final = re.compile(r"\[(.)\]", re.DOTALL)
 
-NameRange = tuple[str, str]
+type NameRange = tuple[str, str]
 """The names from the first string up to, but excluding, the second."""
 
 

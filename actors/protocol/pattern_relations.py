@@ -1,7 +1,5 @@
 """Compares two shell globs by the names that they match, as `fnmatch.fnmatchcase` defines them. Pure."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from functools import lru_cache
 from typing import Final

@@ -1,15 +1,11 @@
 """Converts numpy's numbers to Python's where a program passes a duration or a count. Pure; it does not import numpy."""
 
-from __future__ import annotations
-
 import dataclasses
 from datetime import timedelta
-from typing import Any, TypeVar, cast
-
-T = TypeVar("T")
+from typing import Any, cast
 
 
-def plain_number(value: T) -> T:
+def plain_number[T](value: T) -> T:
     """Return a scalar of numpy as an `int`, a `float` or a `timedelta`. Any other value is returned for the caller to check."""
     if type(value).__module__ != "numpy" or getattr(value, "ndim", None) != 0:
         return value

@@ -10,8 +10,6 @@
    its send time, and never with a time after its import.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Which messages a system keeps: rules by session name, and limits for the sessions that no rule matches. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 

@@ -13,8 +13,6 @@ The system's own token may do everything. Any other token names a *principal* an
 5. A principal that exceeds its rates is delayed, not refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final

@@ -6,8 +6,6 @@
 4. Before a replica is reported as slow, all stores are asked, so that an equally slow store does not replace it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -15,15 +15,13 @@ It executes the effects of ``protocol.register.proposal``, and discovers, create
 6. A majority decides each new voter set, except in a rescue (``voter_set``, rule 5). The rescue writes each key with `restore`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random
 import uuid
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.request_strategies import first_response, retry_until
@@ -64,8 +62,7 @@ from trilogue.actors.protocol.register.votes import Ballots, Vote, check_key, vo
 from trilogue.actors.protocol.timing.backoff import register_after_s
 from trilogue.actors.runtime.process import spawn
 
-ConnectionOf = Callable[[str], Connection | None]
-Done = TypeVar("Done")
+type ConnectionOf = Callable[[str], Connection | None]
 
 
 class VoterSurvey(NamedTuple):
@@ -177,7 +174,7 @@ class RegisterClient:
         """
         return await self._bounded("change its voter set", self._move(tuple(stores), tuple(map(check_key, keys))), timeout_ms)
 
-    async def _bounded(self, what: str, work: Coroutine[Any, Any, Done], timeout_ms: int | None) -> Done:
+    async def _bounded[Done](self, what: str, work: Coroutine[Any, Any, Done], timeout_ms: int | None) -> Done:
         try:
             async with asyncio.timeout((timeout_ms or self._limits.register_wait_ms) / 1000):
                 return await work
@@ -265,7 +262,7 @@ class RegisterClient:
     def _wait_s(self, fruitless: int) -> float:
         return register_after_s(fruitless - 1, random.random(), self._limits)
 
-    async def _until_done(self, once: Callable[[], Awaitable[Done]]) -> Done:
+    async def _until_done[Done](self, once: Callable[[], Awaitable[Done]]) -> Done:
         """Retry `once` while it raises `Unavailable`, and return its result. The caller must apply a timeout."""
         return await retry_until(math.inf, once, wait_s=self._wait_s)
 

@@ -16,8 +16,6 @@ has its own `PartitionWriter`. Rules:
    overdue, and repeat it on every store. A store whose read was overtaken is asked last for the next `request_timeout_ms`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -5,8 +5,6 @@
    because a spare store on the same disk may not have noticed yet that it is full too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Asks several stores for the writers' addresses or for the current time, and merges their responses."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from typing import Any

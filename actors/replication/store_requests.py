@@ -13,15 +13,13 @@ partition has its own `StoreRequests`. Rules:
    has.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.request_strategies import retry_until
@@ -59,7 +57,6 @@ from trilogue.actors.runtime.process import spawn
 
 logger = logging.getLogger(__name__)
 
-Answer = TypeVar("Answer")
 
 COPY_REST_S_MAX = 0.1
 SMALL_FRAMES_FACTOR = 4
@@ -143,7 +140,7 @@ class StoreRequests:
             other = "" if isinstance(outcome, ValueWritten) else "another writer has changed the partition record"
             self._notify(RecordWriteResultEvent(outcome.version, other))
 
-    async def _register_response(self, ask: Callable[[], Awaitable[Answer]]) -> Answer | None:
+    async def _register_response[Answer](self, ask: Callable[[], Awaitable[Answer]]) -> Answer | None:
         """Retry `ask` until it gets a response (rule 2). Return None if this attempt is no longer active."""
 
         async def once() -> Answer | None:

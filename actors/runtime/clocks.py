@@ -1,7 +1,5 @@
 """The wall clock and the boot clock, which are the inputs of ``protocol.timing.log_clock`` and of the handlers' timers."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

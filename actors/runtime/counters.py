@@ -3,8 +3,6 @@
 They are part of the actor's status, which ``cluster.metrics.definitions`` converts to metrics.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from dataclasses import dataclass, field, fields

@@ -7,8 +7,6 @@
 4. A failure to write the log is ignored.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging
@@ -28,7 +26,7 @@ from trilogue.actors.protocol.limits import LOG_EVENTS_MAX, LOG_FILE_BYTES, LOG_
 from trilogue.actors.runtime.log_repeats import LogRepeats
 from trilogue.actors.runtime.private_files import create_folder, private
 
-Event = dict[str, Any]
+type Event = dict[str, Any]
 LEVELS: Final = {"INFO": logging.INFO, "WARNING": logging.WARNING, "ERROR": logging.ERROR}
 STDERR_BYTES_MAX: Final = 1 * MIB
 

@@ -7,8 +7,6 @@
    at which we listen, or which we are dialling.
 """
 
-from __future__ import annotations
-
 import _socket
 import asyncio
 import contextlib
@@ -20,7 +18,7 @@ from typing import Any, Final, NamedTuple
 
 _SO_PEERNAME: Final = 28  # from Linux's socket.h
 _ANY_HOST: Final = ("0.0.0.0", "::")
-Address = tuple[str, int]
+type Address = tuple[str, int]
 
 
 class _Record(NamedTuple):

@@ -9,8 +9,6 @@
 Only clients run this way. Actors and workers need real threads: they block on disks and in users' code.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import importlib

@@ -4,8 +4,6 @@ Faulting in fresh memory in pages of 4 KiB costs several times as much as fillin
 but most distributions do so only on request. numpy makes that request for its arrays, and Python never does.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import mmap

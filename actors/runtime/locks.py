@@ -7,8 +7,6 @@ The lock is on the directory itself, because a cleanup job could delete a lock f
 3. On a network file system a directory lock is local to the machine, so a `.lock` file in the directory is locked as well.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 from pathlib import Path

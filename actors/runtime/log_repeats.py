@@ -1,7 +1,5 @@
 """Bounds how many log lines of one kind are written per minute."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import Final
 

@@ -1,17 +1,14 @@
 """An event loop in a thread of its own, for actors and workers that run inside another program."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from trilogue.actors.runtime.forks import keep_loop_from_children
 
-T = TypeVar("T")
 END_S: Final = 2.0
 """How long closing a loop waits for code that ignores its cancellation or blocks the loop."""
 
@@ -26,7 +23,7 @@ class LoopThread:
         self._thread = threading.Thread(target=self._run, args=(prepare,), name=name, daemon=True)
         self._thread.start()
 
-    def submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
+    def submit[T](self, work: Coroutine[Any, Any, T]) -> Future[T]:
         """Run `work` in the loop."""
         return asyncio.run_coroutine_threadsafe(work, self.loop)
 
@@ -74,7 +71,7 @@ async def end_other_tasks() -> None:
                 await asyncio.wait(others)
 
 
-def run_inline(loop: asyncio.AbstractEventLoop, function: Callable[..., T], *arguments: Any) -> asyncio.Future[T]:
+def run_inline[T](loop: asyncio.AbstractEventLoop, function: Callable[..., T], *arguments: Any) -> asyncio.Future[T]:
     """Like `loop.run_in_executor`, but run the function in the loop's own thread."""
     future: asyncio.Future[T] = loop.create_future()
 

@@ -1,7 +1,5 @@
 """What a machine needs to run a trilogue system. A client also runs with an older SQLite."""
 
-from __future__ import annotations
-
 import sqlite3
 import sys
 from typing import Final

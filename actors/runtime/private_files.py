@@ -4,8 +4,6 @@ The mode is given at creation, so no umask opens a file, not even for a moment. 
 A library that opens a file by its name, such as SQLite or Arrow, gets one that `create_file` has made.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil
@@ -15,7 +13,7 @@ from typing import Final
 
 FILE_MODE: Final = 0o600
 FOLDER_MODE: Final = 0o700
-StrPath = str | os.PathLike[str]
+type StrPath = str | os.PathLike[str]
 
 
 def private(path: StrPath, flags: int) -> int:

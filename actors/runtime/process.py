@@ -3,8 +3,6 @@
 The process must exit so that Ray restarts it. After a mere exception, Ray would let the failed actor continue to serve.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes
@@ -18,7 +16,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator
-from typing import NoReturn, TypeVarTuple
+from typing import NoReturn
 
 from trilogue.actors.printable import printable_block
 from trilogue.actors.protocol.errors import ProtocolError
@@ -38,7 +36,6 @@ _DEFAULT_THRESHOLD = 2_000  # that of Python's youngest generation
 # These parameters are defined in glibc's malloc.h.
 _M_TRIM_THRESHOLD = -1
 _M_MMAP_THRESHOLD = -3
-Arguments = TypeVarTuple("Arguments")
 
 
 class Usage:
@@ -71,7 +68,7 @@ def end_process(reason: str) -> NoReturn:
     os._exit(EXIT_CODE)
 
 
-def guarded(function: Callable[[*Arguments], None]) -> Callable[[*Arguments], None]:
+def guarded[*Arguments](function: Callable[[*Arguments], None]) -> Callable[[*Arguments], None]:
     """Wrap `function` so that any exception terminates the process, except `ProtocolError`, which is the peer's fault."""
 
     @functools.wraps(function)

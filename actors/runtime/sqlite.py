@@ -4,8 +4,6 @@ Each kind of file has an application id and a format version, which are checked 
 tables, its initial rows, its application id and its format version in one transaction.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sqlite3

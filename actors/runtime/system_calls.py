@@ -3,8 +3,6 @@
 Some constants are given as numbers, because Python lacks them if it was built with an old C library, as many conda builds were.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,20 +1,15 @@
 """Background tasks of an event loop, and timers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from trilogue.actors.protocol.errors import TrilogueError
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
-
-async def for_each(
+async def for_each[Item](
     items: Iterable[Item], work: Callable[[Item], Awaitable[object]], at_once_max: int, *, ends_at_error: bool = True
 ) -> None:
     """Await `work` for each item, several at a time, and leave no task running.
@@ -43,7 +38,7 @@ async def cancel_and_wait(tasks: Collection[asyncio.Future[Any]]) -> None:
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def shielded(future: asyncio.Future[Result]) -> Result:
+async def shielded[Result](future: asyncio.Future[Result]) -> Result:
     """Await a future that others share. Cancelling the wait does not cancel the future.
 
     Unlike `asyncio.shield`, this logs nothing if the future fails after its waiters have left, as is usual in an outage.
@@ -88,7 +83,7 @@ class Tasks:
         task.add_done_callback(self._finished)
         return task
 
-    async def share(self, name: str, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
+    async def share[Result](self, name: str, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
         """Run `work()` and return its result, or join the running task of the same `name` if there is one.
 
         Cancelling a waiter does not cancel the task. After `end`, raises the error that was passed to `end`.

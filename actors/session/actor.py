@@ -11,8 +11,6 @@
    to go.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -4,8 +4,6 @@ A hold ends on the request of the backup, when its connection closes, or when it
 the sequencer, frames in flight are still committed, and reads are served.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Any

@@ -5,8 +5,6 @@ copies results to the archive before it writes a commit that omits them. A looku
 so it cannot miss a result that is being moved.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ writes to a name like an actor's, and again after each change. If no store respo
 no actor, because a worker runs only calls, and those are checked without the list (``protocol.sequencing.restricted_calls``).
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterable
 

@@ -1,7 +1,5 @@
 """Serves CONTEST and BEGUN, as ``protocol.delivery.contests`` directs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -9,8 +9,6 @@
    has flushed its index and closed a segment, and keys expire.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Final

@@ -14,8 +14,6 @@
    charged for its members.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

@@ -11,8 +11,6 @@
    records are not acked, so their clients submit them to the next writer, which refuses them until there is room.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -9,8 +9,6 @@
    trusting its cache. So the session's next messages reach no former member. After a takeover, any gateway may have a cache.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets

@@ -5,8 +5,6 @@ only those of the last searched session are kept, so each search for another one
 member whose grant is already revoked, which is harmless, but it never misses one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Iterable

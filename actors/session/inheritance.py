@@ -9,14 +9,12 @@
 6. The parent may fold while it is copied. So the first check skips a session whose messages up to that frame are all trimmed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from trilogue.actors.config import SessionConfig, trust_of
 from trilogue.actors.net.connection import Connection, Refused
@@ -44,7 +42,6 @@ LOOK_AT_SWITCH_S: Final = 0.002
 RETRY_S: Final = 0.05
 ASK_TIMEOUT_MS: Final = 1_000
 INDEX_EVERY_S: Final = 0.1
-Result = TypeVar("Result")
 
 
 class Inheritance:
@@ -230,7 +227,7 @@ class Inheritance:
     async def _ask_own(self, message_type: MessageType, *items: Any, upto: int) -> Any:
         return await retry_until(math.inf, partial(self._log.ask, message_type, self._log.partition, upto, *items))
 
-    async def _patiently(self, work: Callable[[], Awaitable[Result]]) -> Result:
+    async def _patiently[Result](self, work: Callable[[], Awaitable[Result]]) -> Result:
         """Repeat a request about the parent until it succeeds, and locate the parent again after each failure."""
         while True:
             try:

@@ -10,8 +10,6 @@ The response covers the frames that are committed when the request arrives. Rule
 3. If a scan ends with a ticket, its duration is charged to the principal's rate limit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections import OrderedDict

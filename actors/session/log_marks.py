@@ -7,8 +7,6 @@
 4. If a frame's CRC is not known on both sides, or was that of a parent whose copy is now in a span, its epoch decides.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The clock of a SessionActor: log time, which follows the stores' clocks (``protocol.timing.log_clock``)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

@@ -17,8 +17,6 @@ Rules:
 8. The original of each requested key is read too, so that a repeat's headers can be compared with it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math
@@ -53,7 +51,7 @@ HEADER_READS_MAX: Final = 64
 BEHIND_WAIT_S: Final = 20.0
 _STATE_TYPES: Final = [int, dict, bool, dict, bool]
 
-_States = tuple[int, int, list[StoredSessionState], Times]
+type _States = tuple[int, int, list[StoredSessionState], Times]
 """A response to STATES: the last record's time, the last indexed frame, the states, and the log's clock jumps."""
 
 

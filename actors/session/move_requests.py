@@ -3,8 +3,6 @@
 A partition closes before it logs that, and opens only afterwards. So no write follows the record that closes it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 ``protocol.sequencing.mutations`` and ``placements`` have the pure rules; this module adds checks that read a store.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from functools import partial

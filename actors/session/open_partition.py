@@ -7,12 +7,10 @@
    ``message_cache``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgpack
 
@@ -45,8 +43,6 @@ from trilogue.actors.session.log_time import LogTime
 from trilogue.actors.session.lookups import Lookups, time_at_end
 from trilogue.actors.session.page_reads import Page, PageReads, WantedPage
 from trilogue.actors.session.router import NotHere
-
-T = TypeVar("T")
 
 SINGLE_LOADS_MAX: Final = 128
 
@@ -200,7 +196,7 @@ class OpenPartition:
         """The last committed frame that may have records. Any committed frames after it are empty."""
         return min(self.log.committed, self.sequencer.last_cut)
 
-    async def load(self, sessions: list[str], then: Callable[[list[int]], T]) -> T:
+    async def load[T](self, sessions: list[str], then: Callable[[list[int]], T]) -> T:
         """Call `then` with each session's last readable seq, and return its result. Raises `Unavailable` if no store responds.
 
         `then` runs in the event loop iteration in which the seqs become known.
@@ -211,7 +207,7 @@ class OpenPartition:
         async with self._loading_one if len(sessions) == 1 else self._loading:
             return await self._load(sessions, then)
 
-    def _load(self, sessions: list[str], then: Callable[[list[int]], T]) -> asyncio.Future[T]:
+    def _load[T](self, sessions: list[str], then: Callable[[list[int]], T]) -> asyncio.Future[T]:
         done: asyncio.Future[T] = self._loop.create_future()
 
         def loaded(heads: list[int] | None) -> None:

@@ -7,8 +7,6 @@
    not apply if the stores are behind, because more requests would only add to their load.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Final, NamedTuple, cast
 
@@ -23,7 +21,7 @@ from trilogue.actors.runtime.process import spawn
 HEADERS_PAGE_BYTES: Final = 256 * 1024
 SHARED_PAGES_MAX: Final = 64  # Larger groups gain little, and keep the SessionActor idle while the store reads them.
 
-Page = list[Any] | int
+type Page = list[Any] | int
 """The runs as arrays, or the first available seq if they were trimmed."""
 
 

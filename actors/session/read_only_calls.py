@@ -9,8 +9,6 @@
 5. If a caller withdraws a relayed call or disconnects, the call is withdrawn from its worker, which then does not begin it.
 """
 
-from __future__ import annotations
-
 from itertools import count
 from typing import Any, Final, NamedTuple, cast
 

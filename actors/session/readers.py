@@ -18,8 +18,6 @@ A subscription that is behind catches up by reading stored messages, one *page* 
    all subscriptions have `BATCHES_AT_ONCE` in flight. If a store or the client cannot serve that, the batch loads the states.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque

@@ -9,8 +9,6 @@
    sent, so that reading them back does not wait for an index.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
@@ -34,7 +32,7 @@ from trilogue.actors.session.router import UnknownShape
 
 ANTICIPATED_RUNS_MAX: Final = 32
 
-Describe = Callable[[list[str], list[int]], list[Any]]
+type Describe = Callable[[list[str], list[int]], list[Any]]
 """Takes cached sessions and their last seqs, and returns each session's item of a response."""
 
 

@@ -6,8 +6,6 @@
 4. A failed read refuses only its first retry, and the next read is for one retry. So an unreadable message blocks no other.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict, defaultdict
 from itertools import islice

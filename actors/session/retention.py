@@ -16,8 +16,6 @@ Rules:
 6. Retention is *behind* by the time since the last finished round began, less the interval between rounds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ A handler of a one-way message gets the whole message. A handler of a request ge
 respond exactly once. Before it has changed anything, it may instead raise `UsageError` or `NotHere`, which refuses the request.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
@@ -15,7 +13,7 @@ from trilogue.actors.protocol.delivery.light_users import LightUsers
 from trilogue.actors.protocol.errors import InvalidSession, UsageError
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 
-OnRequest = Callable[[Connection, int, list[Any]], None]
+type OnRequest = Callable[[Connection, int, list[Any]], None]
 
 _USES: Final = frozenset(int(MessageType[name]) for name in ("SUBMIT", "WRITE", "RELAY", "HISTORY", "NEWEST", "QUERY"))
 """The messages that can make a connection a light user."""

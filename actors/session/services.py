@@ -4,8 +4,6 @@ This module says which service gets each type of message, each effect of the seq
 A service takes the `OpenPartition`, and knows no other service.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial

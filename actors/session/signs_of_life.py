@@ -5,8 +5,6 @@ would need a read from a store. So while a sender's messages must wait to be rea
 Clients of every release accept that.
 """
 
-from __future__ import annotations
-
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.format.wire_messages import ACKED
 from trilogue.actors.replication.replicated_log import ReplicatedLog

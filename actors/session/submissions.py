@@ -3,8 +3,6 @@
 While a replica is full (``protocol.replication.disk_space``), or a move has closed the partition, all are refused temporarily.
 """
 
-from __future__ import annotations
-
 import logging
 from functools import partial
 from typing import Any

@@ -8,8 +8,6 @@
    own rows on disk, so deferring would accept a load that the stores cannot sustain, and halve the rate later.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

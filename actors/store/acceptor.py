@@ -13,8 +13,6 @@ It serves VOTER_SET, FOUND, PREPARE and ACCEPT requests. ``protocol.register`` d
    exit, because the file's state is unknown after a failed sync.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sqlite3
@@ -71,7 +69,7 @@ _SCHEMA: Final = (
     " PRIMARY KEY (charter, key)) STRICT, WITHOUT ROWID",
 )
 _KIND: Final = FileKind(0x54524C52, 1, ("synchronous = FULL",), _SCHEMA)  # "TRLR"
-_Work = Callable[[], Any]
+type _Work = Callable[[], Any]
 
 
 class Acceptor:

@@ -22,8 +22,6 @@
    the logs that were dropped, and frees their space.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

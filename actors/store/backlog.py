@@ -12,8 +12,6 @@ heavy senders (``protocol.replication.sender_limit``). Rules:
    and each record that it folds. The next sweep is due when the store has written what the last one's sessions allowed.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

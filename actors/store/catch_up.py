@@ -4,8 +4,6 @@ It returns a session's messages only if they are few, and are whole records that
 session, the last seq tells the SessionActor to read ordinary pages, which apply the trims and edits.
 """
 
-from __future__ import annotations
-
 from time import monotonic
 from typing import Any, Final
 
@@ -22,7 +20,7 @@ SESSION_BYTES_MAX: Final = 64 * 1024
 STEP_S: Final = 0.025
 """The response is cut short if its search of the index, or its reads, take this long."""
 
-_Wanted = tuple[int, str, RecordLocation]
+type _Wanted = tuple[int, str, RecordLocation]
 """A record, after its session's number in the request and its name."""
 
 _decode: Final = msgspec.msgpack.Decoder().decode

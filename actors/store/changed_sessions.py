@@ -1,7 +1,5 @@
 """Finds the sessions that a range of frames has changed, so that an export need not look at the others."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -27,8 +27,6 @@
    first. It keeps its other bodies, because a replay may fall back on it after damage.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Generator, Iterable, Sequence
 from functools import cache

@@ -6,8 +6,6 @@
    (``protocol.storage.partition_state``).
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Sequence
 

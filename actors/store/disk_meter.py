@@ -4,8 +4,6 @@ A sample is taken only when a writer asks, and comes from counters that the stor
 asked to *probe* its disk, which means syncing a temporary file.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -10,8 +10,6 @@
 5. Nothing changes in a log without folds.
 """
 
-from __future__ import annotations
-
 from functools import cache, partial
 from typing import Any
 

@@ -11,8 +11,6 @@
 5. All frames of a span have the span's position, and share one entry.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence

@@ -7,8 +7,6 @@
    replaced, the process exits, and the restarted process opens the journal.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

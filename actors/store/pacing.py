@@ -13,8 +13,6 @@ Pure: time is passed in. A partition's index is *warm* if the partition's next w
    `QUIET_S_MAX`. The readers of that data come next, and need about as long.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 RESTS_WHILE_BUSY: Final = 3

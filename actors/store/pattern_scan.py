@@ -10,8 +10,6 @@
    already reflect them. Nor does it get an edit that a later one in the requested frames supersedes.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache, partial

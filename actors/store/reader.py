@@ -24,8 +24,6 @@ The same thread maintains the indexes and compacts the journal. Rules:
 11. A read is skipped if its asker has disconnected, or if it has waited for this thread until its request has timed out.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -35,7 +33,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
 from itertools import count
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 from trilogue.actors.index.authors import sent_by
 from trilogue.actors.index.call_keys import CallKeys
@@ -77,7 +75,6 @@ from trilogue.actors.store.retention_search import RetentionSearch
 
 logger = logging.getLogger(__name__)
 
-Query = TypeVar("Query")
 READS = (
     MessageType.FRAMES,
     MessageType.FOLDS,
@@ -697,7 +694,7 @@ class ReadAhead:
         return self._frames.pop(index, None)
 
 
-def _within_time_slice(sessions: list[Query]) -> Iterator[Query]:
+def _within_time_slice[Query](sessions: list[Query]) -> Iterator[Query]:
     """Yield session queries until the time slice ends, so that other requests get their turn. Always yield the first query."""
     deadline = monotonic() + STATES_SLICE_S
     for k, session in enumerate(sessions):

@@ -3,8 +3,6 @@
 Counting runs in small steps in the reader thread. ``compactor`` has the rules, and uses and saves the counts.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Container, Generator, Iterable, Iterator
 from functools import cache, lru_cache

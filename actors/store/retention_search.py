@@ -8,8 +8,6 @@ The search runs in the reader thread. Rules:
 3. The search remembers those frames, so an idle partition does not read them again for rule 2.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 
@@ -19,7 +17,7 @@ from trilogue.actors.store.frame_positions import FramePositions
 IDLE_FRAMES_MAX: Final = 256
 """How many frames rule 2 applies to. It must exceed 68: each of 34 rules may log a watermark, which takes two frames."""
 
-ReadFrame = Callable[[int], bytes]
+type ReadFrame = Callable[[int], bytes]
 
 
 class RetentionSearch:

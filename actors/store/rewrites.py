@@ -4,8 +4,6 @@ A *state* names a moment in the life of this process. Nothing is stored: for the
 changed, and the backup compares all of them with its own.
 """
 
-from __future__ import annotations
-
 import secrets
 from typing import NamedTuple
 

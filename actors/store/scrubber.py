@@ -6,8 +6,6 @@
 3. It reads in the reader thread (``reader``), because compaction moves frames in that thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
@@ -26,7 +24,7 @@ FRAME_COST_BYTES = 48 * 1024
 4 KiB, scrubbing tiny frames would take 50% of the reader thread's time."""
 BATCH_BYTES = 256 * 1024
 
-InThread = Callable[[Callable[[], Any]], Awaitable[Any]]
+type InThread = Callable[[Callable[[], Any]], Awaitable[Any]]
 """Runs a function in the reader thread."""
 
 

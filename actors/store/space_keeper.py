@@ -1,7 +1,5 @@
 """Maintains a store's reserve, and tells the writers how much space is left (``protocol.replication.disk_space``)."""
 
-from __future__ import annotations
-
 import logging
 import socket
 

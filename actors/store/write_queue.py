@@ -12,8 +12,6 @@
    unless it is large or more bytes have arrived, because the next frame may then follow in this iteration.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterable, Sequence

@@ -6,8 +6,6 @@
    its data, and exit. `ray job stop` kills a job that takes more than three seconds to exit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -9,8 +9,6 @@ counts once all three receivers have responded. The code calls a block a `frame`
 and responds with one byte. It does the minimum that any store must do, without message headers, checksums or an event loop.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """Removes a benchmark's sessions from a system that it has not started."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Where a load's client processes run. ``cluster_machines`` has the implementation for a Ray cluster of several machines."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import ExitStack
@@ -13,7 +11,7 @@ from trilogue.bench.load.machine import CpuMeter
 from trilogue.bench.load.subprocesses import BenchSubprocess
 
 ClientWork = Callable[..., Coroutine[Any, Any, Any]]
-StopMeter = Callable[[], dict[str, float | None]]
+type StopMeter = Callable[[], dict[str, float | None]]
 
 
 class ClientProcess(Protocol):

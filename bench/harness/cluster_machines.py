@@ -4,8 +4,6 @@ The clocks of two machines are not comparable. Every duration is therefore measu
 start time is translated from one clock to another.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

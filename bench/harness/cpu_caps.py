@@ -5,8 +5,6 @@
 3. The groups are removed when the `with` block exits. If the benchmark is killed, the next one removes them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

@@ -1,7 +1,5 @@
 """Decides which machines `bench scale` uses: those of a Ray cluster, or simulated ones on this host."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Freezes the systems that wait for their turn. An idle Ray actor uses processor time, and a hundred of them fill a core."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 from collections.abc import Iterable, Iterator

@@ -1,14 +1,12 @@
 """Runs a load in a subprocess between two baseline measurements, and builds the result."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -25,13 +23,12 @@ from trilogue.bench.output.report import CPU_ROLES, BaselineFigures, BenchOutcom
 from trilogue.cluster.health.kinds import HealthProblem
 from trilogue.cluster.health.problems import system_problems
 
-Value = TypeVar("Value")
-Work = Callable[..., Coroutine[Any, Any, Value]]
-Monitor = Callable[[BenchSubprocess, Progress], object]
+type Work[Value] = Callable[..., Coroutine[Any, Any, Value]]
+type Monitor = Callable[[BenchSubprocess, Progress], object]
 
 
 @dataclass(frozen=True, slots=True)
-class MeasuredRun(Generic[ReportType]):
+class MeasuredRun[ReportType: Report]:
     """A load's report, with the baseline, machine and settings. `failovers` counts replaced SessionActors (None if unknown)."""
 
     report: ReportType
@@ -106,14 +103,14 @@ class Bench:
         self.progress.phase("measuring the floor")
         return measure_baseline(directory, part_s, body_bytes)
 
-    def run(self, work: Work[Value], *arguments: Any, monitor: Monitor | None = None, **options: Any) -> Value:
+    def run[Value](self, work: Work[Value], *arguments: Any, monitor: Monitor | None = None, **options: Any) -> Value:
         """Return the result of ``work(parent, *arguments, **options)``, run in a subprocess that `monitor` watches."""
         with BenchSubprocess(work, *arguments, **options) as worker:
             (monitor or show_progress)(worker, self.progress)
             result: Value = worker.result
             return result
 
-    def measure(
+    def measure[ReportType: Report](
         self, system: MeasuredSystem, settings: Mapping[str, Any], work: Work[ReportType], *arguments: Any, **options: Any
     ) -> MeasuredRun[ReportType]:
         """Run `work` on `system.target` between two baseline measurements, with the `body_bytes` of the settings.

@@ -1,7 +1,5 @@
 """A network namespace with only loopback, which keeps a measured program from contacting the internet."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

@@ -4,8 +4,6 @@ The server listens only on loopback, and keeps its directory and port across `ki
 called. The kernel also kills it when the thread that started it exits.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import random

@@ -6,19 +6,14 @@
 3. A first round warms up, and is discarded.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from typing import TypeVar
 
 from trilogue.bench import limits
 from trilogue.bench.output.report import Progress
 
-Workload = TypeVar("Workload", bound=Hashable)
-Result = TypeVar("Result")
-Turns = Mapping[Workload, Mapping[str, Callable[[], Result]]]
+type Turns[Workload, Result] = Mapping[Workload, Mapping[str, Callable[[], Result]]]
 """For each workload, the function that runs one turn of each system, by the system's name."""
 
 
@@ -48,7 +43,7 @@ class Rounds:
         self._done = 0
         self._spent_s = 0.0
 
-    def run(self, turns: Turns[Workload, Result]) -> dict[Workload, dict[str, list[Result]]]:
+    def run[Workload: Hashable, Result](self, turns: Turns[Workload, Result]) -> dict[Workload, dict[str, list[Result]]]:
         """Return the results of each workload and system, in the order of the rounds."""
         results = {workload: {name: list[Result]() for name in systems} for workload, systems in turns.items()}
         for number in self._numbers:

@@ -3,8 +3,6 @@
 Only directories that a benchmark created are removed. If a benchmark is killed, the next benchmark removes its directories.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -6,8 +6,6 @@
 4. The loads keep to a `DiskBudget` of disk space. On a system that was running before, their sessions are deleted on exit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import itertools

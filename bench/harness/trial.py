@@ -1,7 +1,5 @@
 """The parent side of the benchmarks' driver: runs jobs on several client processes at once, and adds up their reports."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The disk space that a benchmark may fill. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 

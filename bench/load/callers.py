@@ -1,7 +1,5 @@
 """The client processes of `chat` and `peers`: they run workloads on any log system, time them, and verify the results."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools

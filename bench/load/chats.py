@@ -3,8 +3,6 @@
 A turn's text follows from its chat's name and its position, so the caller knows the result of each call in advance.
 """
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections import deque
@@ -46,7 +44,7 @@ class Chats(NamedTuple):
     replace_worker: Callable[[], Awaitable[int]] | None = None
 
 
-ChatEndpoint = Callable[[], AbstractAsyncContextManager[Chats]]
+type ChatEndpoint = Callable[[], AbstractAsyncContextManager[Chats]]
 """Connects to a running system. This object is sent to the client process, so it must be picklable."""
 
 

@@ -10,8 +10,6 @@ sessions, so that every message read back corresponds to exactly one submission.
     reordered    a sender's messages or numbers are not in submission order, or seqs are not 1, 2, 3, … (G3, G4)
 """
 
-from __future__ import annotations
-
 from array import array
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
@@ -25,7 +23,7 @@ from trilogue.bench.load.workload import SENDER, Ints, Workload
 from trilogue.client import Ack, Message
 
 EXAMPLES_MAX: Final = 10
-Kind = Literal["lost", "duplicated", "reordered"]
+type Kind = Literal["lost", "duplicated", "reordered"]
 
 
 @dataclass(slots=True)

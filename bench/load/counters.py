@@ -3,8 +3,6 @@
 Each counter has one caller, which therefore knows the result of each call in advance.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time
@@ -29,7 +27,7 @@ class Counters(NamedTuple):
     value: Callable[[str], Awaitable[int]]
 
 
-CounterEndpoint = Callable[[], AbstractAsyncContextManager[Counters]]
+type CounterEndpoint = Callable[[], AbstractAsyncContextManager[Counters]]
 """Connects to a running system. This object is sent to the client processes, so it must be picklable."""
 
 

@@ -5,8 +5,6 @@ These functions run in a subprocess (``subprocesses``) that does not import Ray 
 counted over the same interval. ``callers``, ``counters`` and ``workflows`` have the loads that run for a given time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import math
@@ -18,7 +16,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain
-from typing import Any, Final, Literal, Self, TypeVar
+from typing import Any, Final, Literal, Self
 
 import numpy as np
 import numpy.typing as npt
@@ -141,9 +139,6 @@ class SteadyReport(Report):
 
     numbers: Ints
     epochs: Ints
-
-
-ReportType = TypeVar("ReportType", bound=Report)
 
 
 def disable_gc() -> None:
@@ -398,7 +393,7 @@ class ClientLoad:
         async with self._target.client() as reader:
             await read_back(self._parent, reader, ledger, range(len(self._workload.names)), self.verdict)
 
-    def report(self, kind: type[ReportType], **more: Any) -> ReportType:
+    def report[ReportType: Report](self, kind: type[ReportType], **more: Any) -> ReportType:
         """Build a report of type `kind`. `more` adds or overrides fields."""
         common: dict[str, Any] = {
             "messages": self.submitted - self.first,

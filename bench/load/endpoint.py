@@ -4,8 +4,6 @@ A position identifies a message in that system's own terms: a seq, a stream sequ
 within a session. A send returns it negated if the ack reports too few copies.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
@@ -23,8 +21,8 @@ from trilogue.bench.load.driver import LoadTarget, pages_of, post_many_when_room
 from trilogue.bench.load.traffic import SENDER_LABEL
 from trilogue.client import Ack, Client
 
-Outgoing = tuple[str, int, bytes]  # the session, a number that is unique within it, and the body
-Visitor = Callable[[str, int, bytes], None]  # receives the session, position and body of a stored message
+type Outgoing = tuple[str, int, bytes]  # the session, a number that is unique within it, and the body
+type Visitor = Callable[[str, int, bytes], None]  # receives the session, position and body of a stored message
 Row = tuple[str, bytes, str | None]  # the session, the body and the label of a message that a reader has got
 
 

@@ -4,8 +4,6 @@ Each message carries its room and its number in that room, which starts at 1. An
 and repairs nothing. It asks for a gap to be fetched only where the protocol allows one: after a row.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 

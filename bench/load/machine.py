@@ -3,8 +3,6 @@
 A fact that cannot be determined is reported as unknown and never aborts a measurement.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import platform

@@ -4,8 +4,6 @@ Latency counts from the scheduled time. If the system or the generator stalls, e
 the delay. This avoids coordinated omission.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import os

@@ -11,8 +11,6 @@ Objects travel over a private pipe, so no token appears on a command line. The s
 It also exits if its parent dies.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -4,8 +4,6 @@ The chat has the mix of the public #ubuntu IRC logs (Kummerfeld et al., ACL 2019
 senders, and the lengths of their messages. A traffic is made once, and then repeats under new session names.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import uuid

@@ -4,8 +4,6 @@ Each call goes to a new actor. A step adds one to a total, and a child is a call
 the number of its steps or children, and every result is compared with that number.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time
@@ -20,13 +18,13 @@ from trilogue.bench.load.checker import Anomalies, Kind
 from trilogue.bench.load.driver import CallerJob, Shape, jobs_of
 from trilogue.bench.load.subprocesses import Parent
 
-Method = Literal["run_steps", "await_children", "gather_children"]
-Unit = Literal["calls", "steps", "children"]
+type Method = Literal["run_steps", "await_children", "gather_children"]
+type Unit = Literal["calls", "steps", "children"]
 
-CallWorkflow = Callable[[str, Method, int], Awaitable[int]]
+type CallWorkflow = Callable[[str, Method, int], Awaitable[int]]
 """Calls a method of the named actor with a number of steps or children, and returns the result."""
 
-WorkflowEndpoint = Callable[[], AbstractAsyncContextManager[CallWorkflow]]
+type WorkflowEndpoint = Callable[[], AbstractAsyncContextManager[CallWorkflow]]
 """Connects to a running system. This object is sent to the client processes, so it must be picklable."""
 
 

@@ -4,8 +4,6 @@ Synthetic messages are derived from the seed. Each body starts with its message 
 detected on reading. A recorded conversation is a file with one `{"session", "sender", "sent_at", "text"}` object per line.
 """
 
-from __future__ import annotations
-
 import gzip
 import io
 import math
@@ -28,12 +26,12 @@ from trilogue.bench import limits
 SENDER = "bench"
 _NUMBER = struct.Struct("<Q")
 
-Ints = npt.NDArray[np.int64]
-Floats = npt.NDArray[np.float64]
-Bodies = Callable[[Sequence[int]], list[bytes]]  # maps message numbers to their bodies
-Names = npt.NDArray[np.object_]
+type Ints = npt.NDArray[np.int64]
+type Floats = npt.NDArray[np.float64]
+type Bodies = Callable[[Sequence[int]], list[bytes]]  # maps message numbers to their bodies
+type Names = npt.NDArray[np.object_]
 # A message as (session, body, sender). A plain tuple is the fastest to create, so it distorts the measurement least.
-Item = tuple[str, bytes, str]
+type Item = tuple[str, bytes, str]
 
 
 class Noise:

@@ -1,7 +1,5 @@
 """Adds the conditions that may spoil a result: the measured system's problems, and an unsteady machine."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 from typing import Any

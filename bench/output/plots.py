@@ -4,8 +4,6 @@ The functions here return the panels from which a scenario composes its plot. Ev
 headline, the verification result, the commit and the machine.
 """
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Callable, Mapping, Sequence
@@ -70,7 +68,7 @@ STYLE: Final[Any] = {
 NINES: Final = {0.0: "0", 50.0: "50", 90.0: "90", 99.0: "99", 99.9: "99.9", 99.99: "99.99", 99.999: "99.999"}
 MARKED: Final = (50.0, 99.0, 99.9)
 
-Panel = Callable[[Axes], None]
+type Panel = Callable[[Axes], None]
 
 
 def save(outcome: BenchOutcome, path: Path) -> None:

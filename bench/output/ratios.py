@@ -5,8 +5,6 @@
 3. The machine counts as unsteady if the same work typically runs `UNSTEADY_SPREAD` times as fast in one round as in another.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from statistics import median

@@ -3,8 +3,6 @@
 Every rate is printed with the verification result of the same benchmark run. Any anomalies are printed first.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack

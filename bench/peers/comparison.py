@@ -1,11 +1,9 @@
 """Runs the chosen workloads on each installed system. All systems run at once, and take turns."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from trilogue.actors.protocol.errors import LaunchError, Unavailable
 from trilogue.bench.harness.clients import LocalClients
@@ -44,8 +42,6 @@ SHAPES: Final = (*CLOSED_LOOPS, PIPELINED, FAILOVER, COLD_READS, BULK, READ_BULK
 RUNNING_ORDER: Final = (*CLOSED_LOOPS, COLD_READS, PIPELINED, BULK, READ_BULK, *REAL_TRAFFIC)
 """The failover follows the rounds, because it leaves a server dead."""
 BEFORE_KILL_S: Final = 1.0
-
-Value = TypeVar("Value")
 
 
 def peers(
@@ -114,7 +110,7 @@ class _Entrant:
         self._configuration = configuration
         self._warm_up_s = warm_up_s
 
-    def attempt(self, work: Callable[[], Value]) -> Value | None:
+    def attempt[Value](self, work: Callable[[], Value]) -> Value | None:
         """Return the result of `work`, or None if the system has failed."""
         try:
             return work() if self.failure is None else None

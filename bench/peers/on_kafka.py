@@ -1,7 +1,5 @@
 """Kafka: three KRaft nodes and one topic with three replicas, keyed by session, through confluent-kafka (librdkafka)."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import os

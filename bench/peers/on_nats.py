@@ -1,7 +1,5 @@
 """NATS JetStream: three servers, one file stream with three replicas, and one subject per session, through nats-py."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

@@ -1,7 +1,5 @@
 """Runs the counters of `bench calls` in one plain Ray actor, which stores nothing."""
 
-from __future__ import annotations
-
 import os
 import secrets
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """Runs the fan-out of `bench calls` as plain Ray tasks, which store nothing. The client submits one task for each child."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Redis or Valkey: a primary and two replicas, one stream per session, and `WAIT 2` after each write, through redis-py."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Collection, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from functools import partial

@@ -4,8 +4,6 @@ Restate checks for updates when it starts, even with DO_NOT_TRACK. Its binary th
 namespace, together with everything that connects to it. All ports are free in that namespace.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

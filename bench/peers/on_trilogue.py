@@ -1,7 +1,5 @@
 """Runs trilogue for the comparison, with the defaults of `trilogue up`: one partition and three copies."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

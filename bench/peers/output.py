@@ -1,7 +1,5 @@
 """Presents the comparison as tables, JSON and a plot."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """What the comparison needs from each system, and helpers for finding and starting servers."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import random
@@ -11,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
@@ -25,8 +23,6 @@ PARTITIONS: Final = 1  # the default of trilogue, and of a topic in Kafka
 READING_WORKLOADS: Final = ("history", "cold-reads")  # They need a request that returns a session's last messages.
 BULK_WORKLOADS: Final = ("bulk", "chat", "orders")
 FOLLOWING_WORKLOADS: Final = tuple(f"read-{name}" for name in BULK_WORKLOADS)  # They need a reader of many sessions.
-
-Value = TypeVar("Value")
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +105,7 @@ def server(command: Sequence[str | Path], log: Path, launcher: Sequence[str] = (
         started.process.wait()
 
 
-def wait_until(probe: Callable[[], Value | None], what: str, servers: Sequence[PeerServer] = ()) -> Value:
+def wait_until[Value](probe: Callable[[], Value | None], what: str, servers: Sequence[PeerServer] = ()) -> Value:
     """Poll `probe` and return its first truthy result. Raises `Unavailable` if a server exits or `UP_TIMEOUT_S` passes."""
     deadline = time.monotonic() + limits.UP_TIMEOUT_S
     while not (result := probe()):

@@ -1,7 +1,5 @@
 """The results of `trilogue bench calls`, and their presentation as tables, JSON and a plot."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
@@ -28,7 +26,7 @@ BAR_INCHES: Final = 0.38
 UNITS_NOTE: Final = "A row that begins with steps or children counts those, but its latencies are of whole calls."
 RATE: Final = "operations_per_s"
 
-Ratios = Mapping[Shape, Mapping[str, RoundRatio]]
+type Ratios = Mapping[Shape, Mapping[str, RoundRatio]]
 
 
 @dataclass(frozen=True, slots=True)

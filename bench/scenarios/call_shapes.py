@@ -1,7 +1,5 @@
 """The closed loops of `trilogue bench calls`, in the order in which they run."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from trilogue.bench.load.driver import Shape

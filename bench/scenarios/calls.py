@@ -1,7 +1,5 @@
 """`trilogue bench calls`: measures calls to durable actors, and the same calls on plain Ray and on one Restate node."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """`trilogue bench chat`: measures callers that wait for each response, then open-loop latency at fractions of their rate."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace

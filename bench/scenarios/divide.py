@@ -1,7 +1,5 @@
 """`trilogue bench divide`: adds partitions to a filled system while one client keeps sending, and measures the pause."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from concurrent.futures import ThreadPoolExecutor

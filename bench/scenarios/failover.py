@@ -12,8 +12,6 @@ Victims are chosen from the current `trilogue status`, not by actor name. Rules:
    violation is a stale ack, which fails the benchmark.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

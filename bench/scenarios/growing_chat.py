@@ -1,7 +1,5 @@
 """The results of the workload `growing-chat` of `trilogue bench calls`, and their presentation."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final

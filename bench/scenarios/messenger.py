@@ -3,8 +3,6 @@
 Runs with all members and with a tenth of them alternate on one system. Each run has a new gateway.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import statistics
 from collections.abc import Mapping, Sequence

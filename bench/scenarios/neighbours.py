@@ -1,7 +1,5 @@
 """The workload `neighbours` of `trilogue bench chat`: a light user's latency beside each of several heavy users."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import time

@@ -7,8 +7,6 @@ smallest size run at the same time, on as many machines as the largest system ha
 For the same reason, the systems that wait for their turn are frozen, together with their clients and workers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The results of `trilogue bench scale` by number of machines, and their presentation as tables, JSON and a plot."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import median
@@ -69,7 +67,7 @@ class ScalePoint:
         }
 
 
-Curves = Mapping[Shape, Sequence[ScalePoint]]
+type Curves = Mapping[Shape, Sequence[ScalePoint]]
 
 
 def outcome(

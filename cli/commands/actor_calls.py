@@ -1,7 +1,5 @@
 """`trilogue call`, `result`, `state`, `timeline`, `calls` and `classes`. Results and states are printed as JSON."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import partial

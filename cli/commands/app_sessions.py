@@ -1,7 +1,5 @@
 """The arguments of the commands that take an app and some of its sessions, or only actors."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

@@ -1,7 +1,5 @@
 """The output of `trilogue handlers check`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import islice
 from typing import Final

@@ -1,7 +1,5 @@
 """`trilogue export`, `backup`, `restore`, `verify` and `rescue`."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Declares commands that notice an option which is given twice."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final

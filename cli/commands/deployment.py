@@ -1,7 +1,5 @@
 """`trilogue certs`, `node`, `nodes` and `drain`."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`trilogue handlers …`: run an app, show its status, and manage its actors and sessions."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

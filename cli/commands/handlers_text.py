@@ -1,7 +1,5 @@
 """The text of `trilogue handlers status`."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """`trilogue import`."""
 
-from __future__ import annotations
-
 from base64 import b64decode
 from dataclasses import asdict
 from datetime import UTC, datetime, timedelta

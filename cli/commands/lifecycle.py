@@ -1,7 +1,5 @@
 """`trilogue up`, `dev`, `gateway` and `down`."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from functools import partial

@@ -1,7 +1,5 @@
 """`trilogue status`, `top`, `doctor`, `logs` and `metrics`."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Options and arguments that several commands share. A duration or size given as a bare number uses the option's unit."""
 
-from __future__ import annotations
-
 import math
 import os
 import sys

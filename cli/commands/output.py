@@ -5,13 +5,11 @@ closed early (`| head`), the command still does all of its work and exits with t
 so that `trilogue send` starts quickly.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import typer
 
@@ -26,10 +24,11 @@ FAILURE = 1
 USAGE_ERROR = 2
 PROBLEMS_SHOWN: Final = 20
 _UNFINISHED_COUNT: Final = re.compile(r"(\d+) of (?!\1 )")  # As in "3 of 7 actors are up".
-Report = TypeVar("Report", bound=Mapping[str, object])
 
 
-def end_with(report: Report, json: bool, show: str | list[str] | Callable[[Report], None], ok: bool = True) -> NoReturn:
+def end_with[Report: Mapping[str, object]](
+    report: Report, json: bool, show: str | list[str] | Callable[[Report], None], ok: bool = True
+) -> NoReturn:
     """Print the report, then exit with 0 if `ok` is true, and with 1 if not.
 
     With `json`, print the report as JSON. Without it, `show` is a line, a list of lines, or a function to call with the report.

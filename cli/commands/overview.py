@@ -1,7 +1,5 @@
 """The list of commands in `trilogue --help`, in sections by task. It imports no command, because each is slow to load."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The commands that list sessions, and send, print and delete messages. A message or session is printed on one line."""
 
-from __future__ import annotations
-
 import codecs
 import os
 import sys

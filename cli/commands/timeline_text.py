@@ -1,7 +1,5 @@
 """Formats the output of `trilogue timeline`. The lines are escaped when they are printed."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """`trilogue tokens`: create tokens with limited rights, and rotate the system token."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import asdict
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The screen of `trilogue top`: the system's problems, rates and latencies, refreshed every second."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import defaultdict, deque

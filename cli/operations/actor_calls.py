@@ -1,7 +1,5 @@
 """`trilogue call`, `result`, `state`, `timeline`, `calls` and `classes`: work with actors without their code."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math
@@ -37,7 +35,7 @@ from trilogue.durable.states import MISSING_CHUNKS
 from trilogue.durable.workers.awaiting.sleeping_calls import WaitStatus, sleeps_of
 from trilogue.values.collections.references import State
 
-Mode = Literal["wait", "start", "one-way"]
+type Mode = Literal["wait", "start", "one-way"]
 
 
 class CommandLineCall(NamedTuple):

@@ -3,8 +3,6 @@
 Shortly before the time is over, the child is interrupted. It then removes its unfinished workers, and says what it waited for.
 """
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import subprocess

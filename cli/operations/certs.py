@@ -8,8 +8,6 @@ A renewal reuses the key, so only the certificate file changes. No process can t
 not match.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

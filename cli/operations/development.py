@@ -6,8 +6,6 @@
 4. A worker ends with this process, even if this process is killed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -38,7 +36,7 @@ if TYPE_CHECKING:
 LOOK_S: Final = 0.1
 GATEWAY_END_S: Final = 15.0
 SPARE_PORTS: Final = 20
-Say = Callable[[str], object]
+type Say = Callable[[str], object]
 
 
 def develop(target: str, data: Path | None, gateway: GatewayOptions | None, say: Say, *, is_port_fixed: bool = True) -> None:

@@ -4,8 +4,6 @@ Through a socket, the child sends one line of JSON for each file that it imports
 the running calls finish. If the socket closes, the parent and its system are gone, so the child exits at once.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -3,8 +3,6 @@
 ``health.doctor`` checks a running system. If no system is running, only this machine is checked.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Validates a gateway's options, and starts it as a Ray actor on this machine for `trilogue up --http`."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

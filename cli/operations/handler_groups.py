@@ -3,8 +3,6 @@
 Naming a group that does not exist raises `UsageError`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Sequence

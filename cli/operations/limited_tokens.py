@@ -1,7 +1,5 @@
 """`trilogue tokens new`: derive a token with limited rights from the system token."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from trilogue.actors.net.tokens import Trust, new_token, read_token

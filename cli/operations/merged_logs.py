@@ -1,7 +1,5 @@
 """`trilogue logs`: merge the event logs of all machines (`actors.runtime.event_log`) in time order."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable

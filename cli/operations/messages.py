@@ -3,8 +3,6 @@
 A timeout error warns that the message may have been stored. It also explains why there was no ack, and what to do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import getpass

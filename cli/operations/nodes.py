@@ -1,7 +1,5 @@
 """`trilogue nodes` and `trilogue drain`: list the machines of a system, and move everything off one of them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from functools import partial

@@ -4,8 +4,6 @@ The default data directory belongs to the first project that uses it, with any d
 Each later project gets a directory in `trilogue.projects` beside it. The file `project` in a data directory names its owner.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json

@@ -3,8 +3,6 @@
 Between the two functions, `up` starts the remembered apps on the new Ray. Only then are their former workers stopped.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import defaultdict
 from pathlib import Path

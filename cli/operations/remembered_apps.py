@@ -5,8 +5,6 @@
 2. A deploy to a running system starts no other app, because an operator may have stopped it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -4,8 +4,6 @@ The system runs on a private Ray cluster, because a running system backfills its
 that an index lists. It waits for any other lost frame, so `replace_lost_frames` writes placeholders before a second run.
 """
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 import time

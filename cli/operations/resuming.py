@@ -1,7 +1,5 @@
 """`trilogue handlers retry` for failed calls, and for parked ones with a choice: select them, and then resume exactly those."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -32,7 +30,7 @@ from trilogue.durable.management.group_status import ParkedSession
 from trilogue.durable.management.statuses import CallStatus
 from trilogue.durable.management.unfinished_calls import CallQuery
 
-ParkedSeqs = Mapping[str, int | None]
+type ParkedSeqs = Mapping[str, int | None]
 """The call that is meant in each session: its seq, 0 for a scheduled call, or None for whichever is parked."""
 
 

@@ -1,7 +1,5 @@
 """The link with which a command signs its user in at a gateway, without leaving a token in a log that others can read."""
 
-from __future__ import annotations
-
 import contextlib
 import html
 import os

@@ -4,8 +4,6 @@ It compares watchdog's snapshots instead of asking the kernel for events. Those 
 folders, for the targets of symbolic links, and on network and container mounts.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import time

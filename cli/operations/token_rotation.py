@@ -1,7 +1,5 @@
 """`trilogue tokens rotate` and `retire`: add a second system token, or revoke the older one."""
 
-from __future__ import annotations
-
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.cluster.running.changes import request_supervisor
 from trilogue.cluster.running.locate import LocatedSystem, check_system_responds

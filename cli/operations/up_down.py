@@ -4,8 +4,6 @@ On a running system, `up` changes only the settings that are passed. If a dead s
 before it starts a new system on the same data. Data is never removed, and only processes that `up` started are stopped.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Imports a user's modules from their source files, and says where an import has failed."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import logging

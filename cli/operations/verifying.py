@@ -1,7 +1,5 @@
 """`trilogue verify`: choose the check for a running system, a stopped system or a backup's directory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Splits the large value of a call (``large_values``) into its arguments while it is read, which spares a copy. Pure."""
 
-from __future__ import annotations
-
 from io import BytesIO
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Shows the calls among a table's messages as JSON. Imported on first use, because Arrow is slow to load."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

@@ -16,8 +16,6 @@ A *comparison* asks a worker whether two bodies are the same call (see ``repeats
 is sent like a read-only call, and is never stored.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping
 from numbers import Integral
@@ -35,9 +33,9 @@ SCHEDULE: Final = 3
 UNSCHEDULE: Final = 4
 COMPARE: Final = 5
 
-ActorId = str | int | UUID
+type ActorId = str | int | UUID
 _ID_MAX: Final = 10**255
-Arguments = Mapping[str, bytes | str]
+type Arguments = Mapping[str, bytes | str]
 _pack = msgpack.Packer().pack  # Threads can share this packer, because it runs no Python code for these types.
 _new = tuple.__new__
 

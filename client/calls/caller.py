@@ -14,8 +14,6 @@
 9. A wait of `call` or `outcome` ends with `CallStalled` once its call has had a stall for `PATIENCE_S`. Other waits go on.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Collection, Mapping

@@ -1,7 +1,5 @@
 """Why a stored call was cancelled, and the outcome that its caller then gets. Pure."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The numbers from which the keys of calls derive (``handlers.keys``). They are stored, so they must never change. Pure."""
 
-from __future__ import annotations
-
 from hashlib import blake2b
 
 import msgpack

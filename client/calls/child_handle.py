@@ -1,18 +1,13 @@
 """The handle that a handler or an actor has of a call. Each use of it is recorded in the handler's journal."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from trilogue.actors.protocol.ids import check_key
 from trilogue.client.calls.call_messages import OutgoingCall, check_name
 from trilogue.client.calls.interface import MethodInterface
 from trilogue.client.calls.methods import pack_signal
 from trilogue.client.calls.unfinished import NO_AWAIT, Expressions, OpenExpression
-
-R = TypeVar("R", default=Any)
-T = TypeVar("T")
 
 
 class StoredCall(NamedTuple):
@@ -49,7 +44,7 @@ class HandleOwner(Protocol):
         """Return the current event's expressions."""
 
 
-def when_awaited(
+def when_awaited[T](
     owner: HandleOwner, label: str, verb: str, request: Callable[[HandleRequests], Awaitable[T]], *, name: str = "requested"
 ) -> Coroutine[Any, Any, T]:
     """Return a coroutine that makes the request, and that the handler must await. Its `name` identifies its task."""
@@ -64,7 +59,7 @@ def when_awaited(
     return expression.awaits(requested(expression))
 
 
-class ChildHandle(Generic[R]):
+class ChildHandle[R = Any]:
     """A stored call, as a handler or an actor's method sees it: ``await ctx.actor(Booking, id).hold.start()``.
 
     Like a step, each use takes effect once, and a replay gets its recorded outcome. A handle is valid only until its handler

@@ -1,7 +1,5 @@
 """What an operator can choose for a call whose recorded past does not fit its replay (``replay.premises``). Pure."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 from trilogue.actors.protocol.errors import UsageError

@@ -10,8 +10,6 @@
    if only an empty one. Repeated continuations are compared by their bytes, so this form must stay.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final, NamedTuple
 

@@ -8,8 +8,6 @@ cronsim only matches local times, because its own handling of clock changes depe
    change. Such an expression matches all 24 hours, and its minute or its hour starts with `*`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import datetime, timedelta, tzinfo
 from typing import Final

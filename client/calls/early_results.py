@@ -7,8 +7,6 @@
    the worker must then ask with AWAIT.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 EARLY_BYTES_MAX: Final = 8 << 20

@@ -1,7 +1,5 @@
 """What the reader of a call's events gets (`CallHandle.events`). ``commits.event_reader`` does the reading."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, MutableMapping

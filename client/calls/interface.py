@@ -1,7 +1,5 @@
 """What callers and workers both know about an actor class: its methods, and how their arguments and results are encoded."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from functools import cached_property

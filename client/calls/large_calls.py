@@ -9,8 +9,6 @@
 5. A call's timeout does not interrupt the reading of its result, which a caller with short timeouts could never finish.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import Final, Protocol

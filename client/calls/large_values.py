@@ -8,8 +8,6 @@ A *reference* is the value's SHA-256 digest and its size, so equal calls have eq
               reference.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import reduce
 from hashlib import sha256

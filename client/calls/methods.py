@@ -1,11 +1,9 @@
 """The methods of an actor reference, for `Client` and `SyncClient`. Also defines the handle of a started call."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from datetime import datetime
 from functools import partial
-from typing import Any, Final, Generic, ParamSpec, Protocol, Self, TypeVar, cast
+from typing import Any, Final, Protocol, Self, cast
 
 from trilogue.actors.protocol.errors import CallFailed, InvalidRange, MessageTooLarge
 from trilogue.actors.protocol.ids import check_key
@@ -28,9 +26,6 @@ from trilogue.client.handler_writes import check_write, running_handler
 from trilogue.values.large.size_bounds import FarTooLarge
 from trilogue.values.value_format import over_limit_text
 
-P = ParamSpec("P")
-R = TypeVar("R")
-T = TypeVar("T")
 DEFAULT_TIMEOUT_S: Final = 60.0
 _PACKED_BYTES_MAX: Final = DEFAULT_LIMITS.body_bytes_max  # Packing larger arguments would only copy them.
 _UNCHANGED: Final[Any] = ...
@@ -63,11 +58,11 @@ def pack_signal(name: str, value: Any) -> bytes:
 class RunInClient(Protocol):
     """Runs a coroutine function in the thread of a `SyncClient`, and returns its result."""
 
-    def __call__(self, work: Callable[[], Coroutine[Any, Any, T]], /) -> T:
+    def __call__[T](self, work: Callable[[], Coroutine[Any, Any, T]], /) -> T:
         """Run `work()`."""
 
 
-class ActorMethod(Generic[P, R]):
+class ActorMethod[**P, R]:
     """A method of one durable actor. Call it to get its result: ``await account.deposit(amount)``.
 
     One client's calls to one actor run in the order in which they were made, each exactly once. Wrong arguments raise
@@ -255,7 +250,7 @@ class ActorMethod(Generic[P, R]):
         return await self._caller().store(self._group, self._session, body, self._key, self._timeout_s, None, self._method)
 
 
-class CallHandle(Generic[R]):
+class CallHandle[R]:
     """A call that is stored. Another process gets its handle with ``actor.method.handle(seq)``, and then its `result`.
 
     If the call was resumed, `done`, `signal` and `cancel` reach its continuation.
@@ -349,7 +344,7 @@ class CallHandle(Generic[R]):
         return f"<call {self.seq} to actor {self._method._session!r}>"
 
 
-class SyncActorMethod(Generic[P, R]):
+class SyncActorMethod[**P, R]:
     """An `ActorMethod` whose calls block until they return."""
 
     def __init__(self, run: RunInClient, method: ActorMethod[P, R]) -> None:
@@ -407,7 +402,7 @@ class SyncActorMethod(Generic[P, R]):
         return repr(self._async)
 
 
-class SyncCallHandle(Generic[R]):
+class SyncCallHandle[R]:
     """A `CallHandle` whose methods block."""
 
     def __init__(self, run: RunInClient, handle: CallHandle[R]) -> None:

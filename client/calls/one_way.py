@@ -1,11 +1,9 @@
 """Calls from a handler or an actor to an actor. Each is stored exactly once, whether it is sent, started or awaited."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from datetime import datetime
-from typing import Any, Final, Generic, NoReturn, ParamSpec, Protocol, Self, TypeVar
+from typing import Any, Final, NoReturn, Protocol, Self
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.calls.call_messages import SCHEDULE, SEND, UNSCHEDULE, Arguments, OutgoingCall, ReplyTarget, check_name
@@ -16,8 +14,6 @@ from trilogue.client.calls.schedules import Duration, check_schedule_name, new_s
 from trilogue.client.calls.unfinished import NO_ARGUMENTS, UNAWAITED_CALL, OpenExpression, Scheduler
 from trilogue.values.large.size_bounds import arguments_too_large
 
-P = ParamSpec("P")
-R = TypeVar("R", default=Any)
 _UNCHANGED: Final[Any] = ...
 _SENT: Final = "is one-way, and leaves when the method that sends it has returned"
 
@@ -37,7 +33,7 @@ class OneWaySender(HandleOwner, Protocol):
         """Return the class and the session of the running actor, or None for a plain handler."""
 
 
-class ActorCall(Coroutine[Any, Any, R]):
+class ActorCall[R = Any](Coroutine[Any, Any, R]):
     """A call from a handler. It leaves when it is awaited, and the event fails with `UsageError` if nothing awaits it.
 
     It is a coroutine, so that `asyncio.create_task` and task groups accept it. Closing it gives it up.
@@ -122,7 +118,7 @@ class _OneWayValue(UsageError, TypeError):
     """A call is used as a value. Python raises `TypeError` for most operations that an object lacks."""
 
 
-class OneWayMethod(Generic[P, R]):
+class OneWayMethod[**P, R = Any]:
     """A method of an actor, as a handler or another actor sees it: ``await ctx.actor(Account, to).deposit(amount)``."""
 
     _replies: tuple[ReplyTarget | None, ReplyTarget | None] | None = None

@@ -9,8 +9,6 @@
 A repeat that finds no original is sent, and the SessionActor recognizes it.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 from collections import OrderedDict

@@ -11,8 +11,6 @@ trilogue describes the caller's own call, such as `CallTimeout`. Otherwise the c
 the wrong seq. Likewise, the cancellation of an inner call must not look like that of the method.
 """
 
-from __future__ import annotations
-
 import contextlib
 from functools import lru_cache
 from typing import Any, Final, NamedTuple, cast

@@ -4,8 +4,6 @@ The body of an actor's timer is a call (``call_messages``) without its cause. Th
 then the fields of `Setting`. Only a worker writes timers. In a message, these items mean nothing.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 import msgpack

@@ -1,7 +1,5 @@
 """Reads an actor's timers as schedules. ``handlers.scheduled_calls`` defines their names and bodies. Pure."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

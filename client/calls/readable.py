@@ -5,8 +5,6 @@ are UTF-8, and otherwise ``{"base64": …}``. A numpy array becomes nested array
 A dict becomes an array of pairs if two of its keys would be equal in JSON.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from contextlib import suppress

@@ -3,11 +3,9 @@
 ``actor.deposit`` and ``actor[Account.deposit]`` are the same method. Only the second form shows type checkers the signature.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from functools import lru_cache
-from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar, overload
+from typing import Any, Concatenate, Final, overload
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.calls.call_messages import ActorId, session_of
@@ -16,10 +14,6 @@ from trilogue.client.calls.interface import ActorInterface, MethodInterface, int
 from trilogue.client.calls.methods import ActorMethod, RunInClient, SyncActorMethod
 from trilogue.client.calls.one_way import OneWayMethod, OneWaySender
 
-A = TypeVar("A")
-C = TypeVar("C", bound=OneWaySender)  # Matches a `Context` parameter, which callers do not pass.
-P = ParamSpec("P")
-R = TypeVar("R")
 CACHED_CLASSES_MAX: Final = 4_096
 
 
@@ -50,7 +44,7 @@ class _Reference:
         raise UsageError(f"{self!r} belongs to its client: pass the actor's id, and call client.actor(…) in the other process")
 
 
-class ActorRef(_Reference, Generic[A]):
+class ActorRef[A](_Reference):
     """A durable actor, as `Client.actor` returns it. Each public method of the actor's class is an `ActorMethod`."""
 
     __slots__ = ("_caller",)
@@ -64,24 +58,26 @@ class ActorRef(_Reference, Generic[A]):
         method = self._interface.methods.get(name) or self._named(name)
         return ActorMethod(self._caller, self._interface.group, self._session, method)
 
-    @overload
-    def __getitem__(self, method: Callable[Concatenate[A, C, P], Coroutine[Any, Any, R]]) -> ActorMethod[P, R]: ...
+    @overload  # `C` matches a `Context` parameter, which callers do not pass.
+    def __getitem__[C: OneWaySender, **P, R](
+        self, method: Callable[Concatenate[A, C, P], Coroutine[Any, Any, R]]
+    ) -> ActorMethod[P, R]: ...
 
     @overload
-    def __getitem__(self, method: Callable[Concatenate[A, C, P], R]) -> ActorMethod[P, R]: ...
+    def __getitem__[C: OneWaySender, **P, R](self, method: Callable[Concatenate[A, C, P], R]) -> ActorMethod[P, R]: ...
 
     @overload
-    def __getitem__(self, method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]]) -> ActorMethod[P, R]: ...
+    def __getitem__[**P, R](self, method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]]) -> ActorMethod[P, R]: ...
 
     @overload
-    def __getitem__(self, method: Callable[Concatenate[A, P], R]) -> ActorMethod[P, R]: ...
+    def __getitem__[**P, R](self, method: Callable[Concatenate[A, P], R]) -> ActorMethod[P, R]: ...
 
     def __getitem__(self, method: Any) -> ActorMethod[..., Any]:
         """Return a method with its signature: ``await account[Account.deposit](amount)``."""
         return self.__getattr__(self._interface.method(method).name)
 
 
-def new_reference(caller: Callable[[], Caller], cls: type[A], actor_id: ActorId) -> ActorRef[A]:
+def new_reference[A](caller: Callable[[], Caller], cls: type[A], actor_id: ActorId) -> ActorRef[A]:
     """Return a reference whose methods are properties. Python creates an exception each time that it needs `__getattr__`."""
     interface = interface_of(cls)
     reference = object.__new__(_reference_class(interface))
@@ -100,7 +96,7 @@ def _reference_class(interface: ActorInterface) -> type[ActorRef[Any]]:
     return type(ActorRef.__name__, (ActorRef,), {"__slots__": (), **properties})
 
 
-class SyncActorRef(_Reference, Generic[A]):
+class SyncActorRef[A](_Reference):
     """A durable actor, as `SyncClient.actor` returns it. Each public method of the actor's class is a `SyncActorMethod`."""
 
     __slots__ = ("_async", "_run")
@@ -116,23 +112,25 @@ class SyncActorRef(_Reference, Generic[A]):
         return SyncActorMethod(self._run, self._async.__getattr__(name))
 
     @overload
-    def __getitem__(self, method: Callable[Concatenate[A, C, P], Coroutine[Any, Any, R]]) -> SyncActorMethod[P, R]: ...
+    def __getitem__[C: OneWaySender, **P, R](
+        self, method: Callable[Concatenate[A, C, P], Coroutine[Any, Any, R]]
+    ) -> SyncActorMethod[P, R]: ...
 
     @overload
-    def __getitem__(self, method: Callable[Concatenate[A, C, P], R]) -> SyncActorMethod[P, R]: ...
+    def __getitem__[C: OneWaySender, **P, R](self, method: Callable[Concatenate[A, C, P], R]) -> SyncActorMethod[P, R]: ...
 
     @overload
-    def __getitem__(self, method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]]) -> SyncActorMethod[P, R]: ...
+    def __getitem__[**P, R](self, method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]]) -> SyncActorMethod[P, R]: ...
 
     @overload
-    def __getitem__(self, method: Callable[Concatenate[A, P], R]) -> SyncActorMethod[P, R]: ...
+    def __getitem__[**P, R](self, method: Callable[Concatenate[A, P], R]) -> SyncActorMethod[P, R]: ...
 
     def __getitem__(self, method: Any) -> SyncActorMethod[..., Any]:
         """Return a method with its signature: ``account[Account.deposit](amount)``."""
         return self.__getattr__(self._interface.method(method).name)
 
 
-class OneWayRef(_Reference, Generic[A]):
+class OneWayRef[A](_Reference):
     """A durable actor, as `Context.actor` returns it. Each public method of the actor's class is a `OneWayMethod`."""
 
     __slots__ = ("_sender",)
@@ -147,16 +145,18 @@ class OneWayRef(_Reference, Generic[A]):
         return OneWayMethod(self._sender, self._interface.group, self._session, method)
 
     @overload
-    def __getitem__(self, method: Callable[Concatenate[A, C, P], Coroutine[Any, Any, R]]) -> OneWayMethod[P, R]: ...
+    def __getitem__[C: OneWaySender, **P, R](
+        self, method: Callable[Concatenate[A, C, P], Coroutine[Any, Any, R]]
+    ) -> OneWayMethod[P, R]: ...
 
     @overload
-    def __getitem__(self, method: Callable[Concatenate[A, C, P], R]) -> OneWayMethod[P, R]: ...
+    def __getitem__[C: OneWaySender, **P, R](self, method: Callable[Concatenate[A, C, P], R]) -> OneWayMethod[P, R]: ...
 
     @overload
-    def __getitem__(self, method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]]) -> OneWayMethod[P, R]: ...
+    def __getitem__[**P, R](self, method: Callable[Concatenate[A, P], Coroutine[Any, Any, R]]) -> OneWayMethod[P, R]: ...
 
     @overload
-    def __getitem__(self, method: Callable[Concatenate[A, P], R]) -> OneWayMethod[P, R]: ...
+    def __getitem__[**P, R](self, method: Callable[Concatenate[A, P], R]) -> OneWayMethod[P, R]: ...
 
     def __getitem__(self, method: Any) -> OneWayMethod[..., Any]:
         """Return a method with its signature: ``ctx.actor(Account, to)[Account.deposit](amount)``."""

@@ -11,8 +11,6 @@ and the caller takes these steps:
 3. If the caller cannot read the original, it sends its own body as `without_names` returns it, if that differs.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 
@@ -25,7 +23,7 @@ from trilogue.client.connection.queries import History
 from trilogue.values.class_changes.names import without_names
 from trilogue.values.json.json_marks import without_marks
 
-Query = Callable[[bytes], Awaitable[bytes]]
+type Query = Callable[[bytes], Awaitable[bytes]]
 """Sends a body to the actor's worker, without a timeout, and returns the outcome."""
 
 

@@ -1,7 +1,5 @@
 """When a scheduled call is due: once, at an interval, or by a cron expression. Pure."""
 
-from __future__ import annotations
-
 import math
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, NamedTuple
@@ -27,7 +25,7 @@ _CRON_NICKNAMES: Final = {  # The nicknames of crontab(5), which cronsim lacks.
     "@annually": "0 0 1 1 *",
 }
 
-Duration = float | timedelta
+type Duration = float | timedelta
 """A number of seconds, or a `timedelta`."""
 
 

@@ -7,8 +7,6 @@
    method name that the actor's class lacks, so that the number of names is bounded.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress

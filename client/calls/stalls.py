@@ -1,7 +1,5 @@
 """What a client does when it learns that a call has a `Stall`. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 
@@ -11,7 +9,7 @@ from trilogue.actors.protocol.format.handler_sessions import Stall
 PATIENCE_S: Final = 3.5
 """A client waits this long for a stalled call. That covers the default policy's first two retries."""
 
-Watcher = Callable[[tuple[str, int], Stall | None], None]
+type Watcher = Callable[[tuple[str, int], Stall | None], None]
 
 
 def stalled_error(session: str, seq: int, stall: Stall) -> CallStalled:

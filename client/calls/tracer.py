@@ -1,7 +1,5 @@
 """This process's tracer, which ``client.tracing`` sets. While tracing is off, OpenTelemetry is not imported."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

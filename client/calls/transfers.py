@@ -12,8 +12,6 @@ The response to a call with a large outcome is `held_outcome`, or `BUSY`. A work
 and the caller begins again. Each of the three has the form of a failure.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math
@@ -58,7 +56,7 @@ NOTICE_BYTES: Final = len(NOTICE)
 BUSY: Final = _notice("busy")
 LOST: Final = _notice("lost")
 
-AskWorker = Callable[[bytes], Awaitable[bytes]]
+type AskWorker = Callable[[bytes], Awaitable[bytes]]
 """Sends a small body to the actor's worker until that responds, and returns the response."""
 
 

@@ -5,21 +5,17 @@ stop *excuses* the expressions that are open at that moment, because it may be w
 cancellation of one task excuses only those that it has made itself, or that are older than it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys
 import warnings
 from collections.abc import Callable, Generator
-from typing import Any, Final, Generic, NoReturn, ParamSpec, Protocol, TypeVar
+from typing import Any, Final, NoReturn, Protocol
 from weakref import ref
 
 from trilogue.actors.protocol.errors import UsageError
 
 logger = logging.getLogger(__name__)
-P = ParamSpec("P")
-R = TypeVar("R")
 
 # What is wrong with an unfinished expression. `str.format` inserts its label.
 NO_ARGUMENTS: Final = "{0}(…) does nothing by itself: add the method's arguments, as in {0}(…)(…), or () if it has none"
@@ -152,7 +148,7 @@ class OpenExpression:
         if expressions.discarded:
             expressions.check()
 
-    def awaits(self, operation: R) -> R:
+    def awaits[R](self, operation: R) -> R:
         """Return the coroutine that has this expression as an argument, and will `begin` it. Closing that is no mistake."""
         self.entry.coroutine = ref(operation)
         return operation
@@ -165,7 +161,7 @@ def _running_task() -> int:
         return 0
 
 
-class Scheduler(Generic[P, R]):
+class Scheduler[**P, R]:
     """What `schedule` returns: a function that takes the method's arguments, and schedules the call."""
 
     def __init__(self, expression: Expression, schedule: Callable[P, R]) -> None:

@@ -4,8 +4,6 @@ An *amendment* is the session's next commit. A worker that makes progress must w
 the two succeeds, whatever the clocks say.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
@@ -43,7 +41,7 @@ class Amendment(NamedTuple):
     has_changed: bool
 
 
-Change = Callable[[NumberedCommit], Awaitable[HandlerCommit | None]]
+type Change = Callable[[NumberedCommit], Awaitable[HandlerCommit | None]]
 """Returns the successor of the newest commit, or None to leave the session as it is."""
 
 

@@ -4,8 +4,6 @@ A *delta* is a list of parts. Each is either literal bytes, or [start, length] o
 [start, length, *shift] of a *shifted* range (``shifts``).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from itertools import accumulate
@@ -20,8 +18,8 @@ NEAR_BYTES: Final = 1024
 PART_BYTES: Final = 12  # The approximate size of a stored range.
 BACKWARD_BYTES_MAX: Final = 1 << 20  # A backward search is slow in repetitive data.
 PIECE_BYTES_MIN: Final = 64 << 10  # A `PatchedString` is joined once its pieces are smaller than this on average.
-DeltaPart = bytes | memoryview | Sequence[int]
-Delta = Sequence[DeltaPart]
+type DeltaPart = bytes | memoryview | Sequence[int]
+type Delta = Sequence[DeltaPart]
 LITERAL: Final = bytes, memoryview
 
 

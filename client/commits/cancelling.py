@@ -11,8 +11,6 @@ If a stopped call awaits others, the workers of all groups get a *notice*, and h
 commit number that cannot exist, so each SessionActor relays it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Collection

@@ -10,8 +10,6 @@
 ``state_log`` and ``record_logs`` say what the records mean, and when a log begins again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Any, Final, NamedTuple

@@ -10,8 +10,6 @@ the form in memory in three ways:
 3. The numbers of the sends that change grants are one higher.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

@@ -23,8 +23,6 @@ writes the next one with n = k + 1. If several workers do so, only one succeeds.
 records.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import IntEnum
@@ -84,7 +82,7 @@ DISPLACED_IDENTITIES: Final = 1 << 61
 ERROR_TYPE_CHARACTERS_MAX: Final = 255
 MESSAGE_CHARACTERS_MAX: Final = 500
 
-Send = Sequence[Any]
+type Send = Sequence[Any]
 """[target, identity, first_n, [body …]]"""
 
 pack = msgpack.Packer(use_bin_type=True, autoreset=True).pack

@@ -6,8 +6,6 @@
 3. After a crash, an earlier call may write after a later one. The field `highest` never decreases, so it can be searched.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Sequence
 from typing import Any, Final, NamedTuple
 

@@ -5,8 +5,6 @@
 3. An event that is read together with its discard is left out.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -5,8 +5,6 @@
 2. An operator ends their delays with an amendment that counts one more request. The call continues on top of that commit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 

@@ -17,8 +17,6 @@
 8. Nothing is changed if the session's work would go on afterwards (``unfinished_work``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from contextvars import ContextVar

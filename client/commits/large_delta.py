@@ -5,8 +5,6 @@ wherever it has moved. Any other is compared with the old field at its path. The
 correct for any bytes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

@@ -6,8 +6,6 @@
 3. Workers drop all this once no waiting or failed call needs it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import IntEnum
 from typing import Final, NamedTuple
@@ -45,7 +43,7 @@ _OUTBOX_IDS: Final = {
     SenderKind.IMPORT: IMPORTED_ID,
 }
 
-Arrivals = Sequence[Sequence[int]]
+type Arrivals = Sequence[Sequence[int]]
 """[last seq, `SenderKind`, stored_at_us] for each run of the waiting messages, in order (rule 1)."""
 
 

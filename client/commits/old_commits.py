@@ -9,8 +9,6 @@
    ``commit_codec`` returns an `UnverifiedSuspension` for it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Any, Final

@@ -4,15 +4,13 @@ Every call raises `Unavailable` if the system does not respond before the reques
 partition's log has ended, because the names of its internal sessions are then outdated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
 import secrets
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing
-from typing import Any, TypeVar
+from typing import Any
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.feeds import in_feed
@@ -44,10 +42,9 @@ from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange, SessionBounds, each
 
 logger = logging.getLogger(f"{HANDLER_LOGS}.access")
-T = TypeVar("T")
 
 
-async def retry_forever(once: Callable[[], Awaitable[T]]) -> T:
+async def retry_forever[T](once: Callable[[], Awaitable[T]]) -> T:
     """Retry a request indefinitely until the system responds."""
     return await retry_until(math.inf, once, lambda error: logger.info("a worker is retrying a request: %s", error))
 
@@ -261,7 +258,7 @@ class PartitionAccess:
             yield page
 
 
-Partition = tuple[PartitionAccess, GroupSessionNames]
+type Partition = tuple[PartitionAccess, GroupSessionNames]
 """A partition, and one group's session names in it."""
 
 
@@ -273,7 +270,7 @@ async def all_partitions(parts: ClientParts, group: str) -> list[Partition]:
     return [(access, access.names_of(group)) for access in accesses]
 
 
-async def with_all_partitions(parts: ClientParts, group: str, work: Callable[[list[Partition]], Awaitable[T]]) -> T:
+async def with_all_partitions[T](parts: ClientParts, group: str, work: Callable[[list[Partition]], Awaitable[T]]) -> T:
     """Return the result of `work` for `all_partitions`. A division makes the work start again."""
 
     async def once(_: Layout) -> T:
@@ -301,7 +298,7 @@ async def partition_for(parts: ClientParts, group: str, session: str) -> Partiti
     return access, access.names_of(group)
 
 
-async def with_partition_for(
+async def with_partition_for[T](
     parts: ClientParts, group: str, session: str, work: Callable[[PartitionAccess, GroupSessionNames], Awaitable[T]]
 ) -> T:
     """Return the result of `work` for `partition_for`. A division makes the work start again."""

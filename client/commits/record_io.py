@@ -1,7 +1,5 @@
 """Reads and trims the chunks of record logs (``record_logs``), under the rules of ``state_io``."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from functools import partial

@@ -7,8 +7,6 @@
 4. A commit that ends a log lists its chunks as *spent*. Later commits repeat that until a worker has trimmed them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Any, Final

@@ -5,8 +5,6 @@
 3. That memory is bounded. If a schedule's time is so early that its run may have been dropped, it is refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
@@ -18,9 +16,9 @@ from trilogue.client.calls.parties import party_of_timer, setting_of_timer
 RUNS_MAX: Final = 128
 _DROPPED: Final = 0
 
-PastRuns = Mapping[int, Sequence[int]]
+type PastRuns = Mapping[int, Sequence[int]]
 """{digest of the timer's name: [at_us, digest of the arguments]}. `_DROPPED` has the latest `at_us` that was dropped."""
-SameArguments = Callable[[CallMessage, CallMessage], bool]
+type SameArguments = Callable[[CallMessage, CallMessage], bool]
 
 
 def is_same_schedule(old: CallMessage, new: CallMessage, have_same_arguments: SameArguments) -> bool:

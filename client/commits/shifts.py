@@ -10,8 +10,6 @@ The integers are unsigned and little-endian, and their width is 1, 2, 4 or 8 byt
 numpy is slow to load, so it is imported on first use.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 BITS: Final = 0

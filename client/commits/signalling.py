@@ -9,8 +9,6 @@
    without that note, so the present run is then looked up again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

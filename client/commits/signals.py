@@ -8,8 +8,6 @@
 5. A call whose suspension is not *verified* may have been woken or cancelled before it. So it runs again once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from hashlib import blake2b
 from typing import Final, NamedTuple
@@ -23,9 +21,9 @@ STOP: Final = ""
 PASSING_ON: Final = "passing on"
 """What `Taken` has for a stop while its call stores the stops of the calls that it has awaited."""
 
-Taken = Mapping[bytes, str]
+type Taken = Mapping[bytes, str]
 """{token: why the call has refused the signal, or ""}, oldest first."""
-Timeouts = Mapping[tuple[int, str], Collection[bytes]]
+type Timeouts = Mapping[tuple[int, str], Collection[bytes]]
 """{(seq, name) of a wait that has timed out: the tokens of the signals that its call knew of at that time}."""
 
 

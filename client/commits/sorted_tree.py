@@ -3,8 +3,6 @@
 It is a B+ tree whose nodes are removed when they are empty, and never merged. So its height follows the number of insertions.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple

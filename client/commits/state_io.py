@@ -8,8 +8,6 @@
 4. After a division, a writer continues in the session's new partition, as it does after an unknown outcome.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
@@ -28,7 +26,7 @@ from trilogue.values.collections.references import State
 
 READ_CHUNKS_MAX: Final = 512
 TURN_BYTES: Final = 128 << 10  # A reader lets the event loop run after it has applied this much.
-Attempts = Callable[[Callable[[], Awaitable[Any]]], Awaitable[Any]]
+type Attempts = Callable[[Callable[[], Awaitable[Any]]], Awaitable[Any]]
 """Runs a request. A worker passes `retry_forever`."""
 
 

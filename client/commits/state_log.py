@@ -9,8 +9,6 @@
 5. A log may have records that replace the root by `REFUSED_ROOT`. A loader skips them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Any, Final, NamedTuple

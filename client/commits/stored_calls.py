@@ -1,7 +1,5 @@
 """Implements the calls of an actor reference that read or change the actor's newest commit. No worker is needed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets

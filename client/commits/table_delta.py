@@ -4,8 +4,6 @@ Each buffer of a column is compared with the same buffer of the former table. So
 work is linear in the table's size. Every match is verified, so the delta is correct for any bytes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

@@ -3,8 +3,6 @@
 The results only guide a search, so bytes that merely resemble a stream do no harm. Arrow's own reader has no positions to give.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final, NamedTuple
 

@@ -4,8 +4,6 @@ Few timers are a dict, which is stored in the commit. Many are a `TimerIndex`, w
 Until that log is read, they are `UnreadTimers`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import takewhile
 from typing import Any, Final, NamedTuple

@@ -7,8 +7,6 @@ A run of a repeating schedule fires two timers, `NAME` and then `!NAME` (``handl
 trail can have up to twice `TIMERS_MAX` entries.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from hashlib import blake2b

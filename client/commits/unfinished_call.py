@@ -1,7 +1,5 @@
 """Finds the oldest unfinished call of one method of an actor. No worker is needed."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from trilogue.actors.protocol.errors import NoResult

@@ -5,8 +5,6 @@
 3. `delete` keeps an actor's commit, so that may have neither a call that has begun nor a schedule.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from typing import Any, Final

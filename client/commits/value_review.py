@@ -10,8 +10,6 @@ A reference moves from a holder to a message to a timer, and from a commit to th
 these places in that order, so it cannot miss a moving reference. It writes nothing but deletions, so it works on a full disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
@@ -37,7 +35,7 @@ PAGE_VALUES_MAX: Final = 32
 """How many values are reviewed concurrently."""
 PAGE_MESSAGES_MAX: Final = 256
 
-Waiting = dict[bytes, set[int]]
+type Waiting = dict[bytes, set[int]]
 """By a value's digest: the seqs of the unhandled messages that refer to it."""
 
 

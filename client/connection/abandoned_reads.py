@@ -5,8 +5,6 @@ queue without bound. So after `answers_max` abandoned reads, a link sends a PING
 taken in all earlier requests. New reads wait for that response in the client, where abandoning them costs nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Final

@@ -12,8 +12,6 @@
    `RENEW_S`. With many partitions, more frequent ones would outnumber the submissions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable

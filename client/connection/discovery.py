@@ -4,8 +4,6 @@ cluster, the system of its Ray job (``programs``), the default run file (``proje
 Explicit settings always take precedence over discovered ones. Ray is used in this process only if the program has imported it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

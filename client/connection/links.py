@@ -20,8 +20,6 @@ and delivered messages back to subscribers. Rules:
    request for a session follows it there. A request for a log, or under a given layout, raises `Divided` instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -29,7 +27,7 @@ import random
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from itertools import groupby
 from operator import attrgetter, itemgetter
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import msgpack
 
@@ -57,8 +55,7 @@ logger = logging.getLogger(__name__)
 
 DEADLINE_MARGIN_MS = 5  # Timers may fire a little early, and a request that times out before its deadline is sent again.
 
-Result = TypeVar("Result")
-Read = Callable[[Any], Result]
+type Read[Result] = Callable[[Any], Result]
 """Converts a response into a result. For an unusable response it raises `Unavailable`, and the request is retried elsewhere."""
 
 
@@ -264,7 +261,7 @@ class PartitionLink:
                 raise Unavailable(self.why()) from None
         return self.connection
 
-    async def ask(
+    async def ask[Result](
         self, connection: Connection, read: Read[Result], message_type: MessageType, *items: Any, deadline: float = 0.0
     ) -> Result:
         """Send a request on a connection that `readable` returned. Convert the response with `read`, and return the result.
@@ -288,7 +285,7 @@ class PartitionLink:
             self._requests -= 1
         return self._read(connection, read, message_type, response)
 
-    def ask_now(
+    def ask_now[Result](
         self, read: Read[Result], then: Callable[[Result | TrilogueError], object], message_type: MessageType, *items: Any
     ) -> None:
         """Like `ask`, but pass the result or the error to `then`, so that no task is needed. `is_readable` must be true.
@@ -326,7 +323,7 @@ class PartitionLink:
             self.leave(connection, refused.text)
         return error_of(refused.code, refused.text) if is_final(refused.code) else Unavailable(refused.text)
 
-    def _read(self, connection: Connection, read: Read[Result], message_type: MessageType, response: Any) -> Result:
+    def _read[Result](self, connection: Connection, read: Read[Result], message_type: MessageType, response: Any) -> Result:
         self._heard_at = self._loop.time()
         self._proven = True
         try:
@@ -799,7 +796,7 @@ class Links:
         assert self.routes.layout is not None
         return self.routes.layout
 
-    async def across(self, work: Callable[[Layout], Awaitable[Result]], deadline: float | None = None) -> Result:
+    async def across[Result](self, work: Callable[[Layout], Awaitable[Result]], deadline: float | None = None) -> Result:
         """Return the result of `work` under the newest layout. If a division interrupts it, repeat it under the new one."""
         while True:
             layout = await self.layout(deadline)
@@ -815,7 +812,7 @@ class Links:
             await self._has_divided.wait()
         return self.known_layout
 
-    async def within(self, layout: Layout, work: Coroutine[Any, Any, Result]) -> Result:
+    async def within[Result](self, layout: Layout, work: Coroutine[Any, Any, Result]) -> Result:
         """Return the result of `work`. If a division replaces `layout` first, cancel the work and raise `Divided`."""
         working, divided = asyncio.ensure_future(work), asyncio.ensure_future(self.after(layout))
         try:
@@ -832,7 +829,7 @@ class Links:
         """Return the deadline, in event loop time, for a request that starts now and for its retries."""
         return self._loop.time() + self.limits.answer_s
 
-    async def ask(
+    async def ask[Result](
         self,
         where: str | int,
         read: Read[Result],
@@ -880,7 +877,7 @@ class Links:
             if link.connection is not None:
                 link.connection.send([MessageType.MOVER, export])
 
-    async def status(self, read: Read[Result]) -> Result:
+    async def status[Result](self, read: Read[Result]) -> Result:
         """Like `ask`, for the STATUS of partition 0."""
         return await self.across(lambda layout: self.ask(layout.logs[0], read, MessageType.STATUS))
 

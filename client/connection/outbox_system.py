@@ -8,8 +8,6 @@
    other system.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from trilogue.actors.protocol.errors import OutboxUnusable

@@ -5,8 +5,6 @@
    when it launched the system. It must run on the same machine, as the same user.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json

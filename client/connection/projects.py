@@ -8,8 +8,6 @@
    Otherwise there is no default, and the error lists them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json

@@ -14,15 +14,13 @@
 7. A read without a limit returns all messages up to the head that its first page reports, or raises. It never returns a part.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from datetime import datetime, timedelta
 from functools import partial
 from itertools import compress
 from operator import attrgetter, ne
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, Unavailable, UsageError, VersionMismatch
@@ -41,13 +39,12 @@ WHOLE_BYTES_MAX = 256 << 20  # Of the bodies that a read without a limit returns
 SEQ_MAX = 2**62
 _body_of = attrgetter("body")
 
-Since = datetime | timedelta
+type Since = datetime | timedelta
 """A point in time, or an age."""
 
-Item = TypeVar("Item")
-Decode = Callable[[str, Any, int], list[Item] | None]
+type Decode[Item] = Callable[[str, Any, int], list[Item] | None]
 """Decodes (session, raw runs, after) into items. Returns None unless the runs follow seq `after` without a gap."""
-AskAbout = Callable[[list[str], Layout], Awaitable[list[Item]]]
+type AskAbout[Item] = Callable[[list[str], Layout], Awaitable[list[Item]]]
 """Requests one item for each of these sessions, which are in one partition of the layout."""
 
 
@@ -240,7 +237,7 @@ class History:
         except VersionMismatch:
             return await self.page(session, after, limit)
 
-    async def _page(
+    async def _page[Item](
         self,
         decode: Decode[Item],
         session: str,
@@ -298,7 +295,7 @@ class History:
         [extent] = await self._extents_chunk([session], self.layout)
         return extent
 
-    async def _of_each(self, sessions: Iterable[str], ask: AskAbout[Item]) -> dict[str, Item]:
+    async def _of_each[Item](self, sessions: Iterable[str], ask: AskAbout[Item]) -> dict[str, Item]:
         wanted = list(dict.fromkeys(check_session(session) for session in sessions))
         if not wanted:
             return {}
@@ -314,7 +311,7 @@ class History:
 
         return await (self.links.across(under) if self.layout is None else under(self.layout))
 
-    async def _by_partition(self, groups: list[list[str]], layout: Layout, ask: AskAbout[Item]) -> list[list[Item]]:
+    async def _by_partition[Item](self, groups: list[list[str]], layout: Layout, ask: AskAbout[Item]) -> list[list[Item]]:
         async def of(group: list[str]) -> list[Item]:
             size = self.links.limits.heads_sessions_max
             items: list[Item] = []

@@ -6,23 +6,19 @@
 3. While all threads hang, a call fails at once. The threads return when the head does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, wait
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from trilogue.actors.protocol.errors import Unavailable
 
 THREADS_MAX: Final = 2
 CALL_S_MAX: Final = 10.0
 SILENT: Final = "Ray's head does not respond"
-
-Result = TypeVar("Result")
 
 
 class _Threads:
@@ -37,7 +33,7 @@ class _Threads:
         with self._lock:
             return sum(time.monotonic() - since_s >= CALL_S_MAX for since_s in self._busy_since_s.values()) == THREADS_MAX
 
-    def submit(self, function: Callable[[], Result]) -> Future[Result]:
+    def submit[Result](self, function: Callable[[], Result]) -> Future[Result]:
         if self.all_hang():
             raise Unavailable(SILENT)
         future: Future[Result] = Future()
@@ -72,7 +68,7 @@ def is_head_silent() -> bool:
     return _threads.all_hang()
 
 
-def call_ray(function: Callable[[], Result], timeout_s: float = CALL_S_MAX) -> Result:
+def call_ray[Result](function: Callable[[], Result], timeout_s: float = CALL_S_MAX) -> Result:
     """Return the result of `function`, which must not call this module. Blocks. Raises `Unavailable` after `timeout_s`."""
     future = _threads.submit(function)
     try:
@@ -83,6 +79,6 @@ def call_ray(function: Callable[[], Result], timeout_s: float = CALL_S_MAX) -> R
         future.cancel()
 
 
-async def await_ray(function: Callable[[], Result]) -> Result:
+async def await_ray[Result](function: Callable[[], Result]) -> Result:
     """Like `call_ray`, but the caller sets the deadline, and no other thread waits."""
     return await asyncio.wrap_future(_threads.submit(function))

@@ -1,7 +1,5 @@
 """Asks a Ray cluster where its system runs. A child process does so, because a program can connect to Ray only once."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

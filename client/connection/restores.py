@@ -6,8 +6,6 @@
    therefore serves one restore id. It uses no connection that reports another one, and ends with `ProofOfLoss`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -22,8 +22,6 @@
 9. A client keeps to one system. It uses no connection to another, even if that has taken over an address.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -4,8 +4,6 @@
 2. A signal is outdated soon, so it is not sent after `SIGNAL_WAIT_S`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

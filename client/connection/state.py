@@ -5,8 +5,6 @@
 2. A watcher always gets the current state. Changes are not queued, so a slow watcher skips intermediate states.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable
@@ -15,7 +13,7 @@ from typing import Literal, NamedTuple
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.runtime.tasks import Timer
 
-Standing = Literal["online", "connecting", "offline"]
+type Standing = Literal["online", "connecting", "offline"]
 
 
 class ClientState(NamedTuple):

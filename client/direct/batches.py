@@ -7,8 +7,6 @@
    without a response, the next call with the same arguments reuses that channel, and so the SessionActor recognizes the repeat.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque

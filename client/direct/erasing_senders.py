@@ -1,7 +1,5 @@
 """Erases all of one sender's messages in a session. The stores find them, because only they know who sent a trimmed message."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

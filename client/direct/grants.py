@@ -9,8 +9,6 @@
    ends them afterwards, because it may be refused. A session that does not exist loses its grants too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """Implements `Client.table`. Imported on first use, because Arrow is slow to load."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import Final

@@ -13,8 +13,6 @@
    If the session is deleted already, an APPEND without a body leaves the same mark for the life that has ended.
 """
 
-from __future__ import annotations
-
 import secrets
 from time import time_ns
 from typing import Any, Final, NamedTuple

@@ -11,8 +11,6 @@
    A snapshot records it as {session: [seq]}, and [0] forgets it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections import OrderedDict

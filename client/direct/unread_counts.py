@@ -8,8 +8,6 @@
    only the senders of the remaining messages are requested, unless bodies decide what counts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Iterable, Mapping, Sequence

@@ -10,8 +10,6 @@
 6. A long value is read directly from a store, so that it does not delay the partition's writer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Sequence
@@ -19,7 +17,7 @@ from contextlib import aclosing, suppress
 from enum import IntEnum
 from functools import partial
 from hashlib import sha256
-from typing import Any, Final, NamedTuple, Protocol, TypeVar, cast
+from typing import Any, Final, NamedTuple, Protocol, cast
 
 import msgpack
 from zlib_ng.zlib_ng import crc32
@@ -49,15 +47,13 @@ LONG_VALUE_BYTES_MIN: Final = 4 << 20
 LEASE_S: Final = 3_600
 """How long a value waits for the call that refers to it, unless its writer asks for another time."""
 _SENDER: Final = "$"
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
 
 
-class _Sink(Protocol[T_co]):
+class _Sink[T](Protocol):
     """Builds a value from its pieces."""
 
     def write(self, piece: bytes, /) -> object: ...
-    def getvalue(self) -> T_co: ...
+    def getvalue(self) -> T: ...
 
 
 class ValueHeader(NamedTuple):
@@ -217,7 +213,7 @@ class ValueStore:
             raise Unavailable(f"a piece of a large value was refused: {outcome.name}")
         return outcome == MutationOutcome.DONE
 
-    async def _read(self, actor: str, ref: ValueRef, new_sink: Callable[[int], _Sink[T]], layout: Layout) -> T | None:
+    async def _read[T](self, actor: str, ref: ValueRef, new_sink: Callable[[int], _Sink[T]], layout: Layout) -> T | None:
         name = value_name(actor, ref.digest, layout.partitions)
         history = History(self._links, layout)
         head, after = await history.extent(name)
@@ -264,7 +260,7 @@ async def _body_after(history: History, name: str, after: int) -> bytes:
     return b""
 
 
-async def _pipelined(requests: Iterable[Coroutine[Any, Any, T]], at_once_max: int) -> AsyncGenerator[T]:
+async def _pipelined[T](requests: Iterable[Coroutine[Any, Any, T]], at_once_max: int) -> AsyncGenerator[T]:
     """Begin the requests in order, up to `at_once_max` at a time, and yield their results in order."""
     running: deque[asyncio.Task[T]] = deque()
     try:

@@ -11,8 +11,6 @@ They bypass the outbox. Rules:
 5. A run is posted for one log. If a division ends that log, the run's outcome is `Divided`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections import Counter, defaultdict, deque
@@ -47,9 +45,9 @@ from trilogue.client.connection.routes import Divided
 UNKNOWN = "may be stored (repeat the call to find out)"
 UNANSWERED_WRITES_MAX: Final = 1_024
 """The maximum number of calls that a client remembers because they got no response."""
-OnOutcome = Callable[[RunOutcome | TrilogueError], object]
+type OnOutcome = Callable[[RunOutcome | TrilogueError], object]
 """A callback that receives a run's outcome, or the error that left the outcome unknown."""
-_Response = tuple[tuple[int, int, int], list[RunOutcome | TrilogueError]]
+type _Response = tuple[tuple[int, int, int], list[RunOutcome | TrilogueError]]
 
 
 @dataclass(slots=True)
@@ -67,7 +65,7 @@ class _Call:
             self.run[SUBMITTED_KEYS:] = [[None], *headers] if headers else []
 
 
-_Posted = tuple[list[Any], int, OnOutcome, _Call | None]  # A run, its size in a request, its callback, and its call.
+type _Posted = tuple[list[Any], int, OnOutcome, _Call | None]  # A run, its size in a request, its callback, and its call.
 
 
 class _Write(NamedTuple):

@@ -6,8 +6,6 @@
    refused, because its values would be lost.
 """
 
-from __future__ import annotations
-
 from itertools import islice, repeat
 from typing import Any, Final
 

@@ -3,8 +3,6 @@
 A row holds one piece of a value, so that SQLite never copies a whole value. Its CRC also covers the earlier pieces.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable
 from typing import Final

@@ -6,13 +6,11 @@
    So an oversized call fails at once, and an endless generator gets an error.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from contextlib import suppress
 from operator import add
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.protocol.errors import InvalidHeaders, InvalidKey, InvalidSender, TrilogueError, UsageError
 from trilogue.actors.protocol.format.headers import BatchHeaders, pack_headers, pack_plain_headers
@@ -23,13 +21,12 @@ from trilogue.client.outbox.outbox import ManyMessages, as_bytes, at_position, c
 if TYPE_CHECKING:
     import pyarrow
 
-T = TypeVar("T")
 
-Messages: TypeAlias = "Iterable[tuple[str, bytes]] | pyarrow.Table | pyarrow.RecordBatch"
+type Messages = Iterable[tuple[str, bytes]] | pyarrow.Table | pyarrow.RecordBatch
 """Pairs of a session and a body, or a table with one row for each message."""
-Senders = str | Sequence[str | None] | None
+type Senders = str | Sequence[str | None] | None
 """One sender for all messages, or a list with the sender of each. None stands for the client's own."""
-Keys = Sequence[str | None] | None
+type Keys = Sequence[str | None] | None
 """A list with the idempotency key of each message, or None for a message that has none."""
 
 PACKED_AT_ONCE_MESSAGES: Final = 1024
@@ -142,13 +139,13 @@ def _check_length(name: str, items: object, messages: int, refusal: type[UsageEr
         raise refusal(f"the list of {name} has {len(items)} items, not {messages}: pass one for each message")
 
 
-def _each(check: Callable[[Any], T], items: Sequence[Any], start: int = 0) -> list[T]:
+def _each[T](check: Callable[[Any], T], items: Sequence[Any], start: int = 0) -> list[T]:
     with suppress(TrilogueError, TypeError):
         return [*map(check, items)]
     return [_checked(check, item, position) for position, item in enumerate(items, start)]
 
 
-def _checked(check: Callable[[Any], T], item: object, position: int) -> T:
+def _checked[T](check: Callable[[Any], T], item: object, position: int) -> T:
     try:
         return check(item)
     except (TrilogueError, TypeError) as error:

@@ -6,8 +6,6 @@
 4. The messages that one response simply acks stay runs, which their calls share. Their acks are built on first use.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import count
@@ -33,7 +31,7 @@ class Waiter(Protocol):
         """Fail the future with the error."""
 
 
-StoredRun = tuple[str, int, int, Any, Any]
+type StoredRun = tuple[str, int, int, Any, Any]
 """Acked messages: the session, first seq, count, sender id and first number. A mixed run has lists in place of the last two."""
 
 

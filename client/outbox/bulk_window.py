@@ -13,8 +13,6 @@ therefore keeps its backlog in its own process. Rules:
 4. A message counts as at least `MESSAGE_BYTES_MIN`, because small messages cost time too.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final
 

@@ -7,8 +7,6 @@
 3. The program has asked for a `cancel`, so that is no failure which `flush` would report (``failures``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from heapq import heapify, heappop, heappush
 from itertools import count

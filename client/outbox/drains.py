@@ -5,8 +5,6 @@
 3. A woken call runs before a later one returns, because a program that posts while there is room never yields.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from typing import NamedTuple, Protocol

@@ -20,8 +20,6 @@ form a *batch*. A message is *settled* once it has an outcome. Rules:
 9. A session's messages are in the file in the order of its queue, so the next process sends them in that order.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import compress, count, pairwise, repeat
@@ -53,10 +51,10 @@ from trilogue.client.outbox.session_queue import (
 
 PIGGYBACK_NUMBERINGS_MAX = 64
 
-QueueRow = tuple[str, str, str, int, int]  # session, sender, outbox_id, next_n, retired
-NumberRow = tuple[str, str, str, int]  # session, sender, outbox_id, n
-CursorRow = tuple[str, str, int]  # name, session, the last confirmed seq
-StoredRun = list[Any]
+type QueueRow = tuple[str, str, str, int, int]  # session, sender, outbox_id, next_n, retired
+type NumberRow = tuple[str, str, str, int]  # session, sender, outbox_id, n
+type CursorRow = tuple[str, str, int]  # name, session, the last confirmed seq
+type StoredRun = list[Any]
 """[session, sender, outbox_id, first_n, [sent_at_us …], [body …]], followed by [key or None …] if any message has a key or
 headers, and then by [packed headers …] if any has headers."""
 

@@ -6,15 +6,13 @@
 3. Memory is bounded by the futures that the program itself keeps: `sweep` drops the others, and keeps only their number.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import copy
 import logging
 import weakref
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from trilogue.actors.protocol.errors import counted
 from trilogue.client.outbox.bulk_posts import BulkPost, Waiter, future_of
@@ -22,14 +20,13 @@ from trilogue.client.outbox.session_queue import PendingMessage
 
 logger = logging.getLogger(__name__)
 
-Result = TypeVar("Result")
-AnyFuture = asyncio.Future[Any] | concurrent.futures.Future[Any]
+type AnyFuture = asyncio.Future[Any] | concurrent.futures.Future[Any]
 
 DESCRIBED_FAILURES_MAX: Final = 20
 SWEPT_FROM_FAILURES: Final = 1024
 
 
-class PostFuture(concurrent.futures.Future[Result]):
+class PostFuture[Result](concurrent.futures.Future[Result]):
     """A future that records whether its outcome was retrieved, as asyncio's does. A thread that waits for it counts too."""
 
     is_retrieved = False

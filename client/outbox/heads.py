@@ -1,7 +1,5 @@
 """The highest seq that a client has seen in each session. Acks and reads both update it. Pure."""
 
-from __future__ import annotations
-
 from itertools import repeat
 
 from trilogue.actors.protocol.ids import RESERVED

@@ -14,8 +14,6 @@ messages that take too long. Rules:
    do.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import compress, count, repeat
@@ -71,7 +69,7 @@ _SHARED_SIZES = 2048
 _SIZES = [*range(_SHARED_SIZES)]
 """Small messages share the objects of their sizes. In a full outbox, each object of a message costs several cache misses."""
 
-OnDurable = Callable[[TrilogueError | None], None]
+type OnDurable = Callable[[TrilogueError | None], None]
 """A callback that receives None once a change is durable, or the error that prevents this."""
 
 

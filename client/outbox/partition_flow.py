@@ -36,8 +36,6 @@ Pure: events are method calls that receive `now`, and `PartitionFlow.take` retur
    messages of a previous process have no waiter who could send them again, so they are stored.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
@@ -85,7 +83,7 @@ from trilogue.client.outbox.session_queue import (
 from trilogue.client.outbox.submissions import add_runs, with_extras, with_short_keyed_runs, without_predecessor
 from trilogue.client.outbox.submit_pacing import EXTENDED_MESSAGES_MIN, PIPELINE_MESSAGES_MIN, Pacer
 
-Submission = tuple[list[list[Any]], list[list[Any]]]
+type Submission = tuple[list[list[Any]], list[list[Any]]]
 """The runs for SUBMIT, and the numbers for GIVE_UP."""
 
 TURN_RUNS_MIN = 64

@@ -10,8 +10,6 @@ An object for each message, or a list for each of its fields, would cost more th
 has one flat list with `WIDTH` `Fields` for each message. Hot paths slice that list, and others use `PendingMessage`.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
@@ -31,7 +29,7 @@ GIVEN_UP_BEFORE = GivenUp("this message was given up, and that was already repor
 
 WIDTH: Final = 9
 TICKET, NUMBERING, N, SENT_AT, BODY, HEADERS, KEY, SIZE, WAITER = range(WIDTH)
-Fields = list[Any]
+type Fields = list[Any]
 """The fields of consecutive messages, in the order of `PendingMessage`. A message of `post_many` has a `BulkPost` as waiter."""
 
 

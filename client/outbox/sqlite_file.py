@@ -35,8 +35,6 @@ thread and executes the commits that ``durable`` prepares. Rules:
              a run may have a seventh item: [key or None ...], and an eighth: [packed headers ...]
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes
@@ -50,7 +48,6 @@ import time
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
 
 import msgpack
 from zlib_ng.zlib_ng import crc32
@@ -84,7 +81,6 @@ SCRUB_S = 4.0
 Frequent scrubs would hurt, because commits are slower while an emptied WAL grows again.
 """
 
-Result = TypeVar("Result")
 
 _KIND = FileKind(
     0x74726C67,  # "trlg"
@@ -116,7 +112,7 @@ _CONFIRM = "INSERT INTO cursors VALUES (?, ?, ?) ON CONFLICT (name, session) DO 
 
 _pack = msgpack.Packer(use_bin_type=True, autoreset=True).pack
 
-_FileId = tuple[int, int]  # device and inode
+type _FileId = tuple[int, int]  # device and inode
 _open_files: dict[_FileId, int] = {}  # The pid that opened each file, so that a forked child recognizes its parent's files.
 
 
@@ -541,13 +537,15 @@ class OutboxOnDisk:
         if self._closing_commit is not None and not self._closing_commit.done():
             self._closing_commit.set_result(None)
 
-    async def _in_thread(self, work: Callable[[], Result]) -> Result:
+    async def _in_thread[Result](self, work: Callable[[], Result]) -> Result:
         """Run `work` in the I/O thread after all earlier jobs, and return its result or raise its exception."""
         future: asyncio.Future[Result] = self._loop.create_future()
         self._submit(work, partial(_settle_if_awaited, future))
         return await future
 
-    def _submit(self, work: Callable[[], Result], finished: Callable[[Result | None, BaseException | None], None]) -> None:
+    def _submit[Result](
+        self, work: Callable[[], Result], finished: Callable[[Result | None, BaseException | None], None]
+    ) -> None:
         def job() -> None:
             result = None
             failure = None
@@ -587,7 +585,7 @@ class OutboxOnDisk:
             file.close()
 
 
-def _settle_if_awaited(future: asyncio.Future[Result], result: Result | None, error: BaseException | None) -> None:
+def _settle_if_awaited[Result](future: asyncio.Future[Result], result: Result | None, error: BaseException | None) -> None:
     with contextlib.suppress(RuntimeError):  # The future's loop was closed.
         settle(future, error, result)
 

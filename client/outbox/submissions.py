@@ -5,8 +5,6 @@ message as its *predecessor*, and the SessionActor stores it only after that one
 whichever runs are lost, refused or repeated. Messages whose senders keep changing go as one mixed run (``mixed_runs``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import compress, count
 from operator import is_not

@@ -27,8 +27,6 @@ For the client, the SessionActor and the stores, an extra submission costs far m
     until it is submitted, even if other submissions leave while it is being saved. Its session is served before all others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import Final

@@ -21,8 +21,6 @@ session's history. Rules:
 7. A read belongs to one log. After a division it continues while the stores keep that log, and then raises `Divided`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
@@ -216,7 +214,7 @@ class PartitionStores:
         self._failed: set[str] = set()
         self._holders_lock = asyncio.Lock()
 
-    async def ask(self, read: Read[Result], message_type: MessageType, *items: Any, since: int = 0) -> Result:
+    async def ask[Result](self, read: Read[Result], message_type: MessageType, *items: Any, since: int = 0) -> Result:
         """Retry a request until `read` accepts the response. Return `read`'s result, or raise `Unavailable` at the deadline.
 
         `since` is as for `Routes.ask`.
@@ -354,7 +352,7 @@ class BulkReader:
         """Return a reader of the log's stores. It sees everything that is committed before its first request."""
         return PartitionStores(self._links, log, host)
 
-    async def with_stores_of(self, session: str, read: Callable[[PartitionStores], Awaitable[Result]]) -> Result:
+    async def with_stores_of[Result](self, session: str, read: Callable[[PartitionStores], Awaitable[Result]]) -> Result:
         """Return the result of `read` for the stores of the session's log. A division makes the read start again."""
         return await self._links.across(lambda layout: read(self.stores_of(layout.log_of(session))))
 

@@ -11,8 +11,6 @@ That of a share begins with "c4" (``shared_cursors``).
 A cursor stays valid when the partitions are divided: each new partition takes its ancestor's numbers (``protocol.layout``).
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hashlib
@@ -38,7 +36,7 @@ SHARED: Final = "c4"
 _NUMBERS_PER_PARTITION: Final = {_UNMARKED: 2, _MARKED: 4, _WITH_CHANGES: 4 + len(ChangePosition._fields)}
 _CRC_BYTES: Final = 4
 
-Position = tuple[int, ...]
+type Position = tuple[int, ...]
 """The numbers of a `LogPosition`, and then those of any `ChangePosition`. A plain tuple is faster to create."""
 
 

@@ -14,8 +14,6 @@
    program has read the last page of each.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import random
@@ -24,7 +22,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import aclosing
 from itertools import compress, groupby
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition
 from trilogue.actors.protocol.delivery.pattern_pages import Filters, LogPosition
@@ -48,8 +46,7 @@ from trilogue.client.reading.shared_cursors import CursorPiece, ReaderShare, Sha
 if TYPE_CHECKING:
     import pyarrow
 
-OnTrimmed = Callable[[HistoryTrimmed], object] | None
-Batch = TypeVar("Batch")
+type OnTrimmed = Callable[[HistoryTrimmed], object] | None
 
 
 class FollowingParts(Protocol):
@@ -164,7 +161,7 @@ class PatternSubscription:
         """
         return await self._next_batch(table_in)
 
-    async def _next_batch(self, convert: Convert[Batch]) -> Batch:
+    async def _next_batch[Batch](self, convert: Convert[Batch]) -> Batch:
         while await self._fill():
             if (batch := self._take_batch(convert)) is not None:
                 return batch
@@ -219,7 +216,7 @@ class PatternSubscription:
         del self._steps[-1]
         return item
 
-    def _take_batch(self, convert: Convert[Batch]) -> Batch | None:
+    def _take_batch[Batch](self, convert: Convert[Batch]) -> Batch | None:
         """Like `_take`, for messages before the next gap. If the next step has no message, take only that."""
         if (taken := next_batch(self._steps, convert)) is None:
             self._take()

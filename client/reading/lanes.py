@@ -4,8 +4,6 @@ A reader has one lane in each partition that its share concerns. After `reshare`
 positions. Those first read up to the same frame, and are then `joined`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial

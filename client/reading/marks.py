@@ -1,7 +1,5 @@
 """Gets marks from a partition's writer, and has it check them (``protocol.format.marks``)."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from typing import Any, NamedTuple

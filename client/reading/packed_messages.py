@@ -1,7 +1,5 @@
 """Builds messages from packed runs. Pure."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

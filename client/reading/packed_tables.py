@@ -4,8 +4,6 @@ msgpack finds where each run begins. numpy then reads the same field of all runs
 bodies out of the packed bytes. That takes less than half as long as decoding the runs, if most have only one message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import IntEnum
 from itertools import chain

@@ -1,11 +1,9 @@
 """Turns a pattern reader's page into the steps of its iteration, and those into messages or a table. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain, count, groupby, repeat, takewhile
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition
 from trilogue.actors.protocol.delivery.pattern_pages import SCATTERED, LogPosition, RemovedMessages, unpack_arrays
@@ -19,7 +17,6 @@ from trilogue.client.reading.pattern_source import PackedPage
 if TYPE_CHECKING:
     import pyarrow as pa
 
-Batch = TypeVar("Batch")
 PIECE_BYTES: Final = 128 * 1024
 """Runs become messages in pieces of about this size, which fit the processor's cache. A whole page takes twice as long."""
 BATCH_MESSAGES: Final = 500
@@ -63,7 +60,7 @@ class Stretch(NamedTuple):
         return steps
 
 
-Step = tuple[int, Position, Stretch | Message | HistoryTrimmed | None]
+type Step = tuple[int, Position, Stretch | Message | HistoryTrimmed | None]
 """One step of the iteration: (partition, new position, item to return). If the item is None, only the position advances."""
 
 
@@ -125,11 +122,11 @@ def _last_item(steps: list[Step]) -> Stretch | Message | HistoryTrimmed | None:
     return item
 
 
-Convert = Callable[[Iterable[Stretch | Message]], tuple[Batch, int, Stretch | None]]
+type Convert[Batch] = Callable[[Iterable[Stretch | Message]], tuple[Batch, int, Stretch | None]]
 """Returns a batch, the number of items from which it has taken, and what remains of the last of those."""
 
 
-class Taken(NamedTuple, Generic[Batch]):
+class Taken[Batch](NamedTuple):
     """A batch and the position after it. `rest` replaces the steps from the index `left` on."""
 
     batch: Batch
@@ -139,7 +136,7 @@ class Taken(NamedTuple, Generic[Batch]):
     rest: list[Step]
 
 
-def next_batch(steps: list[Step], convert: Convert[Batch]) -> Taken[Batch] | None:
+def next_batch[Batch](steps: list[Step], convert: Convert[Batch]) -> Taken[Batch] | None:
     """Convert some of the messages before the next gap. `steps` has the last step first, and is left as it is.
 
     Return None if the next step has no message.

@@ -1,7 +1,5 @@
 """Finds where to start reading a pattern, by searching each partition's frames."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Iterable

@@ -8,14 +8,12 @@ a page from the feed. For a page from a store, a mark of the last requested fram
 A page shows edits and removals from later frames too, so a reader of changes keeps the mark of the log's end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from itertools import islice
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition
@@ -43,10 +41,8 @@ from trilogue.client.reading.bulk import BulkReader
 from trilogue.client.reading.cursors import NOW, START, SavedPosition
 from trilogue.client.reading.marks import PartitionMarks
 
-Entry = TypeVar("Entry")
 
-
-class PatternPage(NamedTuple, Generic[Entry]):
+class PatternPage[Entry](NamedTuple):
     """A page of matching messages, and of gaps where messages were removed, in log order.
 
     Each entry is (frame, passed, item). Its first two fields are the `LogPosition` before the item. `end` is the position after

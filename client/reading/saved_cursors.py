@@ -7,8 +7,6 @@
    compared, but then the cursor skips no message that could be read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Mapping

@@ -6,8 +6,6 @@
 3. A session that several texts select counts once.
 """
 
-from __future__ import annotations
-
 import glob
 from collections.abc import Iterable, Sequence
 from contextlib import aclosing

@@ -10,8 +10,6 @@
 5. A reader of all sessions with one position in each partition has a plain cursor, which datasets take too.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple

@@ -21,8 +21,6 @@ at the partition's SessionActor and fills the buffer. Rules:
 9. After a division, new PartitionReaders continue after the last seqs that the former ones received in order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math
@@ -77,13 +75,13 @@ CURSOR_NAME_BYTES_MAX = 255
 SYNC_BATCH_MESSAGES = 256
 SYNC_PAGES_AT_ONCE = 16
 
-Sessions = str | Mapping[str, int | None]
-OnChange = Callable[[str], object] | None
-StartSeqs = Mapping[str, int | None]
+type Sessions = str | Mapping[str, int | None]
+type OnChange = Callable[[str], object] | None
+type StartSeqs = Mapping[str, int | None]
 """Maps each session to the seq to start after, or to None for new messages only."""
-NotBefore = dict[str, int]
+type NotBefore = dict[str, int]
 """Maps sessions to the log time before which their messages are dropped (rule 7)."""
-Starts = Callable[[NotBefore], Awaitable[StartSeqs]]
+type Starts = Callable[[NotBefore], Awaitable[StartSeqs]]
 """A function that returns a subscription's starting seqs. For `since`, it also fills in the `NotBefore` that it is passed."""
 
 subscription_numbers = itertools.count(1)

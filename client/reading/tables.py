@@ -4,8 +4,6 @@ A run has one session, sender, first seq and first n. numpy expands these into o
 passed to Arrow as whole lists. So no Python code loops over messages, except over those with headers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
@@ -94,7 +92,7 @@ SCHEMA: Final = pa.schema(
 INT64_MIN = -(2**63)
 INT64_MAX = 2**63 - 1
 _HEAD_NUMBERS: Final = 7  # How many numbers `RowCollector.take` records for each run.
-Ints = NDArray[np.int64]
+type Ints = NDArray[np.int64]
 
 
 class NameDictionary:

@@ -1,7 +1,5 @@
 """Reads dates and times of day, for options and for imported rows. A spelling that has several meanings is refused."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from datetime import date, datetime, timedelta, timezone, tzinfo

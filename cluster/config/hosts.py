@@ -1,7 +1,5 @@
 """Resolves and compares the names of machines. Debian and Ubuntu resolve a machine's own name to 127.0.1.1."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import socket

@@ -6,8 +6,6 @@
 4. So overlapping rules keep their order, unless both are named. An order that this does not decide is refused.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import combinations
@@ -28,7 +26,7 @@ NAMED_RULES_SINCE: Final = 16
 LAST_MESSAGES_MAX: Final = 10**12
 EXAMPLES: Final = "'tokens-*=1h', 'order-*=forever', 'log-*=last:100' or 'log-*=1h+last:100'"
 
-Keep = str | Sequence[str] | Mapping[str, KeepFor]
+type Keep = str | Sequence[str] | Mapping[str, KeepFor]
 
 
 def parse_rules(keep: Keep) -> tuple[tuple[RetentionRule, ...], tuple[str, ...]]:

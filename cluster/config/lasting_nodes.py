@@ -11,11 +11,9 @@
    group's label only when it starts. The first selector of a worker that may need a new node therefore names what to *avoid*.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import counted
 from trilogue.cluster.config.placement import RayNode
@@ -28,7 +26,7 @@ _NO_NODE: Final = {"trilogue/no-node": "true"}
 CHOOSE_NODES: Final = f"choose the lasting nodes with `--on` (`on=` in Python), such as `--on {GROUP_LABEL}=NAME`"
 _LABEL_VALUE: Final = re.compile(r"[A-Za-z0-9]([\w.-]{0,61}[A-Za-z0-9])?", re.ASCII)  # What Ray accepts in a selector.
 
-Selector: TypeAlias = dict[str, list[str]]
+type Selector = dict[str, list[str]]
 """The values that each label may have."""
 
 

@@ -1,7 +1,5 @@
 """How many partitions new data gets, and whether a system can grow to another number. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

@@ -1,8 +1,6 @@
 """Chooses each actor's machine and each store's directory. A store runs where its directory is, even if the machine's address
 has changed."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence

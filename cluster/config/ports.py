@@ -1,8 +1,6 @@
 """Chooses the address and port that each actor listens on. If a port that the user requested is unavailable, startup fails.
 Automatically chosen ports are reused across restarts where possible, so that known addresses stay valid."""
 
-from __future__ import annotations
-
 import random
 import socket
 from collections.abc import Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ Retention deletes messages permanently. So an ambiguous value (`6M`, `1,5h`, `3 
 so is a number without a unit.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """The environment variables that a Ray node needs to run a system well, and what the lack of each one costs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 

@@ -13,8 +13,6 @@ SessionActor.
    back to one copy.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import math
 import os

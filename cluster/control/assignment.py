@@ -22,12 +22,10 @@ because the stores accept only one writer per partition. Rules:
    exists.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.layout import generation_of
 from trilogue.actors.protocol.limits import Limits
@@ -110,7 +108,7 @@ class QueryEpochsEffect(NamedTuple):
     """Query the stores for the partitions' epochs, because a refused order may have carried a stale epoch."""
 
 
-Event: TypeAlias = (
+type Event = (
     ActorReportedEvent
     | ActorDisconnectedEvent
     | StoreEpochsEvent
@@ -119,7 +117,7 @@ Event: TypeAlias = (
     | DesiredActorsEvent
     | AssignmentTickEvent
 )
-Effect: TypeAlias = OrderTakeoverEffect | StopActorEffect | QueryEpochsEffect
+type Effect = OrderTakeoverEffect | StopActorEffect | QueryEpochsEffect
 
 
 class PartitionServingStatus(NamedTuple):

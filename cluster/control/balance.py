@@ -13,8 +13,6 @@ A move must also *fit*. Its target needs room for twice the log, which grows mea
 log whose last spare with enough room is on the target's disk must still fit there afterwards.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence

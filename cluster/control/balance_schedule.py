@@ -11,8 +11,6 @@ A wrong decision is harmless, because each writer checks its orders. Rules:
 5. No leftover is released while a replica of its log has damaged frames.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from types import MappingProxyType
 from typing import Final, NamedTuple

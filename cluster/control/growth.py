@@ -12,8 +12,6 @@
 3. If an operator has set the number of stores, no stores are added and no machine is declared gone.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Mapping

@@ -16,7 +16,7 @@ import contextlib
 import logging
 import secrets
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.net.tokens import Trust
@@ -39,7 +39,6 @@ from trilogue.cluster.files import ClusterRecord, Desired
 from trilogue.cluster.terminal import one_line
 
 logger = logging.getLogger(__name__)
-Result = TypeVar("Result")
 
 
 class Reconfigurer:
@@ -225,7 +224,7 @@ class Reconfigurer:
         return [name for name in misplaced_supervisor(at, homes, to_leave, state.zones) if name != state.name or is_last]
 
 
-async def _call_ray(function: Callable[..., Result], *arguments: Any) -> Result:
+async def _call_ray[Result](function: Callable[..., Result], *arguments: Any) -> Result:
     """Call `function` in a thread. Raises `Unavailable` for any Ray error, such as when the head is down."""
     try:
         return await asyncio.to_thread(function, *arguments)

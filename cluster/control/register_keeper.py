@@ -20,8 +20,6 @@ completed by the next writer that needs the register, or by the next Supervisor.
    its own start.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Finds what will go wrong at a known time unless an operator acts, in a system's status. Pure."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping
 from typing import Final

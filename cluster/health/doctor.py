@@ -1,7 +1,5 @@
 """The checks of `trilogue doctor` for a running system. Each store reports on its machine and disk."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterator, Mapping

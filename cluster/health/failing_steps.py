@@ -1,7 +1,5 @@
 """Selects the failing steps that health checks and metrics count. Every actor imports this module, so it needs no client."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from trilogue.durable.management.statuses import CallStatus

@@ -1,7 +1,5 @@
 """Reads the status of all handler groups, and finds their problems."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence

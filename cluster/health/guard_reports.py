@@ -1,7 +1,5 @@
 """Carries the report of the head's guard through Ray's key-value store, from which the stores read it for `doctor`."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

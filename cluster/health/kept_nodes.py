@@ -1,7 +1,5 @@
 """Finds the machines that Ray's autoscaler cannot release because something of the system runs on them."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 

@@ -7,14 +7,12 @@
    `tests/integration/test_problems.py`, and `make reference`. The names of kinds and alerts are public.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final, Literal, NamedTuple
 
 from trilogue.cluster.status_types import ProblemStatus, Severity
 
-Command = Literal["status", "handlers status", "doctor"]
+type Command = Literal["status", "handlers status", "doctor"]
 Label = Literal["", "actor", "partition", "group", "machine"]
 SEVERITIES: Final[tuple[Severity, ...]] = ("critical", "warning", "info")
 FREE_SHARE_MIN: Final = 0.15

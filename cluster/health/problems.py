@@ -1,7 +1,5 @@
 """Finds the problems that a system's status shows: those of its processes, its copies and its versions. Pure."""
 
-from __future__ import annotations
-
 import datetime
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence

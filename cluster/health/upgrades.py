@@ -1,7 +1,5 @@
 """Finds the processes that a rolling upgrade has not reached yet."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from trilogue.cluster.health import kinds

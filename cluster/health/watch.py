@@ -5,8 +5,6 @@
 2. For the same reason, a group that cannot be read keeps its last known problems.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -4,15 +4,13 @@
 2. Its files are closed and its directory is unlocked before its successor starts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any, NoReturn, Protocol, TypeVar
+from typing import Any, NoReturn, Protocol
 from weakref import WeakSet
 
 from trilogue.actors.net.connection import Connection
@@ -21,7 +19,6 @@ from trilogue.actors.runtime.process import embed
 from trilogue.actors.store.actor import StoreActor
 
 logger = logging.getLogger(__name__)
-T = TypeVar("T")
 
 
 class Actor(Protocol):
@@ -60,7 +57,7 @@ class _Loop(asyncio.SelectorEventLoop):
         self._servers.append(server := await super().create_server(self._tracked(protocol_factory), *arguments, **options))
         return server
 
-    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
+    def run_in_executor[T](self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
         if threading.main_thread().is_alive():
             try:
                 return super().run_in_executor(executor, func, *args)

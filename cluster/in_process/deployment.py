@@ -1,7 +1,5 @@
 """Does for a system in one process what Ray does for others: it creates, restarts and locates the actors."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """Keeps the events of actors that run in this process in the event log, and out of the program's own logging."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Starts and stops a system in this process. Its files are the same as on Ray, so either can open what the other wrote."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

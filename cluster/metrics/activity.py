@@ -1,7 +1,5 @@
 """Compute rates and latencies from the difference between two statuses, for `trilogue top` and the console."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import accumulate
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Derives the Prometheus alert rules from the kinds of problems."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

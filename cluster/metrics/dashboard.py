@@ -1,7 +1,5 @@
 """The Grafana dashboard, and the files for Grafana and Prometheus. In a query, `@name` stands for the metric `name`."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

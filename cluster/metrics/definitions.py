@@ -7,12 +7,10 @@
    No label value comes from a message.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.runtime.counters import BUCKETS_S
@@ -31,8 +29,7 @@ ID_CHARACTERS: Final = 12
 PARKED_COUNTED_MAX: Final = 2_000
 """Beyond this many parked sessions in a partition, the metrics estimate their number."""
 USUAL_REFUSALS: Final = dict.fromkeys((Code.FORBIDDEN.name, Code.UNAVAILABLE.name, Code.OUT_OF_ORDER.name), 0)
-Status = TypeVar("Status", contravariant=True)
-_CountName = Literal[
+type _CountName = Literal[
     "bytes_in",
     "bytes_out",
     "turned_away",
@@ -46,7 +43,7 @@ _CountName = Literal[
 ]
 
 
-class Metric(NamedTuple, Generic[Status]):
+class Metric[Status](NamedTuple):
     """A metric definition. The function `value` maps a status to a number, or to None if the metric has no value now.
 
     If the metric has a `label`, the function returns one number per label value. A histogram has the label "le", and its
@@ -234,7 +231,7 @@ def samples_of_problems(system: dict[str, str], problems: Iterable[HealthProblem
         yield MetricSample(PROBLEMS, PREFIX + PROBLEMS.name, labels, float(PROBLEMS.value(some)))
 
 
-def _samples(metrics: Iterable[Metric[Status]], status: Status, labels: dict[str, str]) -> Iterator[MetricSample]:
+def _samples[Status](metrics: Iterable[Metric[Status]], status: Status, labels: dict[str, str]) -> Iterator[MetricSample]:
     for metric in metrics:
         name, value = PREFIX + metric.name, metric.value(status)
         if metric.kind == "histogram":

@@ -1,7 +1,5 @@
 """Samples a whole system: for `trilogue metrics`, and for the leading Supervisor, which adds to Ray's metrics."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterable

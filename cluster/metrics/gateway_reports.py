@@ -4,8 +4,6 @@ The system does not manage its gateways: anyone with its token can start one on 
 reports to both Supervisors, which list the reports in their status. Serving requests does not depend on these reports.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Mapping

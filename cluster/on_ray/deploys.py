@@ -12,8 +12,6 @@
    only after a failure, or before old workers stop first. The deploy then begins again, with a selector that excludes them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import time

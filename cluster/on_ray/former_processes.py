@@ -4,8 +4,6 @@ The former Ray itself cannot be asked: its head may be lost, or it may have anot
 still listens on its actor's port, so a reused process id does no harm.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -6,8 +6,6 @@
    identifies exactly these processes, and is written to the run file before any of them runs.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import logging

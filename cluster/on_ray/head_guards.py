@@ -6,8 +6,6 @@
 A head is cut off if it reaches none of its *witnesses*: other machines, which ``head_watch`` takes from Ray's own tables.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -4,8 +4,6 @@ The guard reads the result from a file, so it also has it before Ray starts. A r
 that the guard is in force. Ray's public calls would need a driver, so this uses the GCS client of `ray start`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

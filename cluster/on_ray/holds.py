@@ -8,8 +8,6 @@ Holds and records are named placement groups on Ray's head, because on another n
 releasing it. Unlike actors they need no process, and Ray removes a hold when its job dies.
 """
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 from collections.abc import Iterable

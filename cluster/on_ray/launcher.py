@@ -4,8 +4,6 @@
 forked child process never stops its parent's system.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import os

@@ -4,8 +4,6 @@ Stores on a single machine are migrated in this process. Stores on several machi
 after all machines have passed their checks. ``actors.migrations`` defines the formats.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Sequence

@@ -7,8 +7,6 @@
 Each step reads what is left to do from the actors, so the move can be interrupted, repeated or reversed at any point.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable

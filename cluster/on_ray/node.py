@@ -6,8 +6,6 @@
 4. The head runs only while ``head_guards`` finds that it cannot harm the other nodes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -3,8 +3,6 @@
 So it ends with `trilogue node`, even after `kill -9`. Ray's servers then end with it, because of `--block`.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

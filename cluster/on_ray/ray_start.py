@@ -14,8 +14,6 @@ server, and `ray.init` has no switch for the monitors. So this module replaces t
 Ray version renames one of the methods, that process is no longer omitted, and a warning is logged.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import sys

@@ -1,7 +1,5 @@
 """Packs a group's code for workers on Ray. Code of the main script travels by value, and that of modules by name."""
 
-from __future__ import annotations
-
 import contextlib
 import copyreg
 import dataclasses

@@ -1,7 +1,5 @@
 """Describes why Ray refuses to start a node, and whether another attempt could succeed."""
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

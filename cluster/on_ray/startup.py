@@ -6,8 +6,6 @@
    them. Only processes that were started for the system are stopped, and data is never removed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

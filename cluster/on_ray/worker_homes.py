@@ -4,8 +4,6 @@ Workers run on the first of these: the Ray that the program is connected to, the
 private Ray that stops with the program. They are clients, so the system may run elsewhere.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from pathlib import Path

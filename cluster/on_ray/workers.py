@@ -5,8 +5,6 @@ failed worker, and meanwhile the SessionActors give its shares to the other work
 killed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import logging

@@ -5,8 +5,6 @@
 2. An actor of the new Ray finds those that have not moved yet through the run file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from functools import partial

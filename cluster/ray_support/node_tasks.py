@@ -6,11 +6,9 @@
 3. A task that Ray could not run on a living node is submitted again, so it must be safe to repeat.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from trilogue.actors.protocol.errors import DataError, LaunchError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
@@ -24,8 +22,6 @@ QUIET_S: Final = 10.0
 """An ordinary answer takes less, and needs no explanation."""
 REMINDER_S: Final = 60.0
 
-Result = TypeVar("Result")
-
 
 def setup_s(own: Mapping[str, Any] | None = None) -> float:
     """Like `setup_s_of`, for a task or an actor of this process. `own` is its option `runtime_env`."""
@@ -34,7 +30,7 @@ def setup_s(own: Mapping[str, Any] | None = None) -> float:
     return setup_s_of({**ray.get_runtime_context().runtime_env, **(own or {})})
 
 
-class NodeTasks(Generic[Result]):
+class NodeTasks[Result]:
     """One run of `task` on each of `nodes`. `results` has the answers so far. `options` are Ray's."""
 
     def __init__(

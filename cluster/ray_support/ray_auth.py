@@ -5,8 +5,6 @@
 only if Ray can be made to read it again. Otherwise trilogue refuses to start.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

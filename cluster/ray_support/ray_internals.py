@@ -1,7 +1,5 @@
 """Looks up names that Ray does not promise. A release of Ray that lacks one loses one feature, and each process warns once."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import sys

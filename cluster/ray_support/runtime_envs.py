@@ -4,8 +4,6 @@ A node runs nothing of a job until it has installed that environment. Ray ends a
 error, so the limits here only cover a node that hangs.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping

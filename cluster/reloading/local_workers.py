@@ -6,8 +6,6 @@
 4. After a cell has redefined something that running workers use, a warning names it.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable

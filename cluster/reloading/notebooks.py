@@ -1,7 +1,5 @@
 """What IPython does to an app: a cell that runs again redefines its names, and `%autoreload` runs its modules again."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import suppress

@@ -7,8 +7,6 @@ the later frames, and infers those numbers from the gaps in them. If a session's
 their seqs are used again. That is the loss that the operator accepts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import ExitStack
 from itertools import pairwise

@@ -14,8 +14,6 @@ one resumes (`rescue_plan`), create the new quorum, and write the partition reco
    completes the work.
 """
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import Awaitable, Callable, Iterable, Sequence

@@ -15,8 +15,6 @@ with its replicas. Rules:
 5. If the last `Range` has fewer than `min_copies` stores, it also lists a vacancy: nothing is acked until a store fills it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -9,8 +9,6 @@
    message can be that old. A limit among the options is no consent, because a service passes it at every start.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -11,8 +11,6 @@ RUN is a counter and a random suffix, so no two runs write the same piece or man
 that adds a state. In format 1, a piece has a number in place of LOG-END-HASH.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """Reads a backup's files, and checks them against the manifest. Each error names the file."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 

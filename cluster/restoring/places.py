@@ -1,7 +1,5 @@
 """The *place* of a backup: a directory, or a prefix in an object store (``remote_place``)."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -7,8 +7,6 @@
    the directory is unchanged, and a directory without one does not start. From then on, any start finishes the move.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil
@@ -56,7 +54,7 @@ from trilogue.cluster.terminal import run, shell_command_line
 BUILDING, BUILT = ".restoring", ".restored"
 OF_A_REFUSED_START: Final = frozenset({BUILDING, "logs"})
 PROBLEMS_NAMED_MAX: Final = 10
-OnBytes = Callable[[int, int], None]
+type OnBytes = Callable[[int, int], None]
 """Called with the number of bytes that are done, and the total."""
 
 

@@ -1,7 +1,5 @@
 """Asks the Supervisor to change a running system, and follows the progress of added copies and partitions."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

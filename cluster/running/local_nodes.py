@@ -4,8 +4,6 @@ A node holds an abstract socket that is named after its head, because a lock fil
 machines. Any user can create such a socket, so a command acts on it only if its own user has that node's files.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -5,8 +5,6 @@ The location comes from the first of these that exists: `--address`, `--data`, `
 data directory or the Ray cluster of this user's `trilogue node`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -14,7 +12,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from trilogue.actors.net.connection import NO_HANDSHAKE, Connection, Refused
 from trilogue.actors.net.dialling import connect
@@ -38,7 +36,6 @@ BATCH_ADDRESSES: Final = 16
 BATCH_WAIT_S: Final = 0.25
 """How long a silent actor delays the next batch."""
 _LIMITS = replace(DEFAULT_LIMITS, handshake_timeout_ms=DEFAULT_LIMITS.ask_timeout_ms)
-Found = TypeVar("Found")
 
 
 class LocatedSystem(NamedTuple):
@@ -321,7 +318,7 @@ async def stop_workers(system: LocatedSystem, group: str | None = None) -> list[
         await asyncio.sleep(limits.wait_look_ms / 1000)
 
 
-def wait_for(check: Callable[[], Found], timeout_ms: int) -> Found:
+def wait_for[Found](check: Callable[[], Found], timeout_ms: int) -> Found:
     """Poll `check` until it returns a true value or the timeout expires, and return the last result. Blocks the thread."""
     deadline = time.monotonic() + timeout_ms / 1000
     while not (found := check()) and time.monotonic() < deadline:

@@ -6,8 +6,6 @@
 3. Only the operator can tell a copy from a directory that has moved. A former directory that is left then becomes the copy.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -4,8 +4,6 @@ A copy of a data directory is recognized by a *witness*: an empty file, whose in
 A change of the file's owner looks like a copy too. That only gives the keys of later calls a stamp.
 """
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import Final

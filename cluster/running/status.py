@@ -14,8 +14,6 @@ unknown, or if acks or the quorum have already stopped. The numbers follow from 
    left. After that, two of three voters are enough.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path

@@ -9,8 +9,6 @@ Each node of an autoscaled cluster has a group's name, but KubeRay also names th
 4. If the head does not tell, nodes count as releasable until it does. A system spreads later, but never moves back.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

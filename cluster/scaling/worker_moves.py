@@ -5,8 +5,6 @@ exits, and Ray restarts it on the next node in turn, until that is on another ma
 node that the autoscaler may release (``lasting_nodes``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -4,8 +4,6 @@
 2. The question queues like any call. An actor that gives no answer within `ANSWER_S_MAX` is not waited for.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any, Final

@@ -4,8 +4,6 @@ A child process that asks Linux to kill it with its parent is killed as soon as 
 `PR_SET_PDEATHSIG`). Ray's processes ask for that.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import threading

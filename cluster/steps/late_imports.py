@@ -1,7 +1,5 @@
 """Lets trilogue adapt a module as soon as the program imports it, without importing it first."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Sequence
 from importlib import import_module

@@ -19,8 +19,6 @@ submissions pass are wrapped. This module never imports Ray first. Those methods
 Ray lacks one, or calls it in an unknown way, the steps do not own that kind of work, and a warning is logged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect

@@ -8,8 +8,6 @@
 This module is sent by value, because a task's node may lack trilogue. So it imports only the standard library and Ray.
 """
 
-from __future__ import annotations
-
 import signal
 import threading
 import time

@@ -7,8 +7,6 @@
 4. A plain handler cannot be interrupted, so its request is left to end. So is one whose replica cannot say which kind it is.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

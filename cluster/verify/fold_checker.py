@@ -6,8 +6,6 @@
 3. A fold agrees with the first run of each sender that the log has had since the previous fold.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple

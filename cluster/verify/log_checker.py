@@ -21,8 +21,6 @@ The checker keeps all sessions, senders and unexpired keys in memory. It also ke
 delivered that frame.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ under load can be verified. Later frames are scanned only for trims. If a store 
 first frame that it has, and the report notes this. At most one page per store is held in memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import AsyncExitStack

@@ -4,8 +4,6 @@ Damage on one store loses nothing, because `trilogue up` backfills the frames fr
 separately from a lost frame, which no store has. Damage that a store has already recovered from is only a note.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """`trilogue verify` for a backup: check the files of all states against their manifests, and the newest logs like a store's."""
 
-from __future__ import annotations
-
 import time
 from typing import Any, Final
 

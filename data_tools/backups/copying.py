@@ -10,8 +10,6 @@
    A stale piece is still correct: it only holds more than the store does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Collection, Sequence

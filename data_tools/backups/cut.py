@@ -4,8 +4,6 @@ An attempt holds no writer until all of them respond, so a failover does not pau
 that proves too short is doubled for the next attempt.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

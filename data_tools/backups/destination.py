@@ -12,8 +12,6 @@
 6. A run whose pieces do not fit continues without writing, so that its error can say how much space is missing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import secrets

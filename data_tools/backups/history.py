@@ -10,8 +10,6 @@
    None goes from a place that keeps every state.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 from typing import Final

@@ -3,8 +3,6 @@
 The Supervisor stores the time in the `ClusterRecord`. It is told an age, so that only its own clock is involved.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Final

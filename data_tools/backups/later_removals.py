@@ -4,8 +4,6 @@ A later state may continue another history, after an earlier restore, in which t
 identified by their times as well.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from trilogue.actors.protocol.format.compacted_frame import items_of

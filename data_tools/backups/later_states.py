@@ -7,8 +7,6 @@
 5. The token that was changed most often is the present one. A drill has a token of its own, which does not count.
 """
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Iterator, Sequence

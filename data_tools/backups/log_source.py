@@ -5,12 +5,10 @@
 2. A store first removes the bodies that were erased before the cut. If it takes too long, the backup is doubtful.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError, Unavailable
@@ -29,7 +27,6 @@ FULL_ERASE_WAIT_S: Final = 5.0
 POLL_S: Final = 0.2
 ERASE_PAUSE_S: Final = 0.02
 """A busy store erases mostly within the requests, which take 50 ms each. A longer pause would leave that work undone."""
-Result = TypeVar("Result")
 
 
 class LogDivided(Exception):
@@ -103,7 +100,7 @@ class LogSource:
                 end, _ = one
                 yield one
 
-    async def _with_store(self, use: Callable[[Connection], Awaitable[Result]]) -> Result:
+    async def _with_store[Result](self, use: Callable[[Connection], Awaitable[Result]]) -> Result:
         clock = asyncio.get_running_loop().time
         deadline = None
         while True:

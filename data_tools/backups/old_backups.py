@@ -1,7 +1,5 @@
 """The backups of releases up to 0.3.0, which have no manifest. Each is a plain data directory with one store."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -6,8 +6,6 @@
    spends a small share of the backup's size on that, beginning with the merges that remove a file most cheaply.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """A backup's place in an object store, accessed through the same file systems as an export."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

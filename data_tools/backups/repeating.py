@@ -8,8 +8,6 @@
    has forgotten itself since may have unfinished work in the restored state.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """`trilogue restore`: check a backup, and build a data directory from it. The backup is only read."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Sequence

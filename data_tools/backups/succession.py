@@ -10,8 +10,6 @@ A restored system is a new *copy*, which its restore id identifies. It may be th
 5. A copy that was set back to an earlier state, in the same home, does the same if the place keeps states.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from typing import Final, NamedTuple

@@ -7,8 +7,6 @@
    that may be inconsistent displaces no other.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 That run has saved a mark for each partition before it read anything. The stores name the sessions in the later frames.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import InvalidRange, ProtocolError, VersionMismatch

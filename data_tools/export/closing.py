@@ -1,7 +1,5 @@
 """Reads and changes where a system stands in a move (``move_states``). Each function can raise `Unavailable`."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from functools import partial

@@ -4,8 +4,6 @@ An export has the columns of `Client.table`, and then `text`: the body as a stri
 body. All files of an export have the same columns, because readers take the schema from any one of them.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import pyarrow as pa

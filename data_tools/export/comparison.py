@@ -16,8 +16,6 @@ Every message of every file in the manifest is compared with the stores, column 
 7. The files with states and with descriptions of sessions must be intact. Their contents are not compared.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
@@ -199,7 +197,7 @@ class _Comparison:
     def _new_stores(self) -> PartitionStores:
         return self._tables.stores_of(self._checks.layout.logs[self._partition])
 
-    def _own(self, file: DataFile, rows: Rows) -> Rows:
+    def _own[Rows: (pa.Table, pa.RecordBatch)](self, file: DataFile, rows: Rows) -> Rows:
         """Return those of a file's rows or seq ranges that belong to the current partition (rule 5)."""
         return rows_in(rows, self._partition, self._manifest.partitions) if file.partitions else rows
 

@@ -15,8 +15,6 @@
 This module does not import Ray; ``datasource`` does.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence

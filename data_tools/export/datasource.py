@@ -3,8 +3,6 @@
 Importing this module takes a second.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from inspect import signature

@@ -8,8 +8,6 @@
 4. A missing file is skipped, because users may delete data files after loading them elsewhere.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import pyarrow as pa
@@ -23,7 +21,7 @@ from trilogue.data_tools.export.columns import file_rows, parquet_writer
 from trilogue.data_tools.export.manifest import DataFile, per_row, rows_of
 from trilogue.data_tools.export.target import ExportTarget
 
-Bodies = dict[str, dict[int, bytes | None]]
+type Bodies = dict[str, dict[int, bytes | None]]
 """Maps each session name to {seq: current body, or None if erased}."""
 
 

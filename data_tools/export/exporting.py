@@ -26,8 +26,6 @@
     seq ranges are not even read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

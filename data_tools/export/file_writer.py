@@ -1,7 +1,5 @@
 """Writes one data file of an export, in row groups of bounded size."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Any

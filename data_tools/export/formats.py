@@ -6,8 +6,6 @@ Formats 4 and 5 only add files to format 3. Releases up to 0.8.0 could skip the 
 ``actors.migrations.export`` handles the earlier formats, and is imported only when one of them is found.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, replace
 from typing import Any, Final, NamedTuple

@@ -6,13 +6,11 @@
 4. The grants are in notes (``manifest``, rule 4), as compressed msgpack arrays of `GrantsOfMember`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from itertools import islice
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgpack
 import pyarrow as pa
@@ -28,8 +26,6 @@ from trilogue.data_tools.export.target import ExportTarget
 REQUESTS_AT_ONCE: Final = 64
 FILE_GRANTS: Final = 50_000
 """A file ends with the member that reaches this number."""
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 
 class GrantsOfMember(NamedTuple):
@@ -44,7 +40,7 @@ class GrantsOfMember(NamedTuple):
 _SHAPE: Final = TypeAdapter(list[GrantsOfMember])
 
 
-async def concurrently(work: Callable[[Item], Awaitable[Result]], items: Iterable[Item]) -> list[Result]:
+async def concurrently[Item, Result](work: Callable[[Item], Awaitable[Result]], items: Iterable[Item]) -> list[Result]:
     """Return the results of `work` in order. After an error, no call is left running."""
     results: list[Result] = []
     waiting = iter(items)

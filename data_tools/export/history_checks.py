@@ -7,8 +7,6 @@
 3. If a data file for that comparison is gone, the frame at which the file was written is judged like a cursor without a mark.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from itertools import islice

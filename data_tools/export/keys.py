@@ -4,8 +4,6 @@ no session has changed.
 The files are notes (``manifest``) with a compressed array of `ExportedKey`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 from collections.abc import Callable

@@ -4,8 +4,6 @@ The row's body is the stored array with one more item: the value, which is the m
 its row's fate in edits and deletions, and an import can restore the stored body exactly.
 """
 
-from __future__ import annotations
-
 import io
 from collections.abc import AsyncIterator
 from contextlib import suppress

@@ -3,8 +3,6 @@
 An internal session that ``stored_kinds`` does not describe is counted as "other", so a later release's kinds are reported too.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Final

@@ -14,15 +14,13 @@
    of them has its ancestor's mark, and applies the edits and deletions of its own sessions.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, astuple, dataclass, field, replace
 from itertools import groupby
 from operator import itemgetter
-from typing import Any, Final, Literal, NamedTuple, TypeVar
+from typing import Any, Final, Literal, NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -47,7 +45,6 @@ _NAMES: Final = re.compile(
 )
 RANGES: Final = pa.schema([("session", pa.string()), ("first_seq", pa.int64()), ("last_seq", pa.int64())])
 _DELETED: Final = b"deleted"
-Rows = TypeVar("Rows", pa.Table, pa.RecordBatch)
 
 
 @dataclass(frozen=True, slots=True)
@@ -415,7 +412,7 @@ def per_row(rows: pa.Table, seqs: Mapping[str, int]) -> pa.ChunkedArray:
     return pc.fill_null(pc.take(pa.array([*seqs.values()], pa.int64()), at), 0)
 
 
-def rows_in(rows: Rows, partition: int, partitions: int) -> Rows:
+def rows_in[Rows: (pa.Table, pa.RecordBatch)](rows: Rows, partition: int, partitions: int) -> Rows:
     """Return the rows whose sessions are in the partition."""
     sessions = rows["session"].cast(pa.string())
     names = [name for name in pc.unique(sessions).to_pylist() if name and partition_of(name, partitions) == partition]

@@ -13,8 +13,6 @@ The task's input names either seq ranges, or the frames that follow a cursor.
    during the read, the task continues after its last message.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from bisect import bisect_right
@@ -23,7 +21,7 @@ from contextlib import aclosing, suppress
 from itertools import accumulate
 from operator import attrgetter, itemgetter
 from queue import SimpleQueue
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import pyarrow as pa
 
@@ -76,10 +74,9 @@ class SpanPart(NamedTuple):
     tls: str = ""
 
 
-AnyPart = Part | SpanPart
-Entry = tuple[int, int, Run | RemovedMessages]
+type AnyPart = Part | SpanPart
+type Entry = tuple[int, int, Run | RemovedMessages]
 """An entry of a `PatternPage`."""
-Item = TypeVar("Item")
 
 
 def read(part: AnyPart, columns: list[str], *, is_retry: bool, limits: Limits = DEFAULT_LIMITS) -> Iterator[pa.Table]:
@@ -129,7 +126,7 @@ async def _ranges(client: Client, part: Part, is_retry: bool) -> AsyncIterator[l
             return
 
 
-async def _merged(sources: list[AsyncGenerator[list[Item]]], key: Callable[[Item], Any]) -> AsyncIterator[list[Item]]:
+async def _merged[Item](sources: list[AsyncGenerator[list[Item]]], key: Callable[[Item], Any]) -> AsyncIterator[list[Item]]:
     """Merge sorted pages into sorted, non-empty pages. No two sources may have the same key."""
     unread: dict[AsyncGenerator[list[Item]], list[Item]] = {source: [] for source in sources}
     try:

@@ -5,8 +5,6 @@
 3. One partition's seq ranges are listed before any is read, so that the progress is known. They are held as an Arrow table.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Final, NamedTuple

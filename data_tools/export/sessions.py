@@ -8,8 +8,6 @@
 4. If the changed sessions are known (``changes``), only they are read again. The files stay if their content would.
 """
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 from collections.abc import AsyncIterator, Callable, Iterable
@@ -76,7 +74,7 @@ class WrittenSessions(NamedTuple):
     is_unchanged: bool = False  # No session has changed since the earlier survey.
 
 
-Described = ExportedSession | ExportedEdit
+type Described = ExportedSession | ExportedEdit
 
 _SHAPE: Final = TypeAdapter(SessionPage)
 

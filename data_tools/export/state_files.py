@@ -5,12 +5,10 @@
 3. Nothing in them depends on the number of partitions. Later versions may append fields.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Iterable, Iterator
 from hashlib import blake2b
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgpack
 import pyarrow as pa
@@ -64,9 +62,6 @@ class StateRecord(NamedTuple):
     values: list[tuple[bytes, list[tuple[int, int, str, int]]]] = []  # noqa: RUF012  # Each with its `ValueNote`s.
 
 
-Item = TypeVar("Item", StateEntry, StateRecord)
-
-
 def digest_of(data: bytes) -> bytes:
     """Return the digest by which an import recognizes what it has placed before."""
     return blake2b(data, digest_size=DIGEST_BYTES).digest()
@@ -110,7 +105,9 @@ def read_part(target: ExportTarget, path: str) -> bytes:
         raise pa.ArrowInvalid(f"{path} is damaged") from None
 
 
-def read_stream(target: ExportTarget, paths: Iterable[str], kind: type[Item]) -> Iterator[list[Item]]:
+def read_stream[Item: (StateEntry, StateRecord)](
+    target: ExportTarget, paths: Iterable[str], kind: type[Item]
+) -> Iterator[list[Item]]:
     """Yield the items that end in each file. Raises the errors of `read_part`."""
     shape: TypeAdapter[Any] = TypeAdapter(kind)
     unpacker = msgpack.Unpacker(max_buffer_size=0, strict_map_key=False)

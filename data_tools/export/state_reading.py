@@ -6,8 +6,6 @@
 3. A send's seq is found as a worker finds it: by repeating the send, which stores nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence

@@ -7,8 +7,6 @@
 4. A run begins by removing the earlier states, so that none outlives a `forget`, or stands beside newer messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
@@ -16,7 +14,7 @@ from contextlib import aclosing
 from functools import partial
 from itertools import count, groupby
 from operator import itemgetter
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgpack
 
@@ -53,7 +51,6 @@ READ_ATTEMPTS_MAX: Final = 8
 """How often a state is read again because a worker has rewritten its log meanwhile."""
 SESSIONS_NAMED_MAX: Final = 5
 _VALUES_OF_ACTOR_CHARACTERS: Final = len(values_of(""))
-T = TypeVar("T")
 
 
 class _ReadState(NamedTuple):
@@ -69,7 +66,7 @@ class _ReadState(NamedTuple):
     is_empty: bool = False  # `forget` leaves such a commit in every group, even in one that does not handle the session.
 
 
-def pages_of(items: Sequence[T]) -> Iterator[Sequence[T]]:
+def pages_of[T](items: Sequence[T]) -> Iterator[Sequence[T]]:
     """Cut states, or their names, into the portions that are read or written together."""
     return (items[at : at + PAGE_STATES] for at in range(0, len(items), PAGE_STATES))
 

@@ -1,7 +1,5 @@
 """The last step of an export's run: it reads the grants and keys, describes the sessions, and counts what is left behind."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Final, NamedTuple

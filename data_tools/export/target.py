@@ -4,8 +4,6 @@
 2. An export locks the directory while it writes, if the file system has locks. The lock is released when the process exits.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 from base64 import b64decode, b64encode

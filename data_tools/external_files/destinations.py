@@ -6,8 +6,6 @@
 4. A directory whose parent is missing is created with a warning, because that too suggests a disk that is not mounted.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

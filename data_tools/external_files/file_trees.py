@@ -10,8 +10,6 @@ Exports and backups write through this module. A file gets its final name only w
    (``object_stores``).
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os
@@ -21,7 +19,7 @@ import tempfile
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import count
-from typing import IO, Any, Final, Self, TypeVar
+from typing import IO, Any, Final, Self
 
 import pyarrow as pa
 from pyarrow import fs
@@ -37,8 +35,7 @@ from trilogue.data_tools.external_files.urls import has_unescaped_secret, shown_
 UNFINISHED: Final = "_writing-"
 """The name prefix of a file that is still being written."""
 BLOCK_BYTES: Final = 16 << 20
-Result = TypeVar("Result")
-Verify = Callable[[Any], None]
+type Verify = Callable[[Any], None]
 
 
 class FileTree:
@@ -76,7 +73,7 @@ class FileTree:
             raise UsageError(f"{name} names neither a directory nor a bucket: give --to DIR")
         return cls(system, root, where)
 
-    def request(self, action: Callable[[], Result]) -> Result:
+    def request[Result](self, action: Callable[[], Result]) -> Result:
         """Call `action`, which uses `system` and must be repeatable. In an object store, wait out an outage."""
         return action() if self.is_local else self._requests.make(action)
 

@@ -7,8 +7,6 @@
    nothing behind if it fails.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import contextlib
@@ -19,7 +17,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, wait
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from pyarrow import fs
 
@@ -39,7 +37,6 @@ _NO_RESPONSE: Final = re.compile(r"AWS Error NETWORK_CONNECTION|curlCode: \d+")
 _BUSY: Final = re.compile(
     r"AWS Error (SLOW_DOWN|THROTTLING|SERVICE_UNAVAILABLE|INTERNAL_FAILURE|REQUEST_TIMEOUT|\w+ \(HTTP status (408|429|5\d\d)\))"
 )
-Result = TypeVar("Result")
 
 
 def file_system_at(url: str) -> tuple[Any, str]:
@@ -61,7 +58,7 @@ class ObjectStoreRequests:
         self._has_responded = False
         self._has_given_up = False  # A clean-up after that must not wait once more.
 
-    def make(self, request: Callable[[], Result]) -> Result:
+    def make[Result](self, request: Callable[[], Result]) -> Result:
         """Return the result of `request`, which must be repeatable. Raises its error, or `CancelledError` after a signal."""
         began_s = time.monotonic()
         pause_s = PAUSE_S_MIN
@@ -87,7 +84,7 @@ class ObjectStoreRequests:
                     self._say("works again")
                 return result
 
-    def _attempt(self, request: Callable[[], Result]) -> Result:
+    def _attempt[Result](self, request: Callable[[], Result]) -> Result:
         outcome: Future[Result] = Future()
 
         def run() -> None:

@@ -1,7 +1,5 @@
 """Hides the secrets that the URL of an object store may contain: its user part, and the values in its query."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 from urllib.parse import unquote

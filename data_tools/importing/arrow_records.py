@@ -1,7 +1,5 @@
 """Reads the typed formats that pyarrow knows: Parquet, Arrow IPC (Feather) and ORC."""
 
-from __future__ import annotations
-
 import errno
 import mmap
 import shutil
@@ -34,7 +32,7 @@ ORC: Final = "ORC"
 _IPC_FILE: Final = b"ARROW1"
 _IPC_STREAM: Final = b"\xff\xff\xff\xff"
 _NANOSECONDS: Final = {"s": 10**9, "ms": 10**6, "us": 1000, "ns": 1}
-_Batch = dict[str, pa.Array]
+type _Batch = dict[str, pa.Array]
 
 
 class _Table(NamedTuple):

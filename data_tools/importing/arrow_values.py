@@ -5,8 +5,6 @@
 3. The result does not depend on pyarrow's version, or on whether pandas is installed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
@@ -28,7 +26,7 @@ _EXACT_ENDS: Final = {pa.float16(): 2**11, pa.float32(): 2**24}
 _EXTENSION_NAME: Final = b"ARROW:extension:name"
 _LISTS: Final = (pa.ListType, pa.LargeListType, pa.FixedSizeListType, pa.ListViewType, pa.LargeListViewType)
 _BYTES: Final = (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
-_Convert = Callable[[Any], Any]
+type _Convert = Callable[[Any], Any]
 
 
 class ValueReader:

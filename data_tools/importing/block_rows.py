@@ -5,8 +5,6 @@ integer may become a float, a decimal gets more places, and a time another zone.
 stored in a form that shows none of it (`_canonical`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Context, Decimal
@@ -23,7 +21,7 @@ from trilogue.data_tools.importing.kept import MEMBER, has_members, kept_body, k
 from trilogue.data_tools.importing.values import FLOAT_EXACT_END, body_of, is_null, name_of
 
 KEEP, OMIT = NULLS = "keep", "omit"
-Kept = tuple[tuple[str, str], ...]
+type Kept = tuple[tuple[str, str], ...]
 """(field, column) for each kept column (``kept``)."""
 _TEXT: Final = "text"
 _EXACT: Final = Context(prec=1000)

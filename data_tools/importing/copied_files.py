@@ -4,8 +4,6 @@ A file never gains content under its name. So the target records digests of name
 separately does not match.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from typing import Final, NamedTuple

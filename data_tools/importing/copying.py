@@ -7,8 +7,6 @@
 3. The rows wait in a temporary SQLite file, so that memory stays bounded.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import Callable, Iterator

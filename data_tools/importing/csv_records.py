@@ -6,8 +6,6 @@
    same rows. Checking this takes several passes, so the rows are first copied to a temporary file.
 """
 
-from __future__ import annotations
-
 import csv
 import os
 import re

@@ -6,8 +6,6 @@
 3. An assumed time is neither hashed nor compared, because it is no part of the input.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The sessions that an export describes (``export.sessions``), in a temporary SQLite file, so that memory stays bounded."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterator
 from typing import Any, Final

@@ -7,8 +7,6 @@ plain     Every character is text. No field contains the delimiter or a line end
 postgres  Quotes are text, a backslash starts an escape, and `\\N` is null. MySQL writes this too.
 """
 
-from __future__ import annotations
-
 import csv
 import re
 from collections.abc import Iterable, Iterator, Sequence
@@ -20,7 +18,7 @@ CSV, PANDAS, SPARK, PLAIN, POSTGRES = DIALECTS = "csv", "pandas", "spark", "plai
 _NULL: Final = "\ud800"  # No decoded text has this.
 _ESCAPES: Final = dict(zip("bfnrtv0N\\\n", f"\b\f\n\r\t\v\0{_NULL}\\\n", strict=True))
 
-Cells = tuple[Sequence[str | None], list[str]]
+type Cells = tuple[Sequence[str | None], list[str]]
 """The fields of one row, and the lines that it takes."""
 
 

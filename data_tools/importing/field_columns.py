@@ -1,7 +1,5 @@
 """The fields of a block's records as columns, so that a rule is applied to a whole column, or once to each distinct value."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress

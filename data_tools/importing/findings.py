@@ -1,7 +1,5 @@
 """What an import tells its user about the input: bad rows, warnings and notes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final
 

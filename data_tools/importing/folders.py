@@ -1,7 +1,5 @@
 """Lists the data files of a folder, as Spark, Hive, Ray Data, DuckDB and pyarrow write it."""
 
-from __future__ import annotations
-
 import os
 import re
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Gives the target of a move the grants of an export (``export.grants``). It has no others, since it has been closed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Tells the user what workers will do with imported calls and imported messages of handlers (``workers.rules.imports``)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import lru_cache, partial

@@ -1,7 +1,5 @@
 """Reads a message's headers from the shapes that other programs give them."""
 
-from __future__ import annotations
-
 import ast
 import json
 import re

@@ -1,7 +1,5 @@
 """`import_messages`: runs the steps of an import in order, and reports its progress and result."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sqlite3

@@ -6,8 +6,6 @@
 3. A wrapper may have any size. Its arrays then wait in temporary files, because the session's name may follow them.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import tempfile

@@ -3,8 +3,6 @@
 The streaming parsers of other libraries cannot return a value's source text, which an import stores and hashes.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Writes the values of typed inputs as JSON."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import dataclass

@@ -4,8 +4,6 @@
 2. A row that lacks the column gets neither the header nor the member. A null is no header, but is a member.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 

@@ -6,8 +6,6 @@
 3. If the session is deleted between two placements, it also stops, and the placement that followed is deleted too.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from itertools import chain

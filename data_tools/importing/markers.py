@@ -3,8 +3,6 @@
 Each placement has a marker, which for rows is derived from fingerprints (``staging``). Markers must never change.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 from trilogue.actors.protocol.ids import RELAYED, sender_id_of

@@ -1,7 +1,5 @@
 """Shows the progress of an import's current step, as lines of text or as a bar."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

@@ -9,8 +9,6 @@
 4. A round passes over the files that an earlier one has copied whole (``copied_files``), unless it excludes sessions.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable

@@ -5,8 +5,6 @@
    from which workers see that a call has run. It may also lack the first messages of a session.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from trilogue.data_tools.export.manifest import ExportManifest

@@ -8,8 +8,6 @@ stored message matches a row if it has either text. The former one differs from 
 3. NaN and the infinities are written as Python writes them.
 """
 
-from __future__ import annotations
-
 from datetime import time
 from decimal import Decimal
 from typing import Any

@@ -3,8 +3,6 @@
 Rows are sorted by their seqs, or else by the field `order` if the user names it, and otherwise keep the input's order.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple

@@ -12,8 +12,6 @@
 5. The rows that the export's system has trimmed are skipped, unless the user revives their session or has begun it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from fnmatch import fnmatchcase

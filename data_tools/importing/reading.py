@@ -1,7 +1,5 @@
 """What the readers of all formats share."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -34,8 +32,8 @@ class RecordBlock(NamedTuple):
     problems: Sequence[tuple[int, object]] = ()
 
 
-Blocks = Iterator[RecordBlock]
-Entries = Iterator[tuple[int, Any, int]]
+type Blocks = Iterator[RecordBlock]
+type Entries = Iterator[tuple[int, Any, int]]
 """Yields (line or row number, record, its size in characters). A `ValueError` takes the place of a bad record."""
 
 

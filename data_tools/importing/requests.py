@@ -1,11 +1,9 @@
 """The requests of an import. Each is safe to repeat, and is repeated for as long as a failover can take."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed
@@ -21,7 +19,6 @@ from trilogue.client.direct.mutation_requests import forgetter_id
 OUTAGE_S_MAX: Final = 120.0
 PAGE_MESSAGES_MAX: Final = 500
 """Many sessions are compared at once, and all their pages must arrive within a request's timeout."""
-T = TypeVar("T")
 
 
 class Requests:
@@ -114,7 +111,7 @@ class Requests:
         await patiently(partial(self._parts.mutations.once, Mutation(session, DELETE, if_head=if_head), IMPORT_SENDER))
 
 
-async def patiently(once: Callable[[], Awaitable[T]]) -> T:
+async def patiently[T](once: Callable[[], Awaitable[T]]) -> T:
     """Repeat a request for as long as a failover can take."""
     return await retry_until(asyncio.get_running_loop().time() + OUTAGE_S_MAX, once)
 

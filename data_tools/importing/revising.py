@@ -7,8 +7,6 @@
 4. If a row is older than its edit, the edit waits for the next round.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from trilogue.actors.protocol.errors import Unavailable

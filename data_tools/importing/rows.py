@@ -1,7 +1,5 @@
 """Converts the records (``columns``) of any input format into validated rows, a column at a time."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container, Mapping, Sequence
 from decimal import Decimal

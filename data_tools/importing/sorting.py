@@ -4,8 +4,6 @@ The rows wait in a temporary SQLite file as *parts*. A part is a packed list wit
 at one time. Only a large session whose parts overlap is sorted row by row, which takes several times as long.
 """
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from collections import defaultdict
@@ -23,7 +21,7 @@ ROW_BYTES: Final = 400
 """What a row takes in memory besides its body and headers."""
 # A sorted row begins with these fields, and continues with the other ones of `Row`. Without a seq, it has 0.
 SEQ, ORDER, INDEX, FILE, NUMBER, SENT_AT_US, IS_AT_CLOCK_CHANGE, SENDER = range(8)
-SortedRows = Iterator[Sequence[Sequence[Any]]]
+type SortedRows = Iterator[Sequence[Sequence[Any]]]
 """Yields the rows of a session in portions."""
 _TABLES: Final = """
     CREATE TABLE parts (session TEXT, size_bytes, data);

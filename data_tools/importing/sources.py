@@ -1,7 +1,5 @@
 """Opens the input of an import, recognizes its format by its content, and yields its records. The input is never changed."""
 
-from __future__ import annotations
-
 import bz2
 import codecs
 import gzip

@@ -10,8 +10,6 @@ after a crash. Rules:
 4. A session's messages are stored as *pages*, which are packed lists of a bounded size.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence

@@ -6,8 +6,6 @@
 4. Large values precede the archive, because a review looks for their outcomes from the time of their notes on.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any

@@ -7,15 +7,13 @@
 5. A missing group is created, so that its workers find the alarms, whenever they start and whatever their `begin`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from trilogue.actors.protocol.errors import InvalidImport, Unavailable
 from trilogue.actors.protocol.format.handler_sessions import values_of
@@ -51,8 +49,7 @@ from trilogue.data_tools.importing.state_writing import RecordWriter, append
 from trilogue.durable.bookkeeping.checkpoints import ALWAYS_LISTED, Checkpoint
 from trilogue.durable.bookkeeping.parked_list import commits_of, noted_as_parked
 
-T = TypeVar("T")
-PageWork = Callable[[PartitionAccess, GroupSessionNames, Sequence[StateEntry]], Awaitable[None]]
+type PageWork = Callable[[PartitionAccess, GroupSessionNames, Sequence[StateEntry]], Awaitable[None]]
 
 _INCOMPLETE: Final = "the export lacks messages that it has handled"
 
@@ -136,7 +133,7 @@ class StateImport:
 
     # ------------------------------------------------------------------ checking
 
-    def _reading(self, read: Callable[[], T]) -> T:
+    def _reading[T](self, read: Callable[[], T]) -> T:
         try:
             return read()
         except DAMAGED as error:
@@ -265,7 +262,7 @@ class StateImport:
         if left:
             await with_all_partitions(self._parts, group, in_partitions)
 
-    async def _in_all_partitions(
+    async def _in_all_partitions[T](
         self, group: str, work: Callable[[PartitionAccess, GroupSessionNames], Awaitable[T]]
     ) -> list[T]:
         async def in_partitions(partitions: list[Partition]) -> list[T]:

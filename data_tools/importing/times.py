@@ -1,7 +1,5 @@
 """Reads the send times of an input. A time that has several meanings is refused, unless an option decides it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

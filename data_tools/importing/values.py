@@ -1,7 +1,5 @@
 """Reads names, seqs and bodies from the types that other programs give them. Errors are `ValueError`s that name the fix."""
 
-from __future__ import annotations
-
 import ast
 import binascii
 import re

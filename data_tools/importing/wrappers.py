@@ -1,7 +1,5 @@
 """Decides whether a JSON object is a message, or a *wrapper* around an array of messages, as in `{"messages": […]}`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 

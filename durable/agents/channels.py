@@ -10,8 +10,6 @@ A checkpoint can instead *share* a value, which means that it refers to its pare
    that keeps only the last messages, nothing is shared.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import secrets

@@ -11,8 +11,6 @@
    An interrupt changes no state, so this race does not count as a conflict.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Mapping, Sequence
 from functools import partial

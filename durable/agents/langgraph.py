@@ -5,8 +5,6 @@ into the run's config. The `View` holds the run's id and the last message number
 config on to all writes of the graph run, and to its subgraphs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
@@ -55,9 +53,9 @@ except ModuleNotFoundError as error:
 VIEW = "__trilogue_view"  # LangGraph excludes keys that start with two underscores from metadata.
 CACHED_THREADS_MAX = 4096
 
-Work = Callable[[Client], Coroutine[Any, Any, Result]]
-Records = AsyncIterator[ThreadRecord]
-Histories = Mapping[str, DeltaChannelHistory]
+type Work = Callable[[Client], Coroutine[Any, Any, Result]]
+type Records = AsyncIterator[ThreadRecord]
+type Histories = Mapping[str, DeltaChannelHistory]
 
 
 class TrilogueSaver(BaseCheckpointSaver[int]):
@@ -172,7 +170,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         """Return the next channel version. It is text if `current` is text, as in a thread that came from another saver."""
         return next_text_version(current) if isinstance(current, str) else super().get_next_version(current, channel)
 
-    async def _after_queued_writes(self, work: Work[Result]) -> Result:
+    async def _after_queued_writes[Result](self, work: Work[Result]) -> Result:
         await let_queued_writes_start()
         return await run_on(self._client, work)
 
@@ -198,7 +196,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
 
             yield work
 
-    def _wait(self, work: Work[Result]) -> Result:
+    def _wait[Result](self, work: Work[Result]) -> Result:
         if isinstance(self._client, SyncClient):
             return with_client(self._client, work)
         if self._loop is None or not self._loop.is_running() or self._loop_thread == threading.get_ident():
@@ -213,7 +211,7 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
         self._loop_thread = threading.get_ident()
         return self._threads(client, f"{self._prefix}{thread_id}")
 
-    async def _read(self, thread: Thread, take: Callable[[Records], Awaitable[Result]]) -> tuple[Result, int]:
+    async def _read[Result](self, thread: Thread, take: Callable[[Records], Awaitable[Result]]) -> tuple[Result, int]:
         """Call `Thread.read` after the writes that this process has queued are stored."""
         return await pending_writes(thread.session).read_after(partial(thread.read, take), lambda: str(uuid6()))
 

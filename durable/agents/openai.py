@@ -8,8 +8,6 @@ is not atomic and ignores concurrent writes. `TrilogueSession` has the methods, 
 record that replaces all earlier ones.
 """
 
-from __future__ import annotations
-
 import json
 from collections import deque
 from collections.abc import AsyncIterator, Callable

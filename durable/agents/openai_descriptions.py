@@ -1,7 +1,5 @@
 """Describes a run of the OpenAI Agents SDK in texts that are equal in all attempts, so that ``run_ids`` can recognize it."""
 
-from __future__ import annotations
-
 import dataclasses
 from decimal import Decimal
 from enum import Enum

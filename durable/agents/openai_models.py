@@ -7,8 +7,6 @@ A response is recorded as JSON data, so that it can be loaded by other versions 
 The record may also have `failures`, the usage of the SDK's failed tries before it, and a run's first has the run's `setup`.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import Any, Final

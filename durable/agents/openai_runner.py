@@ -4,8 +4,6 @@ The SDK's own loop runs, on copies of the agents whose models, tools and guardra
 the SDK's default runner, so that is replaced with one that does the same for them, and passes all other runs on unchanged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import dataclasses

@@ -10,8 +10,6 @@ The SDK's events show neither the client nor how a Chat Completions stream has e
 wrapped. That also reaches models within other models, and changes nothing outside of `StreamedCall`.
 """
 
-from __future__ import annotations
-
 import copy
 import inspect
 import logging

@@ -6,14 +6,12 @@
 3. A `UsageError` is a mistake in the program, so it ends the run, and the model never sees it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import dataclasses
 from collections.abc import Callable
 from functools import partial, wraps
-from typing import Any, TypeVar
+from typing import Any
 
 from agents import ApplyPatchTool, ComputerTool, CustomTool, FunctionTool, LocalShellTool, ShellTool, Tool
 from agents.tool import _FailureHandlingFunctionToolInvoker, resolve_function_tool_failure_error_function
@@ -24,8 +22,6 @@ from trilogue.durable.agents.runs import Mistake, RunPart, current_part, result_
 from trilogue.durable.replay.attempt import Superseded
 from trilogue.durable.replay.once import is_storable
 from trilogue.durable.replay.step_errors import describe, restore
-
-Guardrail = TypeVar("Guardrail")
 
 
 def durable_tool(tool: Tool) -> Tool:
@@ -114,7 +110,7 @@ def _storable(value: object) -> object:
     return value if is_storable(value) else str(value)
 
 
-def durable_guardrails(guardrails: list[Guardrail] | None, kind: str) -> list[Guardrail]:
+def durable_guardrails[Guardrail](guardrails: list[Guardrail] | None, kind: str) -> list[Guardrail]:
     """Return copies of an agent's, a run's or a tool's guardrails."""
     return [_durable_guardrail(one, kind) for one in guardrails or ()]
 

@@ -5,18 +5,13 @@ If a new graph run read the thread before those writes were stored, it would mis
 writes. All savers of the process share this module's state, because programs often create one saver per request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from time import monotonic
-from typing import TypeVar
 from weakref import WeakValueDictionary
-
-Result = TypeVar("Result")
 
 POLL_S = 0.02  # Long enough to bridge the gap between the end of one queued write and the start of the next.
 STALL_S_MAX = 5.0  # Stop waiting if writes stall this long: the reader may be blocking the event loop that runs them.
@@ -51,7 +46,7 @@ class PendingWrites:
             if token in self._in_flight:
                 finish()
 
-    async def read_after(self, read: Callable[[], Awaitable[Result]], id_of_now: Callable[[], str]) -> Result:
+    async def read_after[Result](self, read: Callable[[], Awaitable[Result]], id_of_now: Callable[[], str]) -> Result:
         """Repeat `read` until no write overlaps it, and return its last result.
 
         This does not wait for a graph run that is still making new checkpoints. Checkpoint ids increase with time, so such a

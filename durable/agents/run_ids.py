@@ -6,8 +6,6 @@ instructions, its context and its *setup*, such as its model and its tools, may 
 A run takes an id only at its first step or guardrail. So a run that raises before that leaves the other runs' records alone.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A durable agent run, as its model, its tools and its guardrails see it. This module does not import the SDK."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections import Counter
@@ -11,7 +9,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import wraps
-from typing import Any, Concatenate, Final, NamedTuple, ParamSpec, TypeVar
+from typing import Any, Concatenate, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from trilogue.actors.protocol.errors import UsageError
@@ -22,9 +20,6 @@ from trilogue.durable.handlers.context import Context
 from trilogue.durable.replay.once import OwnWork, Steps, in_step, perform
 from trilogue.durable.retries import RetryPolicy
 from trilogue.values.type_hints.annotations import signature_of, written_hints
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _TAKES_CONTEXT: Final = "_trilogue_takes_context"
 _ids: Final = WeakKeyDictionary[Steps, RunIds]()
@@ -159,7 +154,7 @@ class _PartContext(Context):
         return self._part.run.id.step_name(f"{name} in {self._part.label}")
 
 
-def with_context(function: Callable[Concatenate[Context, P], Awaitable[T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+def with_context[**P, T](function: Callable[Concatenate[Context, P], Awaitable[T]]) -> Callable[P, Coroutine[Any, Any, T]]:
     """Let an async tool or guardrail take a `Context` as its first parameter. Put this below ``@function_tool``.
 
     Under `run_agent`, the function is then not a step, but the method's own code: it can await actors, `ctx.sleep` and

@@ -6,14 +6,12 @@
 4. A replay need not reach the reads and the replacing appends, because the SDK skips a compaction after a recorded response.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from itertools import count, takewhile
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from trilogue.client import Client, SyncClient
@@ -24,8 +22,7 @@ from trilogue.durable.handlers.context import Context
 from trilogue.durable.replay.loop_hooks import running_context
 from trilogue.durable.replay.once import Steps
 
-T = TypeVar("T")
-Take = Callable[[AsyncIterator[ThreadRecord]], Awaitable[T]]
+type Take[T] = Callable[[AsyncIterator[ThreadRecord]], Awaitable[T]]
 
 
 @dataclass
@@ -48,7 +45,7 @@ class SteppedThread:
         self._session = session
         self._thread = lru_cache(1)(partial(Thread, session=session))
 
-    async def read(self, take: Take[T], writer: str) -> tuple[T, View]:
+    async def read[T](self, take: Take[T], writer: str) -> tuple[T, View]:
         """Return the result of `take`, and the writer's view. In a replay, the view has the recorded writer."""
         if (ctx := running_context()) is None:
             result, end = await self._read_at(None, take)
@@ -87,7 +84,7 @@ class SteppedThread:
         steps: Steps = ctx._call.steps()
         return steps.has_begun(self._name("replace", self._progress_in(ctx).counts["replace"] + 1))
 
-    async def _read_at(self, seq: int | None, take: Take[T]) -> tuple[T, ThreadHead]:
+    async def _read_at[T](self, seq: int | None, take: Take[T]) -> tuple[T, ThreadHead]:
         return await run_on(self._client, lambda client: self._thread(client).read_at(seq, take))
 
     async def _append(self, value: object, view: View, replaces: bool, key: AppendKey | None) -> int:

@@ -12,20 +12,16 @@ Records can have any size. They are written with `Client.write`, and read newest
 5. A record's id begins with its `AppendKey`, if it has one. The rest is random, because an attempt may leave some of its parts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgpack
 
 from trilogue.client import Client, ConflictingRetry, HistoryTrimmed, NewerFormat, NumberTooHigh, SyncClient, Unavailable
 from trilogue.client.sync import with_client_async
-
-Result = TypeVar("Result")
 
 FORMAT = 2  # The newest format that this code reads. ``checkpoint_entries`` describes the difference from format 1.
 SENDER = "trilogue-agents"
@@ -109,7 +105,7 @@ class Thread:
         self._end: ThreadHead | None = None
         self._write_lock = asyncio.Lock()
 
-    async def read(self, take: Callable[[AsyncIterator[ThreadRecord]], Awaitable[Result]]) -> tuple[Result, int]:
+    async def read[Result](self, take: Callable[[AsyncIterator[ThreadRecord]], Awaitable[Result]]) -> tuple[Result, int]:
         """Pass the records to `take`, newest first.
 
         Return the result of `take`, and the thread's last message number, from which the caller can build a `View`.
@@ -117,7 +113,7 @@ class Thread:
         result, end = await self.read_at(None, take)
         return result, end.n
 
-    async def read_at(
+    async def read_at[Result](
         self, seq: int | None, take: Callable[[AsyncIterator[ThreadRecord]], Awaitable[Result]]
     ) -> tuple[Result, ThreadHead]:
         """Like `read`, but begin at `seq`, unless that is None or trimmed."""
@@ -268,7 +264,7 @@ def new_id() -> str:
     return secrets.token_hex(8)
 
 
-async def run_on(client: Client | SyncClient, work: Callable[[Client], Coroutine[Any, Any, Result]]) -> Result:
+async def run_on[Result](client: Client | SyncClient, work: Callable[[Client], Coroutine[Any, Any, Result]]) -> Result:
     """Run `work` in the client's event loop."""
     if isinstance(client, SyncClient):
         return await with_client_async(client, work)

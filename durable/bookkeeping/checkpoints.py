@@ -9,8 +9,6 @@
    fires that span's alarms when it resumes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 

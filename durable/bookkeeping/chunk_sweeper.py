@@ -6,8 +6,6 @@
    the same reason, the commit must have no signal, cancellation or due timer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from typing import Final

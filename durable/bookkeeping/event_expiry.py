@@ -5,8 +5,6 @@
 3. That it ended so long ago shows in a later record of that age, or in the age of the actor's newest commit.
 """
 
-from __future__ import annotations
-
 from contextlib import aclosing, suppress
 from datetime import timedelta
 

@@ -10,8 +10,6 @@
 6. The outcome that settles a child's chain is kept too, for each earlier seq of that chain (`of_chain`).
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable, Collection
 from contextlib import aclosing
 from typing import Any, Final, NamedTuple
@@ -28,7 +26,7 @@ from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS
 
 CACHED_WORKS_MAX: Final = 10_000
 
-AwaitedCalls = Callable[[FailedWork], set[tuple[str, int | None]]]
+type AwaitedCalls = Callable[[FailedWork], set[tuple[str, int | None]]]
 """Returns the sessions and the seqs of the calls whose outcomes a kept journal lacks. A seq is None if it is not known."""
 
 

@@ -1,7 +1,5 @@
 """The list of a group's parked sessions in one partition. The list only points to sessions; their commits decide."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Collection, Mapping, Sequence
 from contextlib import suppress

@@ -10,8 +10,6 @@
    has found, or that are listed under another sender's name.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import secrets

@@ -1,7 +1,5 @@
 """Trims many internal sessions, such as the commits of a removed group."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import aclosing

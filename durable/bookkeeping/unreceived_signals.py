@@ -6,8 +6,6 @@
 3. A review trims the reports after `KEPT_FOR`, and the oldest beyond `LISTED_MAX` entries of the list.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from datetime import timedelta
 from typing import Final

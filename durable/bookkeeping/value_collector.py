@@ -8,8 +8,6 @@
 4. After a round that frees nothing, the pause grows with the number of values (`IDLE_VALUES_PER_S`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from contextlib import aclosing

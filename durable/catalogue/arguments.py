@@ -11,8 +11,6 @@
    are then marked (``json_marks``), so that such a worker refuses them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Iterable, Iterator, Mapping

@@ -7,8 +7,6 @@ have added them, and is 0 for those of its first start. A retired class has neit
 keys.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import zlib
@@ -33,8 +31,8 @@ It covers the rules that JSON Schema cannot express.
 MEMBERS: Final = "x-trilogue-members"
 """A custom JSON Schema keyword that maps the names of an enum's members to their values, unless those are text."""
 
-Schema = dict[str, Any]
-Entries = dict[str, list[Any]]
+type Schema = dict[str, Any]
+type Entries = dict[str, list[Any]]
 
 
 class NotInCatalogue(UsageError):

@@ -4,8 +4,6 @@ Values are processed in *columns*: lists of values of one kind, such as all item
 then do the work for each value, which is many times faster than a recursive function.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re
@@ -13,11 +11,10 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain, islice
 from json.encoder import encode_basestring
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from trilogue.actors.protocol.errors import InvalidArguments
 
-K = TypeVar("K")
 Column = list[Any]
 
 DEPTH_MAX: Final = 48
@@ -115,7 +112,7 @@ def by_kind(values: Column) -> dict[type, Column]:
     return {kinds.pop(): values} if len(kinds) == 1 else grouped(map(type, values), values)
 
 
-def grouped(keys: Iterable[K], values: Column) -> dict[K, Column]:
+def grouped[K](keys: Iterable[K], values: Column) -> dict[K, Column]:
     """Group the values by their keys."""
     groups = defaultdict[K, Column](list)
     for key, value in zip(keys, values, strict=True):
@@ -130,7 +127,7 @@ def texts_by_kind(values: Column, texts_of: Callable[[type, Column], list[str]])
     return texts_by_key([*map(type, values)], values, texts_of)
 
 
-def texts_by_key(keys: Sequence[K], values: Column, texts_of: Callable[[K, Column], list[str]]) -> list[str]:
+def texts_by_key[K](keys: Sequence[K], values: Column, texts_of: Callable[[K, Column], list[str]]) -> list[str]:
     """Encode the values with equal keys together, and return the texts in the order of the values."""
     texts = {key: iter(texts_of(key, group)) for key, group in grouped(keys, values).items()}
     return [*map(next, map(texts.__getitem__, keys))]

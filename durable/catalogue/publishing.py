@@ -10,8 +10,6 @@
    so an outdated copy does not stay.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

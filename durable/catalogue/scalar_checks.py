@@ -1,7 +1,5 @@
 """Has pydantic check a column of scalars (``exact_json``) against a `SCALAR` keyword or a `format`. Pure."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import json

@@ -5,8 +5,6 @@
 3. A schema with a keyword that pydantic does not generate is left to jsonschema, one value at a time (``schema_errors``).
 """
 
-from __future__ import annotations
-
 import json
 import operator
 from collections import defaultdict

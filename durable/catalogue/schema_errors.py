@@ -3,8 +3,6 @@
 jsonschema takes microseconds for each value. So it descends only into the part that `SchemaCheck` has found to be invalid.
 """
 
-from __future__ import annotations
-
 import reprlib
 from collections.abc import Iterator
 from contextvars import ContextVar
@@ -17,7 +15,7 @@ from trilogue.durable.catalogue.entries import SCALAR, Schema
 from trilogue.durable.catalogue.exact_json import Number
 from trilogue.durable.catalogue.schema_check import SchemaCheck, valid_alone
 
-_Errors = Iterator[ValidationError]
+type _Errors = Iterator[ValidationError]
 _STANDARD: Final[dict[str, Any]] = {**Draft202012Validator.VALIDATORS}
 _MESSAGES: Final = {
     "type": "{value} is not of type {rule!r}",

@@ -1,7 +1,5 @@
 """Describes an actor class for the catalogue, with the JSON Schemas that pydantic derives from its type hints."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import json
@@ -25,7 +23,7 @@ _CHECKED_TYPES: Final = frozenset(
     ("decimal", "float", "complex", "date", "time", "datetime", "timedelta", "uuid", "url", "multi-host-url")
 )
 _NOT_RULES: Final = ("metadata", "serialization", "ref", "strict", "cls")
-_Input = tuple[tuple[str, str], JsonSchemaMode, TypeAdapter[Any]]
+type _Input = tuple[tuple[str, str], JsonSchemaMode, TypeAdapter[Any]]
 
 
 class _Generator(JsonSchemas):

@@ -1,13 +1,11 @@
 """Turns a class into a handler of its group, and defines the decorators for its methods."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import re
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from trilogue.actors.protocol.delivery.permits import CONCURRENCY_MAX
 from trilogue.actors.protocol.errors import UsageError
@@ -22,14 +20,13 @@ from trilogue.durable.retries import RetryPolicy
 from trilogue.durable.states import check_state_class
 from trilogue.values.type_hints.annotations import signature_of, written_hints
 
-F = TypeVar("F", bound=Callable[..., Any])
 _READ_ONLY: Final = "__trilogue_read_only__"
 _INTERNAL: Final = "__trilogue_internal__"
 _CALLER_SIGNALS: Final = "__trilogue_caller_signals__"
 _RETRY: Final = "__trilogue_retry__"
 
 
-def read_only(method: F) -> F:
+def read_only[F: Callable[..., Any]](method: F) -> F:
     """Mark an actor's method as read-only. Its calls write nothing to the log, and see the effects of all completed calls.
 
     The calls run on the newest committed state, without waiting for the actor's running call. Changing the state raises
@@ -39,7 +36,7 @@ def read_only(method: F) -> F:
     return method
 
 
-def internal(method: F) -> F:
+def internal[F: Callable[..., Any]](method: F) -> F:
     """Mark an actor's method as internal: only actors, handlers and programs with the system's token may call or schedule it.
 
     A token with rights gets `Forbidden`, and a gateway's member gets 403. The gateway's OpenAPI document omits the method.
@@ -48,7 +45,7 @@ def internal(method: F) -> F:
     return method
 
 
-def caller_may_signal(*names: str) -> Callable[[F], F]:
+def caller_may_signal[F: Callable[..., Any]](*names: str) -> Callable[[F], F]:
     """Let a gateway's member send these signals to its own call of the method: ``@caller_may_signal("answer", "tool:*")``.
 
     The names are shell globs. Any other signal, and any signal to another's call, needs the right to trim the actor's session.
@@ -66,7 +63,7 @@ def caller_may_signal(*names: str) -> Callable[[F], F]:
     return mark
 
 
-def retried(policy: RetryPolicy) -> Callable[[F], F]:
+def retried[F: Callable[..., Any]](policy: RetryPolicy) -> Callable[[F], F]:
     """Give an actor's method its own retry policy, which also applies to awaited calls: ``@retried(RetryPolicy(attempts=5))``.
 
     An awaited call gets the error of its last attempt. The actor's later calls wait during the retries.

@@ -4,8 +4,6 @@ The journal gets a `CallStart` with the call's first request. What may differ in
 runs, because the method may change it. Everything else is added only with that request, so other calls pay nothing for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache

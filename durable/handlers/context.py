@@ -1,7 +1,5 @@
 """`Context`: what a handler or an actor's method can do while it handles one event."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import sys
@@ -10,7 +8,7 @@ from datetime import date, datetime, timedelta
 from functools import partial
 from random import Random
 from types import FunctionType
-from typing import Any, Final, TypeVar, overload
+from typing import Any, Final, overload
 from uuid import UUID
 
 from trilogue.actors.protocol.errors import InvalidRange, UsageError
@@ -48,9 +46,6 @@ from trilogue.durable.replay.step_runs import current_run
 from trilogue.durable.replay.waits import WaitRunner, codec_for
 from trilogue.durable.retries import RetryPolicy
 from trilogue.values.type_hints.annotations import signature_of
-
-A = TypeVar("A")
-T = TypeVar("T")
 
 SEND_OVERHEAD_BYTES: Final = 32
 LATER_S_MAX: Final = 100 * 365 * 86_400
@@ -137,16 +132,16 @@ class Context:
         return self._call.attempt
 
     @overload
-    def resource(self, set_up: Callable[[], AsyncIterator[T]], /) -> T: ...
+    def resource[T](self, set_up: Callable[[], AsyncIterator[T]], /) -> T: ...
 
     @overload
-    def resource(self, set_up: Callable[[], Coroutine[Any, Any, T]], /) -> T: ...
+    def resource[T](self, set_up: Callable[[], Coroutine[Any, Any, T]], /) -> T: ...
 
     @overload
-    def resource(self, set_up: Callable[[], Iterator[T]], /) -> T: ...
+    def resource[T](self, set_up: Callable[[], Iterator[T]], /) -> T: ...
 
     @overload
-    def resource(self, set_up: Callable[[], T], /) -> T: ...
+    def resource[T](self, set_up: Callable[[], T], /) -> T: ...
 
     def resource(self, set_up: Callable[[], Any], /) -> Any:
         """Return this worker's value of a function that has `@app.resource`: ``ctx.resource(database)``."""
@@ -204,10 +199,10 @@ class Context:
         self._add_send(grants_session(member), body)
 
     @overload
-    def actor(self, cls: type[A], id: ActorId) -> OneWayRef[A]: ...
+    def actor[A](self, cls: type[A], id: ActorId) -> OneWayRef[A]: ...
 
     @overload
-    def actor(self, cls: A) -> OneWayRef[A]: ...
+    def actor[A](self, cls: A) -> OneWayRef[A]: ...
 
     def actor(self, cls: Any, id: ActorId | None = None) -> OneWayRef[Any]:
         """Return a reference to a durable actor: ``ctx.actor(Account, "bob")``, or ``ctx.actor(self)``.
@@ -304,10 +299,10 @@ class Context:
         return self._waits("sleep").wait(check_name("sleep", name), delay_us, until_us=until_us)
 
     @overload
-    def receive(self, name: str, type: type[T], /) -> Awaitable[T]: ...
+    def receive[T](self, name: str, type: type[T], /) -> Awaitable[T]: ...
 
     @overload
-    def receive(self, name: str, type: type[T], /, *, timeout: Duration | None) -> Awaitable[T | None]: ...
+    def receive[T](self, name: str, type: type[T], /, *, timeout: Duration | None) -> Awaitable[T | None]: ...
 
     @overload
     def receive(self, name: str, type: Any = Any, /, *, timeout: Duration | None = None) -> Awaitable[Any]: ...

@@ -1,7 +1,5 @@
 """Decides whether a parameter of an actor's method is its `Context`. The class is recognized by identity, not by its name."""
 
-from __future__ import annotations
-
 import builtins
 import inspect
 import types

@@ -4,8 +4,6 @@ Nothing counts that an attempt emits after its end, or that a step emits after i
 context variables, such as one of a library's pool, emits for the only running step.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from functools import cache

@@ -1,7 +1,5 @@
 """`Event`: a message or a timer, as a handler receives it."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple, Self
 
 from trilogue.actors.protocol.messages import WithHeaders

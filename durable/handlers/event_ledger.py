@@ -8,8 +8,6 @@
    ends there. That end also discards the events of each step that has no result, and that the attempt has not requested.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections import Counter, deque
 from collections.abc import Callable, Container, Iterable, Sequence
@@ -51,7 +49,7 @@ class Ended(NamedTuple):
     requested: Container[str] | None
 
 
-Action = Emitted | Began | Reused | Ended
+type Action = Emitted | Began | Reused | Ended
 
 
 class _Expected(NamedTuple):

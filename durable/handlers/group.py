@@ -1,7 +1,5 @@
 """A group of handlers, and which of them handles a session."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Awaitable, Callable

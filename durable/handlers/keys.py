@@ -8,8 +8,6 @@
 4. An event keeps the cause and the salt of its first request, even if that has none (``call_start``).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from hashlib import sha256
 from typing import Final

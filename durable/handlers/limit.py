@@ -1,7 +1,5 @@
 """`Limit`: what `App.limit` returns. It holds only settings, and its blocks (``limit_blocks``) find their worker."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from decimal import Decimal
 from numbers import Real

@@ -8,8 +8,6 @@
 4. A block whose entry is cancelled costs nothing. ``limit_refunds`` decides about the blocks around it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

@@ -8,8 +8,6 @@
    Longer periods come first, so that no wait for a long period ties up a short one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterable

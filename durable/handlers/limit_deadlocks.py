@@ -4,8 +4,6 @@
 2. A limit has *stalled* if it has granted this process nothing for `STALLED_S` and one period.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterable, Iterator

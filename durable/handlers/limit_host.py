@@ -1,7 +1,5 @@
 """What the blocks of a named limit and the worker that grants them know of each other."""
 
-from __future__ import annotations
-
 import asyncio
 from contextvars import ContextVar
 from typing import Final, Protocol

@@ -6,8 +6,6 @@
    cancellation may still make a request, so its cost stays spent.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 

@@ -16,8 +16,6 @@
 8. A continuation has the key, the time, the sender, the restrictions and the receivers of its origin (``continuations``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

@@ -1,7 +1,5 @@
 """Resources: what a worker sets up once for all its calls, such as a pool, a client or a model."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect
@@ -16,8 +14,8 @@ from trilogue.values.type_hints.annotations import signature_of
 
 logger = logging.getLogger(f"{HANDLER_LOGS}.resources")
 
-SetUp = Callable[[], Any]
-Resources = Mapping[SetUp, Any]
+type SetUp = Callable[[], Any]
+type Resources = Mapping[SetUp, Any]
 """The value of each resource, by the function that sets it up."""
 TEAR_DOWN_S_MAX: Final = 10.0
 

@@ -1,7 +1,5 @@
 """The interfaces between the code of this package and the worker that runs it (``workers.calls.handler_call``)."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Mapping, Sequence
 from enum import Enum, auto
 from typing import Any, NamedTuple, Protocol

@@ -15,8 +15,6 @@ A time (`at`, `cron`) is compared with the time of the event that sets it, so it
 delay (`after`, `every`) counts from the moment at which it is set. Otherwise a late actor would not wait at all.
 """
 
-from __future__ import annotations
-
 from itertools import count
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Lets `Context.step_key` be an argument of `Context.once`, although it is read before its step is known."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, NoReturn

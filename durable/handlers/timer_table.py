@@ -1,7 +1,5 @@
 """A session's timers during one handler call. A change costs at most logarithmic time. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 

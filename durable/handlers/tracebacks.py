@@ -1,7 +1,5 @@
 """Formats the tracebacks of handlers without the stack frames of the code that calls them."""
 
-from __future__ import annotations
-
 import asyncio
 import traceback
 from types import FrameType, TracebackType

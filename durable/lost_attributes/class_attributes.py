@@ -1,7 +1,5 @@
 """Finds the class attributes of a state's classes that are used as if they were fields. Constants and `ClassVar`s are fine."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import re
@@ -18,7 +16,7 @@ from trilogue.values.type_hints.hints import Hint, is_record, members_of
 from trilogue.values.type_hints.models import RecordSchema
 from trilogue.values.value_format import PRIMITIVES
 
-Baseline = list[tuple[type, str, Any, Snapshot | None]]
+type Baseline = list[tuple[type, str, Any, Snapshot | None]]
 """Each class attribute, with its value and the contents of that."""
 
 

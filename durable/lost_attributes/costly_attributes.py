@@ -1,7 +1,5 @@
 """Finds the clients, locks and models that an initializer creates at each load of a state. That loses nothing, but is slow."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections import deque

@@ -6,8 +6,6 @@
 3. A field with `exclude=True` counts as an attribute. Those and the private attributes count only in the user's own classes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, Final, NamedTuple

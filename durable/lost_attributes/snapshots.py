@@ -1,7 +1,5 @@
 """Notices and undoes changes within a value, without encoding it."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Checks the states of one class for changes that are not stored, at its definition and after each event."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Callable, Iterator

@@ -8,8 +8,6 @@
 4. If the replay gives the values that the state already has, there is nothing to refuse.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

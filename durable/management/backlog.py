@@ -11,8 +11,6 @@
    up. An overdue retry is delayed too. A long call is delayed only since its last progress, and no work during a sleep.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final, NotRequired, TypedDict
 

@@ -6,8 +6,6 @@
 3. A new commit restarts the attempt that a worker is running. So a call takes no choice while it is running a step.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Collection, Iterable
 from contextlib import aclosing, suppress
 from hashlib import blake2b

@@ -4,8 +4,6 @@ A checkpoint says before which time all alarms have fired. While the workers kee
 and no span's alarms are read, however many there are. The alarms after the checkpoint's frame come from the log instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections.abc import Callable, Collection

@@ -3,8 +3,6 @@
 `==` does not suffice: a class may lack it or leave fields out of it, NaN differs from itself, and True equals 1.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Mapping
 from itertools import repeat

@@ -1,7 +1,5 @@
 """Decides whether a running call counts as failing because of its steps (``failing_steps``), and describes it. Pure."""
 
-from __future__ import annotations
-
 from typing import Final, TypedDict
 
 from trilogue.client.commits.commits import Claim, HandlerCommit

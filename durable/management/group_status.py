@@ -1,7 +1,5 @@
 """The status of a handler group: its workers, its backlog, and its hung, failing and parked sessions. No worker is needed."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import sys

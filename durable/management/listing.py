@@ -4,8 +4,6 @@ This module scans the names of the handled sessions. The stores keep a name even
 commit sessions would not work: in their names, a long or unprintable session name is replaced by a digest.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -40,7 +38,7 @@ class Selection(NamedTuple):
         return session[len(self.id_prefix) :]
 
 
-Page = dict[str, HandlerCommit]
+type Page = dict[str, HandlerCommit]
 """Sessions, each with its newest commit."""
 
 

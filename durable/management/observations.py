@@ -10,8 +10,6 @@ The first of these rules that applies decides:
 5. A call without a task is suspended until it is due. Any other call is waiting.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 

@@ -4,8 +4,6 @@ No worker is needed. An operator changes a session by writing its next commit, a
 wake-up, which makes the current worker reload the session. Every operation can be repeated after a failure.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from functools import partial
@@ -44,7 +42,7 @@ from trilogue.durable.management.failures.skipped_calls import keeping_skipped
 from trilogue.durable.management.group_status import unfinished
 from trilogue.durable.states import StateCodec
 
-Order = Literal["retry", "skip", "pause", "resume"]
+type Order = Literal["retry", "skip", "pause", "resume"]
 PATIENCE_US: Final = 4_000_000
 """`App.state` waits for the retries of a failing event only if they are due within this time of the event's first failure."""
 HUNG_US: Final = 1_000_000

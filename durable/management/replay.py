@@ -7,15 +7,13 @@
 3. Exactly the events that originally took effect must be replayed. If that is impossible, the session is *refused*.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from contextvars import Context
 from functools import partial
 from itertools import takewhile
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from trilogue.actors.protocol.delivery.named_limits import LimitSettings
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
@@ -49,8 +47,6 @@ from trilogue.durable.workers.calls.handler_tasks import note_task
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming, HandledSession, PendingRun
 from trilogue.durable.workers.values.value_transfers import ValueRead, first_read_of
 from trilogue.values.collections.references import SplitState, State
-
-T = TypeVar("T")
 
 
 class Refusal(BaseException):
@@ -321,7 +317,7 @@ class Replay:
         self._needs_steps = True
         self._refuse("uses a handle whose answers are not stored any more")
 
-    async def read_value(self, handled: HandledSession, wanted: ValueRead[T]) -> T | None:
+    async def read_value[T](self, handled: HandledSession, wanted: ValueRead[T]) -> T | None:
         read = wanted.read(self._access.parts.values, wanted.actor, wanted.ref)
         try:
             value = await Context().run(asyncio.create_task, read)  # The handler's replay must not see its tasks.

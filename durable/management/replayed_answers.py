@@ -4,8 +4,6 @@ An *answer* is a call's result, or its reply to a `reply_to` method. A reply doe
 the replay makes to the receiving method are paired with the stored ones, beginning with the newest.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 from hashlib import blake2b

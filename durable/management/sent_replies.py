@@ -3,8 +3,6 @@
 Many actors may reply to one receiver, so a rebuild reads each receiver's session once, and keeps what its group has sent there.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Iterator
@@ -22,7 +20,7 @@ KEPT_BYTES_MAX: Final = 256 << 20
 """The memory for all receivers. If one receiver alone needs more, its older messages count as no longer stored."""
 ENTRY_OVERHEAD_BYTES: Final = 256
 
-_Bodies = dict[tuple[int, int], bytes | None]
+type _Bodies = dict[tuple[int, int], bytes | None]
 """{(rank of the identity, n): body}. The body is None if the message was edited."""
 
 

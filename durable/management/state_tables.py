@@ -4,8 +4,6 @@ The type hints of the state class determine the schema, so all batches have the 
 the value becomes JSON text. A `dict` state has no hints: its keys become columns, whose types are inferred from the values.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections import abc
 from collections.abc import AsyncGenerator, Callable, Sequence
@@ -42,7 +40,7 @@ _DECIMALS: Final = DecimalContext(prec=DECIMAL_DIGITS, rounding=ROUND_HALF_EVEN)
 _DECIMAL_STEP: Final = Decimal(1).scaleb(-DECIMAL_PLACES)
 _UNFIT: Final = (pa.ArrowException, ArithmeticError, TypeError, ValueError, AttributeError)
 
-Rows = Sequence[tuple[str, Any]]
+type Rows = Sequence[tuple[str, Any]]
 """[(id, state) …]"""
 
 

@@ -1,7 +1,5 @@
 """The statuses of calls. ``observations`` decides which one an unfinished call has. Every actor imports this module."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Reads the results of an actor's calls in the order of their seqs, from its newest commit and its archive."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from trilogue.actors.protocol.format.handler_sessions import archived_results, identity_of

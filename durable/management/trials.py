@@ -6,15 +6,13 @@
 3. If the attempt fails, the worker's own rules say whether its last retry would park the session.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from contextvars import Context as Variables
 from functools import cached_property, partial
-from typing import Any, Final, NamedTuple, NoReturn, TypeVar
+from typing import Any, Final, NamedTuple, NoReturn
 
 from trilogue.actors.protocol.delivery.named_limits import LimitSettings
 from trilogue.actors.protocol.errors import NoResult, Unavailable
@@ -53,8 +51,6 @@ from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult
 from trilogue.durable.workers.rules.failed_events import Failures
 from trilogue.durable.workers.values.value_transfers import ValueRead, first_read_of
 from trilogue.values.collections.references import State
-
-T = TypeVar("T")
 
 IDLE_S: Final = 1.0
 """A method that has repeated its journal, and then waits this long for something other than its host, passes."""
@@ -283,7 +279,7 @@ class ReplayTrial:
 
     # ------------------------------------------------------------------ reads
 
-    async def _read(self, read: Callable[[], Awaitable[T]]) -> T:
+    async def _read[T](self, read: Callable[[], Awaitable[T]]) -> T:
         """Return what is read. The handler must neither see the read's tasks, nor take its failure for an outcome."""
 
         async def reading() -> T:
@@ -303,11 +299,11 @@ class ReplayTrial:
             raise NoResult(f"the outcome of call {seq} to {call.session!r} is not stored any more")
         return kept[seq]
 
-    async def ask(self, request: Callable[[Caller], Awaitable[T]]) -> T:
+    async def ask[T](self, request: Callable[[Caller], Awaitable[T]]) -> T:
         """Make a request. Those that change a call are made in steps, which do not run."""
         return await self._read(partial(request, self._access.parts.caller))
 
-    async def read_value(self, handled: HandledSession, wanted: ValueRead[T]) -> T | None:
+    async def read_value[T](self, handled: HandledSession, wanted: ValueRead[T]) -> T | None:
         return await self._read(partial(wanted.read, self._access.parts.values, wanted.actor, wanted.ref))
 
     async def history(self, session: str, upto: int, last: int | None) -> list[Message]:

@@ -4,8 +4,6 @@ Such an actor is in the checkpoint or the log after it, or else in the list of p
 an actor before its checkpoint omits it, so they are read in this order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections.abc import Callable, Mapping, Sequence

@@ -3,8 +3,6 @@
 Each trial runs like a handler, with its own branches. It takes a few turns of the event loop, and waits for no timer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import platform

@@ -4,8 +4,6 @@ Whatever a branch waits for that is not recognized here counts as busy. These in
 a case that they cannot decide gets an error that asks for a name, and not another inference. ``assumptions`` tries them out.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc
@@ -269,7 +267,7 @@ def _is_in_asyncio(frame: FrameType) -> bool:
 
 # ---------------------------------------------------------------------- new tasks and timers
 
-_Notify = Callable[[asyncio.Task[Any]], None]
+type _Notify = Callable[[asyncio.Task[Any]], None]
 SLEEP_MODULE: Final = "asyncio.futures"
 TIMER_MODULES: Final = {SLEEP_MODULE, "asyncio.tasks", "asyncio.timeouts", "anyio._backends._asyncio", "async_timeout"}
 """The modules of the callbacks that end sleeps and timeouts."""

@@ -22,14 +22,12 @@ without a failure or a timer. There is then nothing to order, to match or to dou
 use (`Attempt.build_parts`). That may happen at any time, even within a step, and changes no record.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextvars import Context
 from functools import cached_property
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.durable.call_machine import CallMachine, CallPhase
@@ -61,8 +59,6 @@ from trilogue.durable.replay.step_runs import RetryListener, WorkingStep, interr
 from trilogue.durable.replay.unwanted_tasks import UnwantedTasks
 from trilogue.durable.retries import CannotCompensate, CannotContinue
 from trilogue.values.class_changes.classes import why_lost
-
-T = TypeVar("T")
 
 UNSAVED_S_MAX: Final = 1.0
 UNRECORDED_PAUSE_S_MAX: Final = 5.0
@@ -264,7 +260,7 @@ class Attempt:
         """Return whether the handler has got its stop since this request began."""
         return self.machine.phase is _STOPPING and not request.follows_stop
 
-    async def outlast(self, wait: Callable[[], Awaitable[T]]) -> T:
+    async def outlast[T](self, wait: Callable[[], Awaitable[T]]) -> T:
         """Repeat the wait after each cancellation, unless the call is over. The task's count keeps those cancellations."""
         while True:
             try:

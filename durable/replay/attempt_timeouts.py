@@ -1,7 +1,5 @@
 """The timeouts of retry policies pause while their work waits for a thread or a named limit, and no limit's block runs."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterator

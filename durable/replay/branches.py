@@ -4,8 +4,6 @@ A branch's id derives from its parent's, its coroutine's name, and the number of
 It is therefore equal in all attempts, however the branches interleave. The same holds for the ids of their asyncio timers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import Counter

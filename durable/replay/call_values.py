@@ -6,8 +6,6 @@
 3. A value is written before the commit that has its reference. The value of a call that never leaves is not written.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import partial

@@ -10,8 +10,6 @@ exception, its parent holds the failure. A request acts on a failure if:
    cause, the cancellation would not recur.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from dataclasses import dataclass

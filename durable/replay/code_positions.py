@@ -3,8 +3,6 @@
 A comment, another layout, or a statement of another kind changes no number. Journals and call events store these digests.
 """
 
-from __future__ import annotations
-
 import dis
 from collections.abc import Iterable
 from functools import lru_cache

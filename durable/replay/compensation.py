@@ -8,8 +8,6 @@
 4. If a task neither ends nor makes a request, the compensation cannot finish, and the call is parked.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator
 from typing import Any, Final

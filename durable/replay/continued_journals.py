@@ -7,8 +7,6 @@
 5. A call that starts afresh keeps only the time of that choice, which gives it a new key. A stopped call never does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 

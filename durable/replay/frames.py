@@ -4,8 +4,6 @@ A traceback's frames often refer back to its exception, as through a task, a fut
 would free such a cycle, and collections follow the number of new objects, not their size.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections.abc import Iterator

@@ -6,8 +6,6 @@
    The error of a compensation itself is not, although its context is.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from trilogue.actors.protocol.errors import UsageError

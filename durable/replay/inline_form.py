@@ -8,8 +8,6 @@ The entries omit the results and outcomes. They count only if the CRC is that of
 Otherwise they are derived from the failures and the sends, which are only read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 from zlib import crc32

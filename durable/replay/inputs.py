@@ -1,7 +1,5 @@
 """What a journal keeps of the inputs of a step, and how a replay compares them. ``step_inputs`` has the rules."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cached_property, partial
 from types import FunctionType

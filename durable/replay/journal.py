@@ -9,8 +9,6 @@ long after it got its place, as when a failure turns out to have been caught.
 A small journal is stored in the commit (``inline_form``), and a large one in a log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
@@ -28,7 +26,7 @@ ENTRIES_MAX: Final = 900_000
 ID_PART_BYTES: Final = 8  # A branch's id has this many bytes for itself, and for each ancestor.
 _ADVICE_ON_LENGTH: Final = "continue the work in another call"
 
-Subject = str | int | bytes
+type Subject = str | int | bytes
 
 
 class CallTooLong(MessageTooLarge):

@@ -6,8 +6,6 @@ If they exceed `END_BYTES_MAX`, each large result is replaced by its call's seq,
 enough, the end is not kept.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 

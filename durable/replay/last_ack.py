@@ -9,8 +9,6 @@ time can have passed unnoticed:
 3. The dispatcher has had no reason to doubt the commit since it was begun, such as a stop or the loss of the session's share.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

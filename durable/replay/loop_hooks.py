@@ -3,8 +3,6 @@
 Neither a branch nor a task of trilogue starts eagerly, because it would run before its creator has registered it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable, Iterator

@@ -11,8 +11,6 @@
    counts as accepted (``premises``).
 """
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from collections import deque

@@ -11,8 +11,6 @@
    It is recorded, and the branch gets it, and is cancelled at its next `await` instead. But a stop is raised in its place.
 """
 
-from __future__ import annotations
-
 import asyncio
 import decimal
 import inspect

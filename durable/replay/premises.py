@@ -12,8 +12,6 @@ Otherwise the call is parked with a `Difference`. The same check precedes a wait
    revoked, so that its request runs again.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from typing import Final

@@ -3,8 +3,6 @@
 A journal moves from the commit to a log once it is large. It never moves back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 

@@ -9,8 +9,6 @@
    that proceeds is *inserted*: its outcome goes to the front of the line, in this attempt and in later ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Iterable

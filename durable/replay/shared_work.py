@@ -1,7 +1,5 @@
 """Lets the branches of a call share work that only one of them may do at a time, such as writing a commit."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from typing import Final

@@ -13,8 +13,6 @@ does the first of these that applies:
 6. It abandons the entries. New work then finds the difference (``premises``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Hashable, Iterator
 from contextvars import Context

@@ -5,8 +5,6 @@
 3. The step's result is recorded, and so is the change. Every later attempt fails too, until an operator lets the call go on.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple

@@ -7,8 +7,6 @@
 4. A handler or a step may ignore its cancellation. So whatever still runs `CLEAN_UP_S_MAX` later is cancelled again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from contextvars import Context

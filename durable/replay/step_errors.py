@@ -1,7 +1,5 @@
 """Records a step's exception, and rebuilds it for later attempts."""
 
-from __future__ import annotations
-
 from dataclasses import FrozenInstanceError
 from typing import Any, Final
 

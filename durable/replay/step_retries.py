@@ -1,7 +1,5 @@
 """Repeats a step under its own retry policy, within one attempt at its event."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable

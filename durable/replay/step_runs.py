@@ -5,8 +5,6 @@ task groups and cancel scopes within the step raise that count too. Each step th
 its task that come from outside. The context variables tell these apart, because timers and callbacks inherit them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Hashable, Iterator
@@ -184,7 +182,7 @@ class StepRun:
         return self.has_ended or (self.outer is not None and self.outer.is_abandoned)
 
 
-StepWrapper = Callable[[StepRun, Awaitable[Any]], Awaitable[Any]]
+type StepWrapper = Callable[[StepRun, Awaitable[Any]], Awaitable[Any]]
 """Lets a higher layer surround the work of each step."""
 
 

@@ -12,8 +12,6 @@
 ``compensation`` orders what follows the stop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextvars import Context

@@ -8,8 +8,6 @@
 3. A branch that was created afterwards stands for its parent, as do the tasks of a fallback's own `gather`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Final

@@ -11,8 +11,6 @@
    that the event has already waited like that, it goes on, since its past could not be replayed otherwise.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable

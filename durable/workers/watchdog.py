@@ -9,8 +9,6 @@ A loop that lags although it passes from call to call is only *busy*, as with a 
 because moving its running calls would add to the load.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

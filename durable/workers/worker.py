@@ -14,8 +14,6 @@ Rules:
    sessions. Each remaining read and write gets the current name as it is executed. A task that needs the ended log just ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -27,7 +25,7 @@ from contextvars import copy_context
 from functools import partial
 from itertools import chain, takewhile
 from operator import itemgetter
-from typing import Any, Final, Generic, TypeVar, get_args
+from typing import Any, Final, get_args
 
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.request_strategies import retry_until
@@ -143,7 +141,6 @@ from trilogue.durable.workers.values.value_transfers import ValueRead, ValueTran
 from trilogue.values.class_changes.classes import note_handler_in
 
 logger = logging.getLogger(f"{HANDLER_LOGS}.worker")
-T = TypeVar("T")
 _Load = LoadCommitEffect | RebaseEffect
 _Read = ReadMessagesEffect | SearchMessagesEffect
 _LogEffect = LoadLogEffect | WriteChunksEffect | WriteValuesEffect | TrimLogsEffect
@@ -336,7 +333,7 @@ class HandlerWorker:
         return _PartitionWorker(self, access)
 
 
-class _Batcher(Generic[T]):
+class _Batcher[T]:
     """Passes items to `work` in batches, with the partition that has their sessions. `work` returns how many it has processed.
 
     Items that arrive while `work` runs form the next batch. Each batch is sorted by session, which is the fastest order for a
@@ -464,7 +461,7 @@ class _PartitionWorker:
         access = access_to(self._access.parts, session)
         return access, access.names_of(self._names.group)
 
-    async def in_partition_of(self, session: str, work: Callable[[PartitionAccess, GroupSessionNames], Awaitable[T]]) -> T:
+    async def in_partition_of[T](self, session: str, work: Callable[[PartitionAccess, GroupSessionNames], Awaitable[T]]) -> T:
         """Retry `work` in the session's current partition until the system responds."""
         return await self._access.links.across(lambda _: retry_forever(partial(work, *self._partition_of(session))))
 
@@ -985,7 +982,7 @@ class _PartitionWorker:
             self._dispatcher.call_permitted(handled, self.now_us())
         return outcome
 
-    async def read_value(self, handled: HandledSession, wanted: ValueRead[T]) -> T | None:
+    async def read_value[T](self, handled: HandledSession, wanted: ValueRead[T]) -> T | None:
         async with self._calls.waits.reading(handled):
             return await self._worker.values.read(wanted)
 

@@ -3,8 +3,6 @@
 A restore from a backup ends the client, and with it the worker and all that it has cached. A new worker then takes its place.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

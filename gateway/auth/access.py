@@ -10,8 +10,6 @@
    to `hidden_upto` asks for `READ_PART` instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import glob

@@ -9,8 +9,6 @@
 4. A member's long polls and event streams are counted separately from its other requests, so they cannot block its writes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -10,8 +10,6 @@
 5. A long poll reports the position up to which all changed members have been read again, because a deletion waits for that.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

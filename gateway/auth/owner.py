@@ -4,8 +4,6 @@ The key is derived from the system's token. So all gateways of a system have it,
 secret is stored, and retiring the system's token removes it.
 """
 
-from __future__ import annotations
-
 import hmac
 import time
 from collections.abc import Callable

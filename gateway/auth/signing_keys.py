@@ -3,8 +3,6 @@
 The key determines the algorithm. A token's header only selects among the keys, by `kid`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

@@ -11,8 +11,6 @@
    the members' calls itself, and keeps their other changes away from actors' sessions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -21,7 +19,7 @@ import re
 import time
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 from urllib.parse import quote, unquote_to_bytes
 
 from trilogue.actors.protocol.errors import (
@@ -75,7 +73,6 @@ from trilogue.gateway.responses import (
 from trilogue.values.class_changes.classes import name_of
 
 logger = logging.getLogger(__name__)
-T = TypeVar("T")
 
 CATALOGUE_FRESH_S: Final = 1.0
 CATALOGUE_PATIENCE_S: Final = 0.25
@@ -215,7 +212,7 @@ class ActorRoutes:
             with contextlib.suppress(TimeoutError, Unavailable):
                 await asyncio.wait_for(self.current_catalogue(), CATALOGUE_PATIENCE_S)
 
-    async def with_catalogue(self, use: Callable[[Catalogue], Awaitable[T]]) -> T:
+    async def with_catalogue[T](self, use: Callable[[Catalogue], Awaitable[T]]) -> T:
         """Return the result of `use` for the cached catalogue. If that raises a refusal, try the current one."""
         await self._refresh(CATALOGUE_FRESH_S)
         try:

@@ -7,8 +7,6 @@
 4. A long poll ends after its first events, or in place of its first keep-alive.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -9,8 +9,6 @@
    internal.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import NamedTuple
 

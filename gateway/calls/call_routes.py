@@ -5,8 +5,6 @@
 3. An Idempotency-Key belongs to its member.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 from typing import Final, NamedTuple

@@ -8,8 +8,6 @@
 The names and the gaps are those of openapi-python-client.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from datetime import date, datetime

@@ -1,7 +1,5 @@
 """Builds the OpenAPI 3.1 document of the actor routes from the catalogue, for the rights of one member. Pure."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 from urllib.parse import quote

@@ -8,8 +8,6 @@
 6. Resuming a failed call stores a call, so an operator also needs the right to write.
 """
 
-from __future__ import annotations
-
 from trilogue.actors.protocol.ids import HIDDEN, partition_of
 from trilogue.actors.protocol.rights import Rights
 from trilogue.client.commits.commits import GroupSessionNames

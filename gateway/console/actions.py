@@ -1,7 +1,5 @@
 """Parses and applies an operator's action in the console."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple, cast
 

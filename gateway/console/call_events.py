@@ -1,7 +1,5 @@
 """Reads a call's events for the console, a page of stored records at a time. Unlike the public route, it never waits."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import aclosing
 from typing import Any, Final, NamedTuple

@@ -6,8 +6,6 @@
 3. A kind names its error's type, so it selects refusals too. Closed calls are in no count or selection: each is resumed alone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -27,9 +25,9 @@ BATCH_CALLS_MAX: Final = 100
 BATCH_BYTES_MAX: Final = 256 << 10
 _TIME_US_MAX: Final = 1 << 53
 
-MayResume = Callable[[str], bool]
+type MayResume = Callable[[str], bool]
 """Gets an actor's session."""
-Report = Callable[[Sequence[OpenFailedCall], MayResume], dict[str, Any]]
+type Report = Callable[[Sequence[OpenFailedCall], MayResume], dict[str, Any]]
 
 
 def kinds_report(failures: Sequence[OpenFailedCall], may_resume: MayResume) -> dict[str, Any]:

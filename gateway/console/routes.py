@@ -1,7 +1,5 @@
 """The routes under `/console/api/`. Rights are checked before anything is looked up, as on the public routes."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -45,7 +43,7 @@ _DECODING_S: Final = 4 * INLINE_S_MAX
 _WHOLE_S: Final = 0.5
 _ACTOR: Final = "class", "id"
 _KIND: Final = "class", "method", "error_type"
-Query = dict[str, str]
+type Query = dict[str, str]
 
 
 class _Route(NamedTuple):

@@ -5,14 +5,12 @@
    followed by a rest of `REST_FACTOR` times its duration, so that watching an overloaded system adds little to its load.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterator
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
 from trilogue.actors.release import RELEASE
@@ -34,7 +32,6 @@ from trilogue.durable.management.statuses import HELD_UP
 from trilogue.durable.management.timeline.parking import cause_in
 from trilogue.gateway.console.visibility import Viewer
 
-T = TypeVar("T")
 FRESH_S: Final = 1.0
 FAILED_FRESH_S: Final = 10.0
 FINDINGS_FRESH_S: Final = 60.0
@@ -47,7 +44,7 @@ ATTENTION_MAX: Final = 100
 ERROR_CHARACTERS_MAX: Final = 1_000
 
 
-class _Snapshot(Generic[T]):
+class _Snapshot[T]:
     """The newest result of `read` (rules 1 and 2)."""
 
     def __init__(self, name: str, read: Callable[[], Awaitable[T]], fresh_s: float, tasks: Tasks) -> None:

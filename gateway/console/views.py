@@ -3,8 +3,6 @@
 A few stored bytes can decode to a large value, so the gateway runs these functions in a child process (``heavy_work``).
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 from hashlib import blake2b

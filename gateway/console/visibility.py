@@ -6,8 +6,6 @@
 3. Whether a view is partial depends only on the token. So saying that reveals nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 

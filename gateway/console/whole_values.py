@@ -5,8 +5,6 @@
    see, and never another value that has taken the same place.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Callable, Iterator, Mapping

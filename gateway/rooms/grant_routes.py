@@ -4,8 +4,6 @@
 2. A request with one invalid or forbidden session changes nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """When a member joins and leaves rooms: the bodies of `POST /v1/read`, and the search for a member's first message."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from itertools import takewhile
 from typing import Any, Final

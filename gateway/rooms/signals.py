@@ -7,8 +7,6 @@
 4. A signal reaches other members, so it passes the program's check like a message.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from typing import Final

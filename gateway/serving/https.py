@@ -4,8 +4,6 @@
 2. The server sees a connection from the moment it is accepted, so that its limits and deadlines cover the handshake too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl

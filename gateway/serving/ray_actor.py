@@ -1,7 +1,5 @@
 """The gateway as a Ray actor. Like those in ``cluster.actor_classes``, its class must keep its name and its arguments."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

@@ -11,8 +11,6 @@
    sending *lingers*: it discards input until the client closes, is silent for `LINGER_SILENT_S`, or has taken `http_body_ms`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import resource

@@ -1,7 +1,5 @@
 """Reads a session backwards, for the parameters `before` and `last`."""
 
-from __future__ import annotations
-
 from trilogue.actors.protocol.errors import HistoryTrimmed
 from trilogue.actors.protocol.format.records import messages_of
 from trilogue.actors.protocol.messages import Message

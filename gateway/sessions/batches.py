@@ -6,8 +6,6 @@
 4. Every message gets the headers in `Message-Headers`.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -6,8 +6,6 @@
    places. So a member whose message makes the check hang delays no other.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging
@@ -60,7 +58,7 @@ class Draft:
         return values_of(text, BodyForm.POSTED) or [text]
 
 
-Check = Callable[[Draft], bytes | Awaitable[bytes]]
+type Check = Callable[[Draft], bytes | Awaitable[bytes]]
 
 
 def check_callable(check: object) -> None:

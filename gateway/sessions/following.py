@@ -11,8 +11,6 @@
 6. The gateway itself leaves out the messages that a partial grant hides, with their edits and trims.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import glob

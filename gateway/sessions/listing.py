@@ -1,7 +1,5 @@
 """Listing sessions (`GET /v1/sessions`) and reading from a point in time (the parameter `since`) over HTTP. No I/O."""
 
-from __future__ import annotations
-
 import re
 from datetime import datetime, timedelta
 from typing import Final, NamedTuple

@@ -7,8 +7,6 @@
 4. A subscription outlives its last reader for a while, because long polls reconnect at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -9,8 +9,6 @@
    may be its own. `verbatim` tells it that the form is known, so that the quotes belong to the text.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

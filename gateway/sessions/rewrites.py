@@ -6,8 +6,6 @@
    header also identifies that key. After a change of the token nothing can be compared, so any retry counts as equal.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Sequence
 from typing import Final

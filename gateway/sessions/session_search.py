@@ -1,7 +1,5 @@
 """Finds the sessions of `GET /v1/sessions`: those that the token's patterns allow, merged with the granted ones."""
 
-from __future__ import annotations
-
 import glob
 from collections.abc import Callable
 from typing import Final

@@ -19,8 +19,6 @@
     with one of them, are refused like all others.
 """
 
-from __future__ import annotations
-
 import base64
 import codecs
 import re

@@ -5,8 +5,6 @@
    request is stored already. If so, the member gets the original's ack (``rewrites``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

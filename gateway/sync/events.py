@@ -3,8 +3,6 @@
 Events with an unread count have a *prefix*, which is the same for all members, and end with `unread_suffix`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

@@ -5,8 +5,6 @@
 2. The search for trims has a fixed rate, so its cost does not grow with the number of rooms.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

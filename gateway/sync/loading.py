@@ -9,8 +9,6 @@
 4. A pass that fails for now is repeated. After any other error, the room's streams end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

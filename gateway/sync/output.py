@@ -9,8 +9,6 @@
 5. A long poll writes once, at its end.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Container
 from typing import Final

@@ -1,7 +1,5 @@
 """Follows one member's read positions, for all its streams in a gateway."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

@@ -8,8 +8,6 @@
 4. An event is encoded once, for all places. A place that may not see all of it gets a row instead.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Final, Protocol

@@ -4,8 +4,6 @@
 2. The places of all streams are bounded, and so are those of one member.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from typing import Final

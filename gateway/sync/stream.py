@@ -14,8 +14,6 @@
    cursor returns nothing to such a device, which then sends its summary.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque

@@ -9,8 +9,6 @@
    the gateway's own client, which keeps half of that limit for its other readers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -9,8 +9,6 @@
 ``javascript/trilogue/summary.js`` is the other side, and released clients depend on these hashes.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """A small call that is half done survives an upgrade, and a rollback to the latest release."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

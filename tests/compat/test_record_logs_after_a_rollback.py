@@ -1,7 +1,5 @@
 """Workers of release 0.3.0 have parked the actors whose schedules or steps are in record logs. This code continues them."""
 
-from __future__ import annotations
-
 import pytest
 
 import releases

@@ -1,7 +1,5 @@
 """The snapshot of the public surface is up to date. The end-to-end tests check the JSON keys of commands against it."""
 
-from __future__ import annotations
-
 import pytest
 
 import public_surface

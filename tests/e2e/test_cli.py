@@ -1,7 +1,5 @@
 """The command line end to end: up, send, tail, status, verify, kill -9 of every process, up again, down."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Interrupt `trilogue up` at any stage, by Ctrl-C, a timeout or `kill -9`. `down` must find every remaining process."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Gateways started by `up --http`, by `trilogue gateway` and inside Ray Serve, with both normal and abusive clients."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """A system with mutual TLS, used by its operator and by unauthorized callers. The last test scans all output for secrets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

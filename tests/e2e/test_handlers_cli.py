@@ -1,7 +1,5 @@
 """The `trilogue handlers` commands, run as an operator would run them."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -81,13 +81,13 @@ class Member:
         url, headers = f"{self._messenger.gateway_url}/v1/{path}", {"authorization": f"Bearer {self._token}", **(headers or {})}
         return httpx.request(method, url, json=value, headers=headers, trust_env=False, timeout=DEADLINE_S)
 
-    def call(self, room: str, method: str, other: "Member") -> httpx.Response:
+    def call(self, room: str, method: str, other: Member) -> httpx.Response:
         return self.ask("POST", f"actor/Room/{room}/{method}", {"member": other.id})
 
     def say(self, room: str, text: str) -> httpx.Response:
         return self.ask("POST", f"stream/chat/{room}", {"text": text})
 
-    def found(self, room: str, *others: "Member") -> None:
+    def found(self, room: str, *others: Member) -> None:
         self.web("POST", "rooms", id=room)
         self.wait_for(room)
         for other in others:

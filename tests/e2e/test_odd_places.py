@@ -1,7 +1,5 @@
 """The command line needs only `--data`, even in the bare environment of a container, a service or a cron job."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The chat page in a real Chromium, against a real system. Each device has its own network, which the tests can cut."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

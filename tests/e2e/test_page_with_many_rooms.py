@@ -1,7 +1,5 @@
 """The chat page of a member who has been granted many rooms, directly and behind an nginx with default settings."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Iterator

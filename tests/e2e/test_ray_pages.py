@@ -1,7 +1,5 @@
 """Run the programs of the manual's pages for Ray users, unchanged."""
 
-from __future__ import annotations
-
 import re
 import sys
 

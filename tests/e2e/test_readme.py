@@ -1,7 +1,5 @@
 """Run the manual verbatim: the quick start in a shell, and each complete program unchanged."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -3,8 +3,6 @@
 The test departs from the page in three ways. It installs nothing, it uses a free port, and it gives `up` more time.
 """
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

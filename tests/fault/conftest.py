@@ -1,7 +1,5 @@
 """Fixtures shared by the fault campaigns, and the final report of recovery times."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Each backup of a busy bank restores to a state that the bank could have had, and the restored bank takes new transfers."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from itertools import permutations

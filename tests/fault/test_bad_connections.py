@@ -3,8 +3,6 @@
 The client's latency is printed (`-s`), not asserted. Run as a program, this file opens the misbehaving connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Every kind of process is killed while callers use a bank. Money is conserved, and results fit a serial order per account."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Atomic batches on real processes, while their writer and its stores are killed."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """Benchmarks on an existing Ray cluster of three machines, whose clocks differ, and which already runs a system."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

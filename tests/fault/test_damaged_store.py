@@ -1,7 +1,5 @@
 """Each store is damaged at a different location, in files or on Redis. `trilogue up` alone recovers all data (G2, G8, G11)."""
 
-from __future__ import annotations
-
 import os
 import random
 from pathlib import Path

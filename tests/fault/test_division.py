@@ -1,7 +1,5 @@
 """An operator adds partitions: to a stopped system, with second thoughts, through a power cut, and beside backups."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

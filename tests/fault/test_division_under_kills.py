@@ -1,7 +1,5 @@
 """Partitions are added under load while every kind of process is killed. Nothing is lost, repeated or reordered."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

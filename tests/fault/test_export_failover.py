@@ -1,7 +1,5 @@
 """An export continues when its partition's writer and the store that it reads from are lost."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

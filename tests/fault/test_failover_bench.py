@@ -1,7 +1,5 @@
 """`trilogue bench failover` as a user runs it, with two kills of the active writer and full verification."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

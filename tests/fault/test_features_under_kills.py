@@ -1,7 +1,5 @@
 """Patterns, listings, times, batches, headers, retention rules and datasets together, while real processes are killed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

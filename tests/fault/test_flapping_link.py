@@ -4,8 +4,6 @@ Every message must be stored once and in order, and reconnects must back off. Th
 and a proxy in front of the client that counts connection attempts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from pathlib import Path

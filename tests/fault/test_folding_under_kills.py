@@ -1,7 +1,5 @@
 """Writers and stores are killed while messages are written, trimmed and folded. No number is lost or reused (G3, G5)."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from random import Random

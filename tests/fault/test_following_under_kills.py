@@ -1,7 +1,5 @@
 """A pattern reader gets each message once and in order while writers and stores are killed, and while it resumes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from pathlib import Path

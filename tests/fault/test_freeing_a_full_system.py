@@ -1,7 +1,5 @@
 """A system whose disks are really full refuses messages, serves reads, can be freed, and then continues without a loss."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

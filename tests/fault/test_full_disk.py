@@ -1,7 +1,5 @@
 """A store with a full disk is replaced by the spare, keeps serving reads, and becomes a spare once space is freed."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The Durable Streams conformance suite, its official client and unread counts, on a real system while processes are killed."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

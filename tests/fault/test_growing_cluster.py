@@ -1,7 +1,5 @@
 """A system grows from three machines to six in three zones, becomes even, and then loses a zone."""
 
-from __future__ import annotations
-
 import subprocess
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Workers, SessionActors and stores are killed while actors grow, also during snapshots. No call is lost or repeated."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """`trilogue bench handlers` with a small load, as a user runs it."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Workers, SessionActors and stores are killed and paused under load. Each event and each send takes effect exactly once."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """`trilogue import` survives real kills of itself, the writer and a store, and works with the previous release (G16)."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The guide's SQLite index equals the log after random changes, kills of its program, a failover, growth and a restore."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -4,8 +4,6 @@ The long cases are in ``test_full_disk``, ``test_redis_servers`` and ``test_upgr
 `BareSystem`, the test restarts an actor that exits, as Ray would.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ This file injects one fault of each kind into one system (`make shortfaults`). `
 The tests pass in any order. In this order, `verify` and the checker see the data that all the faults left.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Workers, writers and stores are killed while calls stream, sleep, wait for approvals and are stopped."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from pathlib import Path

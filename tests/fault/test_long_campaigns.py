@@ -3,8 +3,6 @@
 After each test, all messages are read back and checked. Only faults that depend on the kind of store also run on Redis.
 """
 
-from __future__ import annotations
-
 import contextlib
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """When a Ray node dies, its store and its SessionActor are replaced before Ray detects the failure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import pytest

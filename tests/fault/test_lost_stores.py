@@ -1,8 +1,6 @@
 """Permanent loss of stores. Losing one heals automatically; losing the metadata quorum needs `trilogue rescue` (G2, G8,
 G11)."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

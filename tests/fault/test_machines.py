@@ -1,7 +1,5 @@
 """Machines fail, return and change addresses. No acked message is lost, and no operator action is needed."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -1,7 +1,5 @@
 """The writer, the source and the target are killed while a replica moves. Nothing is lost, and the next move completes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

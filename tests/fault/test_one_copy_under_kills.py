@@ -1,7 +1,5 @@
 """Data with one copy grows to three under load, while every kind of process is killed. It then survives its first disk."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import signal

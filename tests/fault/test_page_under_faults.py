@@ -1,7 +1,5 @@
 """Members chat in Chromium, with two tabs each, while the network, their tokens, the gateways and the writer fail."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import random

@@ -1,7 +1,5 @@
 """`read_sessions` and `write_sessions` in a program that is connected through `ray://`."""
 
-from __future__ import annotations
-
 import pytest
 
 from local_system.machines import Machines

@@ -3,8 +3,6 @@
 The tests run with one store on Redis, and with three on Valkey. The spare store uses files.
 """
 
-from __future__ import annotations
-
 import shutil
 import signal
 from collections.abc import Callable, Iterator

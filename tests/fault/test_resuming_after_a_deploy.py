@@ -1,7 +1,5 @@
 """On Ray, one command finishes the orders that a bug has failed after their payment, although it and a worker are killed."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

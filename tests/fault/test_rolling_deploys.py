@@ -1,7 +1,5 @@
 """Worker processes are replaced one after the other while steps run."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

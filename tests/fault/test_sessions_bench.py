@@ -1,7 +1,5 @@
 """`trilogue bench sessions` as a user runs it, with a few thousand sessions, two full restarts and full verification."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

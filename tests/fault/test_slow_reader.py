@@ -4,8 +4,6 @@ There are two readers: a program that stops consuming while its client keeps run
 up. Memory use peaks within seconds. `TRILOGUE_PAUSE_S=60` pauses them for a minute.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Bulk reads go directly to a store, and continue from another store if that one is killed (G2, G7)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path

@@ -3,8 +3,6 @@
 Only trimmed messages disappear, a retry of a trimmed message always gets its original seq, and disk space is reclaimed.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Collection
 from functools import partial

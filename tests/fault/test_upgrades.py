@@ -1,7 +1,5 @@
 """A running cluster is upgraded machine by machine without affecting its clients."""
 
-from __future__ import annotations
-
 import compileall
 import json
 import shutil

@@ -5,8 +5,6 @@
 A corpus has one base64 input per line. A failing input is added to it, so CI fails until the code is fixed.
 """
 
-from __future__ import annotations
-
 import argparse
 import base64
 import gc

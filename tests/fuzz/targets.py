@@ -1,7 +1,5 @@
 """Fuzz targets for all code that parses external input. Each may reject its input only with the errors that it lists."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import copy

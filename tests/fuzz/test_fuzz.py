@@ -1,7 +1,5 @@
 """Run each fuzz target on its corpus and a few inputs from a fixed seed. `make explore` and `make fuzz` try new ones."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

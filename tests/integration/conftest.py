@@ -1,7 +1,5 @@
 """One running system for all integration tests, launched inside a Ray instance that the test process initialises."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

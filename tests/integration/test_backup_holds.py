@@ -1,7 +1,5 @@
 """A backup's cut with real processes that are deposed, lost or of an earlier release, and the age of the last backup."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

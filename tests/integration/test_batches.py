@@ -1,7 +1,5 @@
 """Batches and deletions through `SyncClient` and the command line, on a test system."""
 
-from __future__ import annotations
-
 import io
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The error of a failed call, as Ray wraps it when it leaves a task."""
 
-from __future__ import annotations
-
 import pytest
 from ray.exceptions import RayError, RayTaskError
 

@@ -1,7 +1,5 @@
 """With real processes, sessions behave the same when they are evicted from a SessionActor's memory and loaded again."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

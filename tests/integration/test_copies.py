@@ -3,8 +3,6 @@
 There is no Supervisor and no Ray, so a process restarts only when the test starts it.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

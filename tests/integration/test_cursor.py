@@ -1,7 +1,5 @@
 """A killed reader resumes after its last confirmed message, without skipping any or repeating a confirmed one (G7)."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

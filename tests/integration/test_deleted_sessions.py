@@ -1,7 +1,5 @@
 """A deleted session stays usable through failovers and restarts, and a deletion is safe during an upgrade."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

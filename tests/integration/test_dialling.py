@@ -1,7 +1,5 @@
 """Connection attempts on uvloop's real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

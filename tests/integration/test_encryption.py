@@ -1,7 +1,5 @@
 """TLS without certificates: a connection beyond loopback is encrypted, and the token alone authenticates both sides."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

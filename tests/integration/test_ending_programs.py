@@ -1,7 +1,5 @@
 """However a program posts and ends, each message is stored, or waits in an outbox file, or its failure was reported."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import random

@@ -1,7 +1,5 @@
 """Listings and reads from a time with real processes: across kills, and from the command line (G15)."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Stores fold the records of trimmed messages away, and nothing that a user can observe changes (G3, G5, G17)."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

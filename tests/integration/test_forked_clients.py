@@ -1,7 +1,5 @@
 """A client inherited through a fork fails fast in the child and keeps working in the parent. The SessionActor is a fake."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

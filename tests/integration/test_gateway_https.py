@@ -1,7 +1,5 @@
 """The gateway's server with TLS, on real sockets, in front of an application that needs no system."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

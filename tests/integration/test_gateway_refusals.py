@@ -1,7 +1,5 @@
 """A client that reads only after it has sent everything still gets its refusal, on real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import http.client

@@ -1,7 +1,5 @@
 """Workers as Ray actors: they are restarted and replaced, and no event takes effect twice."""
 
-from __future__ import annotations
-
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Headers with real processes: across kills of the writer and a store, and from the command line."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

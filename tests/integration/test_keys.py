@@ -1,7 +1,5 @@
 """Idempotency keys with real processes: across a takeover, a full restart and eviction to the on-disk index (G2, G4, G5)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The key of an unfinished call outlasts its lifetime, its message and the processes that knew it (G13)."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from pathlib import Path

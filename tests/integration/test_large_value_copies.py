@@ -1,7 +1,5 @@
 """Large values in backups, exports and imports."""
 
-from __future__ import annotations
-
 import random
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Grants through takeovers, retention, a restore and crashes of workers, on real systems."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import subprocess

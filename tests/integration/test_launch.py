@@ -1,7 +1,5 @@
 """`launch` in a program that has initialised Ray: repeated launches find the same system, and conflicting ones fail."""
 
-from __future__ import annotations
-
 import faulthandler
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`launch` in a plain program starts its own Ray, and leaves nothing behind however the program exits."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Commands, backups and retention meet sleeping calls, on a real system in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

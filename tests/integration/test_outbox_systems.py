@@ -1,7 +1,5 @@
 """An outbox file keeps to its system, and to its process."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Erased text leaves the stores' files, exports and backups, and no restore brings it or a revoked grant back."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

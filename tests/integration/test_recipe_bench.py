@@ -1,8 +1,6 @@
 """`trilogue bench redis-recipe` on a real server: no anomalies without crashes, and counted losses when the sender is
 killed."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

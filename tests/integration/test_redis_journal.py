@@ -3,8 +3,6 @@
 ``unit/actors/journal`` tests the behaviour common to all storage backends, also against a real server.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

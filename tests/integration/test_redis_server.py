@@ -1,7 +1,5 @@
 """The Redis server wrapper that tests and benchmarks use: startup, restart with the same data and port, and shutdown."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """One Redis store and two file stores, as real processes: acked messages survive any failure of the Redis server."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

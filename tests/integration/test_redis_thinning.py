@@ -1,7 +1,5 @@
 """Compaction on a real Redis server frees the space of trimmed messages and removes nothing else (G2, G5)."""
 
-from __future__ import annotations
-
 import itertools
 from pathlib import Path
 from typing import Any

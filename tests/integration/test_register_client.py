@@ -1,7 +1,5 @@
 """The register over real connections in one process: bootstrap, writes, acceptor loss and voter set changes (G2, G11)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from pathlib import Path

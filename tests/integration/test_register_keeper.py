@@ -1,7 +1,5 @@
 """The Supervisor's voter management over real connections: a lost voter is replaced, and writers follow (G2, G11)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

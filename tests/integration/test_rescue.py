@@ -1,7 +1,5 @@
 """`trilogue rescue` over real connections: stores and SessionActors as processes, without Ray (G2, G8, G9, G11)."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import AsyncExitStack
 from pathlib import Path

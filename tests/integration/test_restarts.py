@@ -3,8 +3,6 @@
 For kills under load and paused actors, see `tests/fault/test_kills.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

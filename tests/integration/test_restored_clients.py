@@ -4,8 +4,6 @@ Each party is a generator. It runs up to its first `yield` before the backup, an
 it is ahead. The rest runs against the restored system, which has the same addresses.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

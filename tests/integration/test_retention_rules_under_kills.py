@@ -1,7 +1,5 @@
 """Retention by session name while real processes are killed, and with a store of the previous release."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A replica with a slow disk, with real processes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

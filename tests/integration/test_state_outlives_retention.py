@@ -1,7 +1,5 @@
 """Retention keeps the newest states, timers, read positions and recent results, also during an upgrade."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

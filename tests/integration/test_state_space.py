@@ -3,8 +3,6 @@
 Run it with `-s` to see the bytes per call. Until compaction has caught up, each call takes 10 KiB.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """A stop signal takes effect wherever it arrives."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """An in-process store over real connections: joins, backfill, heartbeats, damage and a moved directory (G2, G9, G11)."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Callable, Coroutine

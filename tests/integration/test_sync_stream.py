@@ -1,7 +1,5 @@
 """`GET /v1/sync` on a real gateway, in front of real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable

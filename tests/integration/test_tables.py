@@ -1,7 +1,5 @@
 """Histories as tables, from a running system (G3, G7)."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

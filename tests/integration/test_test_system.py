@@ -1,7 +1,5 @@
 """The tests in docs/guides/actors/testing.md pass under the pytest plugin, both in memory and against a real system."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """With real processes, messages trimmed explicitly or by age become unreadable, and no seq changes (G3, G5, G8)."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Processes of the current and the next version (``next_version``) work as one system. They are real processes, without Ray."""
 
-from __future__ import annotations
-
 import json
 import pickle  # noqa: TID251  # Ray uses pickle
 import re

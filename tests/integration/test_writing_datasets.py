@@ -1,7 +1,5 @@
 """`write_sessions` on Ray, with tasks that are killed and repeated."""
 
-from __future__ import annotations
-
 import random
 import uuid
 from collections.abc import Callable

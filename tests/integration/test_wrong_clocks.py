@@ -1,7 +1,5 @@
 """Real processes cope with server wall clocks that are briefly wrong, or were wrong in the past (G5)."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

@@ -8,8 +8,6 @@ The actor's state is the sequence of workers that ran its calls, and a call's re
 compute different results for the same call, as they would for a method that reads a clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from typing import NamedTuple
 

@@ -9,8 +9,6 @@ A call adds its letter to the tail, moves the tail to a chunk, writes a snapshot
 state into the commit. The chunks that a commit lists, followed by its tail, must spell its state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Makes the model importable for the tests in this directory."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

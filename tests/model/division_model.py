@@ -7,8 +7,6 @@ loses its uncommitted frame. The sender repeats its unacked message, to any log,
 ``log_model``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
 

@@ -11,8 +11,6 @@ the same frame on every disk. In a calm phase no new faults occur and the system
 every committed frame is either on all replicas or reported as lost.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys

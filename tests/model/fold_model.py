@@ -13,8 +13,6 @@ the log grows. The copy has one of these roles:
 Whenever a copy answers, the answers must be those of the original frames. Merged frames are in ``span_model``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from functools import cache, lru_cache
 from typing import NamedTuple

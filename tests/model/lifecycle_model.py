@@ -1,7 +1,5 @@
 """What a system must hold after sends, edits, deletions, retention, imports and moves. It imports nothing from trilogue."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass, field, replace
 from itertools import count

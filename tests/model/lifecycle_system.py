@@ -1,7 +1,5 @@
 """The system of `test_data_lifecycle`, and every way of reading it. Its one store keeps real files, which a backup copies."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time

@@ -8,8 +8,6 @@ stay in the set as *candidates*. A damaged frame and a frame that is not backfil
 `Store` are the messages between writers and stores. The network, the register, the faults and the checker are in `explore.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol

@@ -1,7 +1,5 @@
 """Runs one call of a real `HandlerCall` in virtual time, without a worker. Equal inputs give equal reports, byte for byte."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

@@ -1,7 +1,5 @@
 """The program that `test_random_moves` moves: everything that its users do, and everything that they can read."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import dataclass, field

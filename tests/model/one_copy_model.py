@@ -4,8 +4,6 @@ Writers take over and stores crash at any point. No disk loses a synced record u
 each commit is also compared with the disks: all committed frames must have as many copies as an ack would report.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from explore import BODIES, CALM_ROUNDS, COPIES, PLACES, STEPS, Schedule

@@ -4,8 +4,6 @@ Each statement pays an amount of its own, so the payments show how often it took
 In half of the methods, these amounts look like phone numbers or Unix times.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import Counter

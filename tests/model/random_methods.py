@@ -7,8 +7,6 @@ The methods keep the manual's rules: each part ends with a recorded outcome, and
 All parts that receive signals compete for one name. A method that is stopped runs a second tree as its compensation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

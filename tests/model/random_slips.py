@@ -4,8 +4,6 @@ A slip reads a clock, an id, an outside value or a changing list outside of a st
 same in a step. Each value is used at once, as for a charge, and again after other statements, as for a refund.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

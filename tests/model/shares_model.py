@@ -11,8 +11,6 @@ Checkpoint numbers are replaced by their two uses, which keeps the model finite 
 a stored checkpoint defeats the other worker's write in flight, and *overtakes* that worker if they have a share in common.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
 

@@ -10,8 +10,6 @@ only when the log is set back, so a mark's epoch stands for the product's count 
 The product does not enforce the rules in `ASSUMED`. The model shows what an operator risks by breaking them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
 

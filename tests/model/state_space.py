@@ -1,19 +1,16 @@
 """The exhaustive search that the small models share."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Hashable, Iterable
-from typing import TypeVar
-
-S = TypeVar("S", bound=Hashable)
 
 
 class Violation(Exception):
     """A guarantee does not hold. `reachable` adds the shortest sequence of steps that shows it as a note."""
 
 
-def reachable(start: S, steps: Callable[[S], Iterable[tuple[str, S]]], check: Callable[[S], None]) -> Collection[S]:
+def reachable[S: Hashable](
+    start: S, steps: Callable[[S], Iterable[tuple[str, S]]], check: Callable[[S], None]
+) -> Collection[S]:
     """Check and return all states that named steps lead to, breadth first. Both functions may raise `Violation`."""
     queue = deque([start])
     reached: dict[S, tuple[str, S] | None] = {start: None}

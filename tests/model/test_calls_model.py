@@ -1,7 +1,5 @@
 """The model of calls keeps its guarantees in every interleaving, and needs each of its rules."""
 
-from __future__ import annotations
-
 import pytest
 from calls_model import RULES, WORKERS, Model, explore
 from state_space import Violation

@@ -3,8 +3,6 @@
 A seed's lowest bits choose its optional steps, so that one feature's fault does not hide another's. A failure lists its steps.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 import random

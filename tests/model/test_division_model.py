@@ -1,7 +1,5 @@
 """The model of a division keeps each acked message once in every interleaving, and needs each of its rules."""
 
-from __future__ import annotations
-
 import pytest
 from division_model import MESSAGES, RULES, explore
 from state_space import Violation

@@ -1,7 +1,5 @@
 """The models of folding keep all numbers and positions in every interleaving, and need each of their rules."""
 
-from __future__ import annotations
-
 import fold_model
 import pytest
 import span_model

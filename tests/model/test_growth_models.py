@@ -1,7 +1,5 @@
 """The models of change logs and of shares keep their guarantees in every interleaving, and need each of their rules."""
 
-from __future__ import annotations
-
 import change_log_model
 import pytest
 import shares_model

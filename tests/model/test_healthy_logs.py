@@ -4,8 +4,6 @@ Stores compact their segments at different times, and a backup keeps old pieces.
 forms that it has ever had, and these tests mix those forms at random.
 """
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from functools import cached_property

@@ -4,8 +4,6 @@ A provider remembers the request of each key, as a payment service does, and is 
 are saved at random moments, and continued from any earlier save.
 """
 
-from __future__ import annotations
-
 import random
 import shutil
 import time

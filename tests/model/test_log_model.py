@@ -1,7 +1,5 @@
 """The log model survives any disk loss, and needs each of its rules. For long runs, use `python tests/model/explore.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """The log model grows from one replica to three under faults, and needs the rules of an ensemble change for that."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

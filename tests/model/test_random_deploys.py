@@ -5,8 +5,6 @@ If the call is parked, its operator rolls back, or in half of the runs lets it g
 `python tests/model/test_random_deploys.py FIRST [LAST]` runs other seeds, and shows each run that fails.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections import Counter

@@ -4,8 +4,6 @@ It gets each stored signal once, its reader ends with each event once, and after
 `python tests/model/test_random_methods.py FIRST [LAST]` runs other seeds, and minimises each method that fails.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import sys

@@ -3,8 +3,6 @@
 `python tests/model/test_random_slips.py FIRST [LAST]` runs other seeds, and shows each run that fails.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import sys

@@ -4,8 +4,6 @@ Each wait of a plan ends at a time of its own, so the plan has one right history
 for their class's only permit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ A replaced writer keeps running. Requests are delayed, reordered and repeated wi
 must never lack its frames.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import NamedTuple

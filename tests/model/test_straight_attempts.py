@@ -3,8 +3,6 @@
 Each random method begins with steps in a row, and continues with what needs those parts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

@@ -4,8 +4,6 @@ Each bug runs first with the product's invariants enabled, as in production, and
 has to detect it.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from concurrent.futures import ProcessPoolExecutor

@@ -1,7 +1,5 @@
 """Make the simulation packages importable for this test level, and provide a process pool for seeded runs."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

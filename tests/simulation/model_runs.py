@@ -1,7 +1,5 @@
 """The seeded runs of `tests/model`, each as a function from a seed to its anomalies. A broken rule may also raise an error."""
 
-from __future__ import annotations
-
 import random
 import tempfile
 from pathlib import Path

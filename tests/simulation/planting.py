@@ -3,8 +3,6 @@
 A plain `setattr` succeeds even if its target was renamed, and then changes nothing. `plant` raises an error instead.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any

@@ -9,8 +9,6 @@ An option such as --real selects another simulation of the table in `simulations
 The simulations of the real processes take bugs from `real_shells/bugs.py`. Those of handlers print all stored messages.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

@@ -3,8 +3,6 @@
 An entry names its code as `module:attribute`. That is imported on first use, because some need Arrow, pandas or actor classes.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import traceback

@@ -7,8 +7,6 @@
 The exit code is 1 if a run violated a guarantee. Each failing run is printed with the command that replays it.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import itertools

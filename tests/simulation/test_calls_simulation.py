@@ -1,7 +1,5 @@
 """The simulation of calls to durable actors: no seeded run violates a guarantee, and each planted bug is detected."""
 
-from __future__ import annotations
-
 import pytest
 from called.bugs import BUGS
 from called.seeded_run import FAULTS, play

@@ -1,7 +1,5 @@
 """Simulate divisions of the partitions under load and faults."""
 
-from __future__ import annotations
-
 from concurrent.futures import ProcessPoolExecutor
 
 import pytest

@@ -1,7 +1,5 @@
 """Patterns, listings, times, batches, headers, retention rules and datasets on the real processes, under simulated faults."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

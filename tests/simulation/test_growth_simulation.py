@@ -1,7 +1,5 @@
 """Simulate growing actors on more workers than partitions, and compare them with a plain list and dict."""
 
-from __future__ import annotations
-
 from concurrent.futures import ProcessPoolExecutor
 
 import pytest

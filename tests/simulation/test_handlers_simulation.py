@@ -1,7 +1,5 @@
 """The handler simulation: no seeded run violates a guarantee, and each planted bug is detected."""
 
-from __future__ import annotations
-
 import pytest
 from handled.backlog_run import play_with_backlog
 from handled.bugs import BACKLOG_BUGS, BUGS, LOG_BUGS, SHARES_BUGS, first_anomaly

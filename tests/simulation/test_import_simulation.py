@@ -1,7 +1,5 @@
 """An import that is interrupted and repeated under the simulated faults stores each row once, at its seq (G16)."""
 
-from __future__ import annotations
-
 import pytest
 from real_shells.imports import ImportRun
 from real_shells.seeded_run import play

@@ -1,7 +1,5 @@
 """Batch jobs with nested limits, caps, sleeps and stops, on real workers that are replaced and killed."""
 
-from __future__ import annotations
-
 from concurrent.futures import ProcessPoolExecutor
 
 import pytest

@@ -1,7 +1,5 @@
 """Calls that stream, sleep, wait for signals and are stopped, on the real processes under simulated faults."""
 
-from __future__ import annotations
-
 from concurrent.futures import ProcessPoolExecutor
 
 import pytest

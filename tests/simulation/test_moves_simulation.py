@@ -1,7 +1,5 @@
 """Simulate replicas that move between stores under load and faults."""
 
-from __future__ import annotations
-
 from concurrent.futures import ProcessPoolExecutor
 
 import pytest

@@ -1,7 +1,5 @@
 """Simulate the growth from one copy to three under load and faults."""
 
-from __future__ import annotations
-
 from concurrent.futures import ProcessPoolExecutor
 
 import pytest

@@ -1,7 +1,5 @@
 """Every planted bug still fits the product, and a patch that does not fit is reported."""
 
-from __future__ import annotations
-
 import pytest
 from caspaxos.bugs import REGISTER_BUGS, WITHOUT_INVARIANTS
 from planting import StalePatch, check_targets, first_detection, plant

@@ -1,7 +1,5 @@
 """Simulate the product's real processes under faults, in one thread on a virtual clock, from one seed."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 Every planted bug must be detected within its seed limit, which shows that the simulation is able to find bugs.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

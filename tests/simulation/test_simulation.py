@@ -3,8 +3,6 @@
 The tests use two processes. `make soak` runs seeds for hours.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The table has every simulation, each of them runs in CI, and no regression seed fails again."""
 
-from __future__ import annotations
-
 import re
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path

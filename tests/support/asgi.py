@@ -1,7 +1,5 @@
 """Send requests to an ASGI application without a socket."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from functools import lru_cache

@@ -3,8 +3,6 @@
 Each body is ``NAME INDEX COUNT`` plus padding, so the checker can tell from any message alone where its batch begins and ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

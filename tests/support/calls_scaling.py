@@ -4,8 +4,6 @@ Two systems run under `trilogue dev`, one with a tenth of the other's actors. Th
 result is checked. The exit code is 1 if the median time is more than twice that of the smaller system.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

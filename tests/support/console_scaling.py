@@ -5,8 +5,6 @@ whose state grows with them, and COUNT / 10 parked actors. The requests of each 
 response is checked. The exit code is 1 if a view's median time is more than twice that of the smaller system.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """Load that runs while an in-process system is divided."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import count

@@ -3,8 +3,6 @@
 It prints `posted BODY` for each message, and `told N` whenever it has received the failures of N messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

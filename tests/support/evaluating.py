@@ -1,7 +1,5 @@
 """Evaluates expressions in a program that runs this code, or that of a release."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

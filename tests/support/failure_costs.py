@@ -8,8 +8,6 @@ shortened: failures, messages, results and keys are all kept for `KEPT_S`, revie
 8 MiB. The exit code is 1 if the failures' store is over a quarter larger in the last third of the run than in the second.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -4,8 +4,6 @@ It honours sender numbers and credit, and injects faults on request: it can repo
 disconnect, lose its partition or lose data. One instance is one process with one partition; several share a `Cluster`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

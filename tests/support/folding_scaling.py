@@ -9,8 +9,6 @@ Disk use is that of the stores' directories without each store's open journal fi
 from the start of the processes until a new worker has answered a call to each actor. A ratio above 1.5 is an error.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

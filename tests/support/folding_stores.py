@@ -1,7 +1,5 @@
 """Stores without networking that share one log, and a plain model of that log, for tests of folding."""
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from pathlib import Path

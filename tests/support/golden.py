@@ -4,8 +4,6 @@ Every release wrote its files with a wall clock that started at `WRITTEN_AT_S`. 
 keys, timers) sets the clock of its processes with `clock`, so its result is the same on any date.
 """
 
-from __future__ import annotations
-
 import json
 import tarfile
 import time

@@ -5,8 +5,6 @@
 Each input is imported into a new system without Ray, with three stores. Every message is then read back and compared.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -1,7 +1,5 @@
 """A whole system in the event loop of a unit test: a real store, real SessionActors, and real clients and workers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Frames of numbered records, with a reference model in plain lists to compare an index with."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 from typing import Any

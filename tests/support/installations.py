@@ -1,7 +1,5 @@
 """Installs a copy of the source into a new virtual environment, without a package index."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -4,8 +4,6 @@ It reads only the syntax, so it cannot know an object's class. A private name co
 it from there, or if no file of the source defines it.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Collection, Iterator

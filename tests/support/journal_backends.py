@@ -4,8 +4,6 @@ A `Place` outlives its journal. On every backend, tests read and modify its byte
 have in a directory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

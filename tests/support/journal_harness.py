@@ -3,8 +3,6 @@
 The checker shares no code with the recovery scan. It relies on the ledger and on the history checker's own parser.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any, NamedTuple
 

@@ -4,8 +4,6 @@ The budgets: ten times the size takes at most 15 times the processor time, no pr
 memory, and many callers at once cause no failover. Every value is new, because an equal one would not be written again.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -6,8 +6,6 @@ Each measurement has a new in-process system, so the process's processor time an
 client, the worker, the SessionActors and the store. It needs Linux. The exit status is 1 if a ratio exceeds 15.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

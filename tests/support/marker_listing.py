@@ -1,7 +1,5 @@
 """A pytest plugin that writes the markers of the collected tests to a file, for tests/tidy/test_gate.py."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Gateways with a key in front of an in-process system, and the requests of their members."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable

@@ -65,7 +65,7 @@ def body_of(reply: Any, fault: str, *, is_chat: bool) -> bytes:
 
 
 class _Handler(BaseHTTPRequestHandler):
-    server: "ModelServer"
+    server: ModelServer
 
     def do_POST(self) -> None:
         request = json.loads(self.rfile.read(int(self.headers["content-length"])))

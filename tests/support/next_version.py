@@ -4,8 +4,6 @@ It adds a field to every object passed through Ray, sends extra data to peers of
 wire version. A process runs it if its directory is first in PYTHONPATH.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

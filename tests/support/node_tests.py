@@ -1,7 +1,5 @@
 """Runs the tests that are written in JavaScript."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 It exposes the runs that would be submitted, and simulates the SessionActor's responses.
 """
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

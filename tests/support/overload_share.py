@@ -11,8 +11,6 @@ The peak is that of a young system, whose stores have not yet merged their index
 instead of the open one. It shows which share the system serves in the same period without an overload.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -3,8 +3,6 @@
 The weights must equal those of the same loop without trilogue, also in a restored backup, and the disk use must level off.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

@@ -7,8 +7,6 @@ them need. So a run imports only the files whose text has its marker. As a progr
     places.py ENVIRONMENT
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Run a real Prometheus server for tests."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -10,8 +10,6 @@ Each line is one promise, so that parallel additions merge. `requires` lines are
 but an existing function or command must not get a new required one.
 """
 
-from __future__ import annotations
-
 import ast
 import dataclasses
 import enum

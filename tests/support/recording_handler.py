@@ -4,8 +4,6 @@ The handler makes random choices, so two attempts at one event differ and the st
 checker sees only the states, the stored messages and the step results that the handler observed.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from random import Random

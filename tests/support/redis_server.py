@@ -15,8 +15,6 @@ A test that needs a specific server parametrises `redis_binary` with `indirect=T
 (`tests/support/fetch_servers.sh`, `make servers`). REDIS_SERVER and VALKEY_SERVER override their paths.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterator

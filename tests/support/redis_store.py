@@ -3,8 +3,6 @@
 Tests compare a replay with the ledger, which shares no code with the replay.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The source code of released commits, taken from the git history."""
 
-from __future__ import annotations
-
 import runpy
 import shutil
 import subprocess

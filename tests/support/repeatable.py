@@ -1,7 +1,5 @@
 """A pytest plugin that removes the chance from tests that draw random values. The Makefile loads it with `-p repeatable`."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """A model of retention by session name, which follows a running system through changes of its rules."""
 
-from __future__ import annotations
-
 import asyncio
 from fnmatch import fnmatchcase
 from random import Random

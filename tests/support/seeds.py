@@ -3,8 +3,6 @@
 With real processes, a seed fixes the faults and the load, but not their timing.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Run a test at two sizes: a small one in CI, and the full one as a `long` test."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import settings
 

@@ -7,8 +7,6 @@ caches, so the memory per call is the growth during the rest. The last measureme
 due, when the worker also holds their alarms. The exit status is 1 if a call takes over 1 KiB, or the idle worker gets busier.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

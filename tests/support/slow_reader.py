@@ -5,8 +5,6 @@ message arrives once, in order, and contains its own seq. The second input line 
 prints a line every 10,000 messages, and "done" after LAST_SEQ.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

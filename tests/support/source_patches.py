@@ -1,7 +1,5 @@
 """Plants a bug by patching a function's source, to show that a test detects it."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import textwrap

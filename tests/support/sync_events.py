@@ -1,7 +1,5 @@
 """A strict model of a client of `GET /v1/sync`."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -4,8 +4,6 @@ This module connects those parts as a StoreActor does, and creates trims as a Se
 small files in a temporary directory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

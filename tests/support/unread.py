@@ -1,7 +1,5 @@
 """Unread counts as plain numbers, for tests in which no count is capped."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -13,8 +13,6 @@ busy-waiting also terminates.
 4. Any other asyncio loop is refused. It would read the virtual clock without moving it, so its timers would never fire.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import itertools

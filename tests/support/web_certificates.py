@@ -1,7 +1,5 @@
 """Self-signed certificates for an HTTPS server on 127.0.0.1."""
 
-from __future__ import annotations
-
 import ssl
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address

@@ -4,8 +4,6 @@
 would, so tests need no handwritten responses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -3,8 +3,6 @@
 `tests/fault/test_kuberay.py` applies them to a real API server, and runs their pods.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import runpy

@@ -1,7 +1,5 @@
 """Only the decoders of old forms and the modules of the rolling upgrade speak of earlier releases."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The rules by which `make explore` chooses what to run, and its record."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Real runs of `make explore` on a tiny suite: failures, the budget, interruptions and a second run at the same time."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """`make figures` keeps only verified results, resumes from them, and fills the markers of the pages."""
 
-from __future__ import annotations
-
 import shlex
 
 import pytest

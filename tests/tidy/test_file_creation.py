@@ -1,7 +1,5 @@
 """Only `actors/runtime/private_files.py` and `tempfile` create files and folders, so that all of them are private."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

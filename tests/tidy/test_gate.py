@@ -1,7 +1,5 @@
 """Each test has one place, the gate keeps what it must, and each fault in ARCHITECTURE.md is injected before a release."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import re

@@ -3,8 +3,6 @@
 The markers are read from the source, because collecting all tests would import every dependency.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

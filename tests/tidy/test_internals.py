@@ -4,8 +4,6 @@ Such code breaks silently with another version. Prefer an explicit option to a n
 or paths what a program means.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Layering rules that import-linter cannot check, and limits on what the public imports load."""
 
-from __future__ import annotations
-
 import ast
 import os
 import subprocess

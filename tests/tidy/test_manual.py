@@ -1,7 +1,5 @@
 """Check that ARCHITECTURE.md and the reference pages match the source. `make docs` checks the generated references."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import re

@@ -1,7 +1,5 @@
 """Check the wheel's contents, the public names, and the modules and links that the documents mention."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import re

@@ -1,7 +1,5 @@
 """Tests make their random choices from a seed, so that each run makes the same ones."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

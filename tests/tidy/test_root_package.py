@@ -1,7 +1,5 @@
 """`from trilogue import …` offers the common names, and loads only what a program uses."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The markers name known places, and the targets together run every level, every part and every environment."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

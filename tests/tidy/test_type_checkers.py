@@ -1,7 +1,5 @@
 """mypy and pyright accept the manual's complete programs and reject wrong ones, in a folder outside the checkout."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -4,8 +4,6 @@ A `TestSystem` brings its own clock, and its threads wait for each other in real
 `real_clock`. Its fixtures import their modules late, because most runs do not need them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -5,8 +5,6 @@ name. Names such as `Status` are common in libraries, so a class in another pack
 handler, or if such a package has imported the class by its name.
 """
 
-from __future__ import annotations
-
 import importlib
 import logging
 import sys

@@ -4,8 +4,6 @@ These take a member by its value, and a field by its position. So the result is 
 is refused if they contradict it.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from enum import Enum

@@ -6,8 +6,6 @@
 3. Otherwise the value decides, and then the class's `_missing_`.
 """
 
-from __future__ import annotations
-
 import contextlib
 from enum import Enum, Flag
 from typing import Any

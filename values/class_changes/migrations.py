@@ -1,7 +1,5 @@
 """Passes the stored fields of an instance through the user's migration: `__migrate__`, or a model's "before" validator."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 from collections.abc import Callable, Mapping
@@ -16,7 +14,7 @@ from trilogue.values.type_hints.hints import ANY, Hint
 from trilogue.values.type_hints.models import RecordSchema, hints_within
 from trilogue.values.value_format import ARRAY, DECLARED, OVERLAY, PANDAS, TABLE, VALIDATED, BadValue, Mark, Memory
 
-Fields = tuple[dict[str, Any], dict[Any, Mark]]
+type Fields = tuple[dict[str, Any], dict[Any, Mark]]
 """The data and the marks of an instance's fields."""
 
 

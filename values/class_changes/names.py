@@ -11,8 +11,6 @@ the detail of their mark has one of these keys:
 The key `STAND_IN` (``stand_ins``) is no name, but is removed with the names.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from enum import Enum, Flag
@@ -42,8 +40,8 @@ MEMBERS_CACHED_MAX: Final = 16_384
 _KEYS: Final = (MEMBER, BITS, FIELDS, HELD)
 _PACKED_KEYS: Final = [*map(pack_exact, (*_KEYS, STAND_IN))]
 
-Names = dict[str, Any]
-Change = Callable[[Any, Mark, Names, str], tuple[Any, Mark]]
+type Names = dict[str, Any]
+type Change = Callable[[Any, Mark, Names, str], tuple[Any, Mark]]
 """Gets a part's data, its mark without its names, those names, and the fields that lead to it. Returns its data and mark."""
 
 

@@ -7,8 +7,6 @@
 3. The rows of `ROW_MODULES` may be stored without fields. Their stand-ins have the fields `_0`, `_1` and so on.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import inspect

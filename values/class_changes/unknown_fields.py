@@ -3,8 +3,6 @@
 An *unknown field* is a field in the stored data that the class no longer defines.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from typing import Any, Final
@@ -15,7 +13,7 @@ from trilogue.values.encoder import record_for
 from trilogue.values.type_hints.hints import UNDECLARED, is_record
 from trilogue.values.value_format import PRIMITIVES, Memory
 
-Path = tuple[Any, ...]
+type Path = tuple[Any, ...]
 _ITEM: Final = object()
 
 

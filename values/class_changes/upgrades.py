@@ -7,8 +7,6 @@ A validator is identified by its name, which survives edits and Python upgrades.
     stamp   a checksum of the validators' bytecode. While it is equal, none of them runs. A detail may have only this
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 from zlib import crc32
 

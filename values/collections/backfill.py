@@ -7,8 +7,6 @@ Decoding such an item *draws* the default. Two things keep a later call from see
    Its progress is not stored, because older code may add items at any time. So it checks all items once per load of the state.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ A collection is a *view* of a stored collection (``stored``). It decodes an item
 decoded value. When the event ends, it encodes the remembered values again, and each one that differs becomes an edit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 from abc import ABC, abstractmethod

@@ -1,14 +1,9 @@
 """The keys, values and items of a `DurableDict`. They add what the views of a `dict` have beyond the abstract classes."""
 
-from __future__ import annotations
-
 from collections.abc import ItemsView, Iterator, KeysView, ValuesView
 from reprlib import recursive_repr
 from types import MappingProxyType
-from typing import Any, ClassVar, TypeVar
-
-K = TypeVar("K")
-V = TypeVar("V")
+from typing import Any, ClassVar
 
 
 class _View:
@@ -25,7 +20,7 @@ class _View:
         return f"{self._name}({[*self]!r})"
 
 
-class Keys(_View, KeysView[K]):
+class Keys[K](_View, KeysView[K]):
     """The result of `DurableDict.keys`."""
 
     _name = "dict_keys"
@@ -37,7 +32,7 @@ class Keys(_View, KeysView[K]):
         return self._mapping.__reversed__()
 
 
-class Values(_View, ValuesView[V]):
+class Values[V](_View, ValuesView[V]):
     """The result of `DurableDict.values`."""
 
     _name = "dict_values"
@@ -49,7 +44,7 @@ class Values(_View, ValuesView[V]):
         return map(self._mapping.__getitem__, reversed(self._mapping))
 
 
-class Items(_View, ItemsView[K, V]):
+class Items[K, V](_View, ItemsView[K, V]):
     """The result of `DurableDict.items`."""
 
     _name = "dict_items"

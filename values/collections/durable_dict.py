@@ -4,14 +4,12 @@ Keys are compared as Python compares them, not by their bytes. So the first look
 serials. Later versions of the stored dict inherit that index.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping
 from itertools import chain
 from reprlib import recursive_repr
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypeVar, final, overload
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, final, overload
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.values.collections.base import DurableCollection, Flushed, ItemCodec, split_all
@@ -21,8 +19,6 @@ from trilogue.values.collections.paged import Pages, TableEditor
 from trilogue.values.collections.stored import EMPTY_DICT, PUT, REMOVE, Edit, StoredDict, page_of_serial
 from trilogue.values.value_format import PRIMITIVES, join
 
-K = TypeVar("K")
-V = TypeVar("V")
 INDEX_PAGES: Final = 1021  # A prime number, because the hashes of round numbers are round too.
 _NO_PAGE: Final[dict[Any, int]] = {}
 
@@ -39,7 +35,7 @@ def _page_of_key(key: object) -> int:
 
 
 @final
-class DurableDict(DurableCollection, MutableMapping[K, V]):
+class DurableDict[K, V](DurableCollection, MutableMapping[K, V]):
     """A dict for a state that grows: a call costs only as much as the entries that it reads or changes.
 
     It behaves as a `dict`, keeps the order of insertion, and equals a `dict` with equal entries. Changing a value in place is

@@ -4,14 +4,12 @@ Each item has a *slot*: its index in the stored list, or a higher number if it i
 which the stored ones always ascend.
 """
 
-from __future__ import annotations
-
 import contextlib
 import operator
 import sys
 from collections.abc import Callable, Iterable, Iterator, MutableSequence, Sequence
 from reprlib import recursive_repr
-from typing import Any, Self, SupportsIndex, TypeVar, final, overload
+from typing import Any, Self, SupportsIndex, final, overload
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.values.collections.base import DurableCollection, Flushed, split_all
@@ -20,12 +18,11 @@ from trilogue.values.collections.paged import Rope
 from trilogue.values.collections.stored import EMPTY_LIST, SPLICE, Edit, StoredList
 from trilogue.values.value_format import PRIMITIVES, join
 
-T = TypeVar("T")
 _NO_ITEMS: Any = ()  # From a plain `()`, pyright would infer `DurableList[Never]` for `default_factory=DurableList`.
 
 
 @final
-class DurableList(DurableCollection, MutableSequence[T]):
+class DurableList[T](DurableCollection, MutableSequence[T]):
     """A list for a state that grows: a call costs only as much as the items that it reads or changes.
 
     It behaves as a `list`, and equals a `list` with equal items. Changing an item in place is stored too. A slice is a plain

@@ -10,8 +10,6 @@ other mapping for a sequence of its keys, or for nothing. The remedies that woul
 Polars' Rust code has no hook for a list within a cell. It keeps that list whole, in a column of the type `Object`.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any, Final
 

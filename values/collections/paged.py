@@ -1,17 +1,14 @@
 """An immutable sequence and an immutable table. A changed copy shares all untouched pages with the original."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate, chain, islice
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
-T = TypeVar("T")
 PAGE_ITEMS_MAX: Final = 256
 
 
-class Rope(Generic[T]):
+class Rope[T]:
     """An immutable sequence. Each page is a tuple of at most `PAGE_ITEMS_MAX` items, or a `range` of any length."""
 
     __slots__ = ("_ends", "length", "pages")
@@ -57,7 +54,7 @@ class Rope(Generic[T]):
         return Rope(self.pages[:first] + rest, self._ends[:first] + [*accumulate(map(len, rest), initial=begin)][1:])
 
 
-def _pages_of(items: Iterable[T]) -> list[Sequence[T]]:
+def _pages_of[T](items: Iterable[T]) -> list[Sequence[T]]:
     rest = iter(items)
     pages: list[Sequence[T]] = []
     while page := tuple(islice(rest, PAGE_ITEMS_MAX)):
@@ -65,7 +62,7 @@ def _pages_of(items: Iterable[T]) -> list[Sequence[T]]:
     return pages
 
 
-def _merged(pages: Iterable[Sequence[T]]) -> list[Sequence[T]]:
+def _merged[T](pages: Iterable[Sequence[T]]) -> list[Sequence[T]]:
     merged: list[Sequence[T]] = []
     for page in filter(None, pages):
         if merged and len(merged[-1]) + len(page) <= PAGE_ITEMS_MAX:
@@ -75,7 +72,7 @@ def _merged(pages: Iterable[Sequence[T]]) -> list[Sequence[T]]:
     return merged
 
 
-Pages = dict[int, dict[Any, Any]]
+type Pages = dict[int, dict[Any, Any]]
 """A table in two levels: {page number: {key: value}}. It has no empty page."""
 
 

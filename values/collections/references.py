@@ -4,8 +4,6 @@ The *root* of a state is its serialized value, in which each collection is a *re
 collection's number. A collection within an item of another one is part of that item, and has no reference.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple, final
 
@@ -24,7 +22,7 @@ DURABLE_CLASSES: Final = frozenset(DURABLE.values())
 NEW_LIST: Final = 3
 NEW_DICT: Final = 4
 DROP: Final = 5
-Change = Sequence[Any]
+type Change = Sequence[Any]
 """[collection number, edit]. Besides the edits of ``stored``, there are [NEW_LIST], [NEW_DICT] and [DROP]."""
 _EXTENSION: Final = 99
 _MAGIC: Final = b"\xf3tcol"

@@ -8,8 +8,6 @@ An *edit* is one of these arrays:
     [REMOVE, [serial …]]                 a dict: removes entries
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, repeat
@@ -24,7 +22,7 @@ REMOVE: Final = 2
 # An item counts as this much more than its encoded size, so that a limit on bytes also bounds the memory for tiny items.
 ITEM_OVERHEAD_BYTES: Final = 16
 ENTRY_OVERHEAD_BYTES: Final = 64
-Edit = Sequence[Any]
+type Edit = Sequence[Any]
 
 
 class StoredList:
@@ -122,7 +120,7 @@ class StoredDict:
             yield PUT, [(serial, *entry) for serial, entry in page.items()]
 
 
-Stored = StoredList | StoredDict
+type Stored = StoredList | StoredDict
 EMPTY_LIST: Final = StoredList(Rope([]), 0)
 EMPTY_DICT: Final = StoredDict({}, 0, 0)
 

@@ -1,7 +1,5 @@
 """Describes the encoded arguments of a call. Equal dicts or tables may be encoded differently, so those need their contents."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from hashlib import blake2b

@@ -5,8 +5,6 @@
 3. A value that cannot be stored has no contents, and neither has a record with such a field: it is a client of some kind.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import OrderedDict, deque

@@ -1,7 +1,5 @@
 """Compares supported values. `==` alone fails on an array or a table, and on everything that contains one."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections import OrderedDict, deque

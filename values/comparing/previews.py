@@ -1,7 +1,5 @@
 """Shows the beginning of a value in an error. A preview is stored, so it is short, and leaves out what looks like a secret."""
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Iterable

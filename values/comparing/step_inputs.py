@@ -10,8 +10,6 @@
    fields. Once an attempt has read `CAPTURED_ITEMS_MAX`, only small captured values count.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 These are the worker's resources, the objects in a module's variables, and the variables around the method's own definition.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection, Iterable
 from contextlib import suppress

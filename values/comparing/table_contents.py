@@ -1,7 +1,5 @@
 """The contents (``digests``) of a table: its labels and its cells, whatever their layout in memory."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable
 from typing import Any, Protocol

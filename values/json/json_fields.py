@@ -3,13 +3,11 @@
 The argument is compared with this code's own JSON Schema. So if the catalogue describes the same code, no field is found.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from trilogue.values.json.json_marks import DeclaredKey
 
-Schema = dict[str, Any]
+type Schema = dict[str, Any]
 _ANYTHING: Final[Schema] = {}
 
 

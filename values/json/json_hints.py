@@ -1,7 +1,5 @@
 """Replaces the type hints that pydantic cannot use for JSON with equivalent ones."""
 
-from __future__ import annotations
-
 import types
 import typing
 from collections import abc

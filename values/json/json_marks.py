@@ -5,8 +5,6 @@ code has declared. So the canonical text of an argument has a space before each 
 other reader, it is the same JSON.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any, Final

@@ -4,8 +4,6 @@ These are results that validators would change, and *foreign* types, for which p
 tables, pandas' scalars, `bytearray`, and subclasses of `int`, `float`, `str` and `bytes`.
 """
 
-from __future__ import annotations
-
 import copy
 import sys
 from datetime import datetime, timedelta

@@ -3,8 +3,6 @@
 This holds only where no field's decoding depends on another field: in a dict, and in a class without code of its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 
@@ -16,7 +14,7 @@ from trilogue.values.type_hints.hints import ANY, Hint, is_record
 from trilogue.values.type_hints.models import record_of
 from trilogue.values.value_format import ARRAY, BIN32, Mark, Memory, unpack_plain
 
-ExtHook = Callable[[int, bytes], Any]
+type ExtHook = Callable[[int, bytes], Any]
 
 
 def loads_like(kind: type, loaded: bytes, root: bytes, memory: Memory, ext_hook: ExtHook = msgpack.ExtType) -> bool:

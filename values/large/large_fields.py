@@ -1,7 +1,5 @@
 """Finds the large msgpack values in a serialized state, its *large fields*, without copying them. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import reduce

@@ -3,15 +3,13 @@
 The encoder puts a random *placeholder* into the data. After packing, the real bytes replace it in a single copy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from uuid import uuid4
 
 from trilogue.actors.runtime.huge_pages import joined
 from trilogue.values.value_format import BIN32, pack_small
 
-Placeholders = dict[bytes, Sequence[memoryview]]
+type Placeholders = dict[bytes, Sequence[memoryview]]
 
 
 def placeholder_for(buffers: Sequence[memoryview], placeholders: Placeholders) -> bytes:

@@ -4,8 +4,6 @@ A small value in memory may be huge when encoded, because it may hold one object
 and the bounds are twice the limits. So the exact checks of the encoded bytes still decide about every value near a limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import chain
 from operator import countOf

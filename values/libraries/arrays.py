@@ -7,8 +7,6 @@ The data of an array of objects is the list of its items in C order, which have 
 `StringDType`. Its detail has `coerce` as a third item, and its `na_object`, if it has one, follows the items.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import warnings

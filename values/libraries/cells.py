@@ -4,8 +4,6 @@ This is a short path for the types that fill such columns. It gives exactly the 
 items without a hint. It returns None for any other cells, and for those with an error, which the general path then reports.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache, partial
@@ -20,9 +18,9 @@ from trilogue.values.value_format import ARRAY, LARGE_BYTES_MIN, PANDAS, PRIMITI
 DTYPES_CACHED_MAX: Final = 64
 _TEXT_SCALARS: Final = {cls: scalar for cls, scalar in SCALARS.items() if scalar.data_type is str}
 _ERRORS: Final = (BadValue, ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
-Marks = dict[int, Mark] | None
-_Dumped = tuple[list[Any], list[Mark]]
-Count = Callable[[int], None]
+type Marks = dict[int, Mark] | None
+type _Dumped = tuple[list[Any], list[Mark]]
+type Count = Callable[[int], None]
 
 
 def dump_cells(cells: list[Any], count: Count) -> tuple[list[Any], Marks] | None:

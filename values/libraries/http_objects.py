@@ -4,8 +4,6 @@ It has what a program needs to decide on a retry, and no credentials: no header 
 response, and neither the user nor the query of a URL. An object is rebuilt only if its library is loaded.
 """
 
-from __future__ import annotations
-
 import io
 import re
 import sys
@@ -17,7 +15,7 @@ HEADERS_MAX: Final = 16
 HEADER_CHARACTERS_MAX: Final = 128
 URL_CHARACTERS_MAX: Final = 512
 _KEPT_HEADERS: Final = re.compile(r"(?i)retry-after.*|x-should-retry|.*rate-?limit.*|.*request-?id|content-type|date")
-_Pairs = list[tuple[str, str]]
+type _Pairs = list[tuple[str, str]]
 
 
 def describe_http(value: object) -> list[Any] | None:

@@ -1,7 +1,5 @@
 """Converts what comes out of numpy, pandas, Polars and Arrow to the plain type that a hint declares, if nothing is lost."""
 
-from __future__ import annotations
-
 import sys
 from datetime import date, datetime, timedelta
 from typing import Any

@@ -3,8 +3,6 @@
 The data is the scalar's JSON. The detail restores it: the name of its class, and then its parts.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta, timezone

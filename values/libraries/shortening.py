@@ -1,7 +1,5 @@
 """Shortens arrays and the cells of tables for a person. A last item says how much is left out."""
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Any, Final
 

@@ -7,8 +7,6 @@
 4. The sender of a signal does not know its type. So plain data that stands for a model or a dataclass is validated in full.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """A parameter of an actor's method: its default, its constraints and its validators, which apply alike on every route."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import inspect

@@ -1,7 +1,5 @@
 """Encodes one argument or result of an actor's method, in the value codec or as JSON."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

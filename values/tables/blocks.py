@@ -8,8 +8,6 @@ a whole block into the body of a batch, or out of it. The stream has the same by
 3. A stream with a nested column, or without exactly one batch that has rows, is left to ``ipc`` as a whole.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple

@@ -1,19 +1,16 @@
 """Remembers results that depend only on a table's schema, labels or header. Those of a state rarely change."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 SMALL_KEY_BYTES_MAX: Final = 4 << 10
 SMALL_KEYS_MAX: Final = 512
 LARGE_KEY_BYTES_MAX: Final = 1 << 20
 LARGE_KEYS_MAX: Final = 8
-T = TypeVar("T")
 
 
-class SizedCache(Generic[T]):
+class SizedCache[T]:
     """Caches a pure function for many small arguments and a few large ones. Callers must not change its results."""
 
     def __init__(self, function: Callable[..., T]) -> None:

@@ -1,7 +1,5 @@
 """Finds fields in a flatbuffer, the format of Arrow's message headers. Pure. Reading past its end raises `struct.error`."""
 
-from __future__ import annotations
-
 import struct
 
 

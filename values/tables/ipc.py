@@ -7,8 +7,6 @@
 4. A few bytes must not stand for a huge table. Compression is refused, and cells that take no space are limited.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Recognizes tables without importing their libraries. A table's *kind* is the public name of its class."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from typing import Any, Final, Generic

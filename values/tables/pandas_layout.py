@@ -11,8 +11,6 @@ A frame's *layout* has what Arrow lacks: the index, the labels, `attrs`, the fla
 An index is a range, levels with their codes, or a column in a stream of its own.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections import defaultdict
@@ -34,8 +32,8 @@ from trilogue.values.tables.kinds import PANDAS_ARRAY, library, refused_column
 from trilogue.values.value_format import BadValue, over_limit_text
 
 pd = library("pandas")
-Layout = dict[str, Any]
-Form = list[Any]
+type Layout = dict[str, Any]
+type Form = list[Any]
 _SIMPLE_TYPES: Final = {str: pa.string(), bytes: pa.binary(), date: pa.date32(), bool: pa.bool_()}
 _MISSING: Final = {"None": None, "nan": np.nan, "NA": pd.NA, "NaT": pd.NaT}
 _MISSING_BY_TYPE: Final = {type(one): name for name, one in _MISSING.items()}

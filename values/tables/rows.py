@@ -4,8 +4,6 @@ A table is an array with an object for each row, and a single column is an array
 unless it only numbers the rows. Missing values and NaN become null, and times become ISO 8601 text with all digits.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math
@@ -25,7 +23,7 @@ from trilogue.values.value_format import BadValue, Mismatch
 COLUMNS_SHOWN_MAX: Final = 50
 OMITTED_CELLS_MAX: Final = 1 << 20
 """How many cells the rows of a JSON argument may leave out."""
-_Columns = list[tuple[str, list[Any]]]
+type _Columns = list[tuple[str, list[Any]]]
 
 
 def rows_of(value: Any) -> list[Any]:

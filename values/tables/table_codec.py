@@ -4,8 +4,6 @@ A table's data is ``[stream, layout]``, and its detail is its kind. The stream i
 array or a Series. The layout is nil, except for pandas (``pandas_layout``).
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Iterator
@@ -22,7 +20,7 @@ from trilogue.values.tables.ipc import batch_of, read_ipc, single, table_of, wri
 from trilogue.values.tables.kinds import KINDS, kind_of, library, refused_column
 from trilogue.values.value_format import BadValue, over_limit_text
 
-Convert = Callable[[Any], Any]
+type Convert = Callable[[Any], Any]
 
 
 def unchanged(value: Any) -> Any:

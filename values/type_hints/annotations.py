@@ -3,8 +3,6 @@
 Python evaluates a hint when it is first read. A hint that cannot be evaluated yet is treated as if it were in quotes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import inspect
@@ -22,7 +20,7 @@ TAGGED: Final = "stored with its types"
 """Marks a hint whose values are stored as those of `Any` are. They are checked everywhere but in a state."""
 TYPE_ARGUMENT_CHARACTERS_MAX: Final = 1_000  # This ends a recursion such as that of `Tree[T]` with a field `Tree[list[T]]`.
 UNRESOLVED: Final = (NameError, TypeError, AttributeError)
-Variables = Mapping[Any, Any]
+type Variables = Mapping[Any, Any]
 _carried: Final = WeakKeyDictionary[type, dict[str, Any]]()
 
 

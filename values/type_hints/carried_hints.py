@@ -4,8 +4,6 @@ Ray pickles a script's classes by value. Their hints may be text, which names th
 a stored `Decimal` is only text. So an actor class carries the hints of all classes that it declares.
 """
 
-from __future__ import annotations
-
 import sys
 import traceback
 import types

@@ -1,7 +1,5 @@
 """Reduces a type hint to what the value codec needs: the classes that it allows, and the hints of their type arguments."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import re

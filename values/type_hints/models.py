@@ -1,7 +1,5 @@
 """Dataclasses and pydantic models: their fields, and how to build an instance without running its validators."""
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 from collections.abc import Callable, Iterator

@@ -7,8 +7,6 @@ New files are preallocated, not zero-filled, which would delay other syncs on th
 block makes its sync write metadata too. So a small append also writes zeros to the next blocks, for the following appends.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import mmap

@@ -1,7 +1,5 @@
 """A `SegmentDraft` for storage backends that can replace a segment in one atomic write."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from trilogue.actors.journal.medium import Source

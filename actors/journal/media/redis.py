@@ -22,8 +22,6 @@ A store has these keys, all in one hash slot:
    saved in the store's identity.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

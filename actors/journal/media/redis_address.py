@@ -4,8 +4,6 @@ The options are `?replicas=N` (each append also waits for N replicas) and `?ca_f
 server's certificate). The URL never contains a password, so it is safe to display and to write to files.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote, urlsplit

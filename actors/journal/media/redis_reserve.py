@@ -3,8 +3,6 @@
 Memory cannot be set aside on a server. Instead, the store may exceed the server's `maxmemory` by the size of its reserve.
 """
 
-from __future__ import annotations
-
 from trilogue.actors.journal.media.redis_server import RedisServerInfo
 from trilogue.actors.protocol.replication.disk_space import METADATA_BYTES, DiskUsage, reserve_bytes
 

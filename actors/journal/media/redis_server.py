@@ -13,8 +13,6 @@
    cluster nodes are tried.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 import time
@@ -34,8 +32,8 @@ from trilogue.actors.net.tls import read_pem
 from trilogue.actors.protocol.errors import ServerUnusable
 from trilogue.actors.runtime.forks import keep_from_children
 
-Word = bytes | str | int
-Command = Sequence[Word]
+type Word = bytes | str | int
+type Command = Sequence[Word]
 ASK_AGAIN_S_MIN: Final = 0.001
 
 

@@ -9,8 +9,6 @@
 6. Empty files, `.reserve-1` and so on, hold inodes in the same way. Some are removed just before a file is created.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

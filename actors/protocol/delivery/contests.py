@@ -10,8 +10,6 @@ A commit does not show that a brief call is running. So the client first *contes
 5. A worker that has owed an answer for twice `feed_silent_ms` counts as crashed until it answers again.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Hashable, Iterable
 from dataclasses import dataclass, field

@@ -1,15 +1,11 @@
 """The order in which waiting work gets a slot, a thread, a permit or a use of a named limit. Pure."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Hashable, Sequence
-from typing import Any, Generic, TypeVar
-
-T = TypeVar("T", bound=Hashable)
+from typing import Any
 
 
-class FairQueue(Generic[T]):
+class FairQueue[T: Hashable]:
     """A tree of queues. Each item has a path of names, and the branches of each node take turns. No item may be a `str`."""
 
     def __init__(self) -> None:

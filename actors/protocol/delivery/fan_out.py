@@ -20,8 +20,6 @@ how much more the reader accepts. New runs are sent *live*. Older runs are read 
    subscription. A batch gives each session's last seq, and the runs of most that lack only a few. Any other needs pages.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
 from itertools import chain, islice
@@ -190,7 +188,7 @@ class ReadSessions(NamedTuple):
     size_bytes: int
 
 
-Event = (
+type Event = (
     SubscribedEvent
     | CreditEvent
     | RunsCommittedEvent
@@ -200,7 +198,7 @@ Event = (
     | SourceBlockedEvent
     | SourceUnblockedEvent
 )
-Effect = Deliver | DeliverBatch | EndSubscriptionEffect | ReadPage | ReadSessions
+type Effect = Deliver | DeliverBatch | EndSubscriptionEffect | ReadPage | ReadSessions
 
 
 class _SubscriptionPosition:

@@ -7,8 +7,6 @@ A *filter* is a worker's packed patterns. All filters of a partition are matched
 cost of a message does not grow with the number of apps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

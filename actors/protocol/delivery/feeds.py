@@ -30,14 +30,12 @@ only decides which worker does the work, so two simultaneous owners duplicate wo
     the log from the last one. So skipped runs end a request after `checkpoint_ms`, once the log has grown by `RESCAN_BYTES`.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from itertools import islice, takewhile
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgpack
 
@@ -60,7 +58,6 @@ REVISED_SESSIONS_MAX: Final = 1024
 _ARRAY32: Final = b"\xdd"
 _NO_RUNS: Final = pack_records([])
 _BODIES: Final = Run._fields.index("bodies")
-Record = TypeVar("Record", bound=Sequence[Any])
 
 
 class FeedOwnership(IntEnum):
@@ -166,7 +163,7 @@ def _lowest_version(followers: Iterable[_Follower]) -> int:
     return min([one.version for one in followers])
 
 
-def in_feed(runs: Iterable[Record]) -> list[Record]:
+def in_feed[Record: Sequence[Any]](runs: Iterable[Record]) -> list[Record]:
     """Filter out the runs of internal `$trilogue/` sessions, except those that schedule handler timers (rule 5)."""
     return [run for run in runs if not run[SESSION].startswith(RESERVED) or run[SESSION].startswith(ALARMS)]
 

@@ -10,8 +10,6 @@ flight while there is one (``client.outbox.bulk_window``). Rules:
 4. A heavy client that was told of no light user is notified as soon as one appears.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable
 from typing import Any, Final
 

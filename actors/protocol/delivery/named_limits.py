@@ -13,8 +13,6 @@ Pure, and kept only in memory. A worker declares its new and withdrawn *uses*, h
 5. A *renewal* takes the cost of a held use again, so the concurrency does not apply to it. Renewals are served first.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -10,8 +10,6 @@
    meets that run as a gap, and so does a sweep.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Callable, Iterable
@@ -22,7 +20,7 @@ from trilogue.actors.protocol.format.watermarks import Watermarks
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.messages import Edit
 
-ChangeKey = tuple[int, int]
+type ChangeKey = tuple[int, int]
 """A digest of the session's name, and an edit's revision or 0 for a trim."""
 
 

@@ -9,12 +9,10 @@
 5. The work for a commit has a bound. If its sessions need more look-ups, the commit hits all watches.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict, deque
 from collections.abc import Collection, Hashable, Iterable
 from functools import reduce
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.delivery.pattern_pages import FilterKey, LogPosition
 from trilogue.actors.protocol.globs import literal_parts
@@ -33,8 +31,6 @@ LOOKUPS_PER_COMMIT_MAX: Final = 4096
 LOOKUPS_PER_SESSION_MAX: Final = 64
 """Each session of a commit adds this to `LOOKUPS_PER_COMMIT_MAX`."""
 
-Waiter = TypeVar("Waiter", bound=Hashable)
-
 
 class Affixes(NamedTuple):
     """Fits the names that start with `start`, end with `end`, and contain `inside`."""
@@ -51,7 +47,7 @@ class Affixes(NamedTuple):
         return name.startswith(self.start) and name.endswith(self.end) and self.inside in name
 
 
-Anchor = str | Affixes
+type Anchor = str | Affixes
 _ANY: Final[frozenset[Anchor]] = frozenset([Affixes()])
 
 
@@ -97,7 +93,7 @@ class _Hit(NamedTuple):
     upto: int
 
 
-class _Watch(Generic[Waiter]):
+class _Watch[Waiter: Hashable]:
     __slots__ = ("anchors", "filters", "hits", "known_after", "size_bytes", "waiters")
 
     def __init__(self, filters: FilterKey, known_after: int) -> None:
@@ -116,7 +112,7 @@ class _Watch(Generic[Waiter]):
             self.known_after = self.hits.popleft().upto
 
 
-class PatternIndex(Generic[Waiter]):
+class PatternIndex[Waiter: Hashable]:
     """The watches of one partition, whose last committed frame is `committed`. A watch must not miss a later commit."""
 
     def __init__(self, committed: int) -> None:

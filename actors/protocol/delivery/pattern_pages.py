@@ -14,8 +14,6 @@
 8. The shares of a reader divide the work of decoding a frame or a chunk, too (``slotted_runs``).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import cached_property, lru_cache
@@ -74,11 +72,11 @@ PACKED_PAGES_SINCE: Final = 16
 SLOTS_SINCE: Final = 16
 """The first wire version whose servers take `PageQuery.slots`."""
 
-Filters = Sequence[Sequence[str]]
+type Filters = Sequence[Sequence[str]]
 """Lists of shell patterns. A session passes if it matches some pattern of every list."""
-FilterKey = tuple[tuple[str, ...], ...]
+type FilterKey = tuple[tuple[str, ...], ...]
 """`Filters` in a hashable form."""
-Runs = Sequence[Sequence[Any]]
+type Runs = Sequence[Sequence[Any]]
 """Runs as plain arrays, in the form that readers receive. Those of a store may also be trimmed runs."""
 
 _kind_of, _session_of, _bodies_of = itemgetter(KIND), itemgetter(SESSION), itemgetter(BODIES)
@@ -232,14 +230,14 @@ class PageQuery(NamedTuple):
         return PageQuery(self.position, filters, min(self.size_bytes, bytes_max), self.changes, self.slots)
 
 
-Current = Callable[[Run | TrimmedRun, int], Iterable[Run | RemovedMessages | int]]
+type Current = Callable[[Run | TrimmedRun, int], Iterable[Run | RemovedMessages | int]]
 """A function that applies later edits and trims to a stored run. Its second argument is how many leading messages to skip.
 
 The result may stop before the end of the run. An int in the result is a count of messages that the page omits.
 """
-RevisedAmong = Callable[[set[str]], Collection[str]]
+type RevisedAmong = Callable[[set[str]], Collection[str]]
 """A function that returns those of the sessions whose runs need `Current`."""
-Changed = Callable[[Edit | TrimRecord], Run | RemovedMessages | None]
+type Changed = Callable[[Edit | TrimRecord], Run | RemovedMessages | None]
 """A function that returns what a reader of changes gets for a record, if anything."""
 
 

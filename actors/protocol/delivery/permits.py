@@ -13,8 +13,6 @@ changes. While either is positive, it repeats the declaration every `feed_tick_m
 4. After a takeover, nothing is granted for `feed_silent_ms`, so that the workers can declare what they hold.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from dataclasses import dataclass
 from itertools import count

@@ -19,8 +19,6 @@ Pure. A *source* is a client's connection. Rules:
 8. A waiter is told when its call gets or loses a `Stall`, and goes on waiting. A source that asks again is told again.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
@@ -42,7 +40,7 @@ WAITERS_MAX: Final = 65_536
 CLASSES_MAX: Final = 4_096
 """The maximum number of actor classes that one source declares."""
 
-Returned = dict[Any, list[tuple[str, int, bytes | None]]]
+type Returned = dict[Any, list[tuple[str, int, bytes | None]]]
 """{source: [(session, seq, outcome or None) …]}"""
 
 

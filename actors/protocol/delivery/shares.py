@@ -4,8 +4,6 @@ Each session belongs to one of `SHARES` *shares*, by a hash that is independent 
 with one bit for each. The assignment depends only on the workers' names, so a new SessionActor arrives at the same one.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from hashlib import shake_128

@@ -4,8 +4,6 @@ All shares of a pattern reader request the same frames at about the same time. S
 result for the others. It is looked up by the frame's bytes, and therefore never outdated.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 from collections import OrderedDict

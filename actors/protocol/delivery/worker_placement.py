@@ -12,8 +12,6 @@ rules alone. They arrive at the same result, because it depends only on the work
    stays above that number.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from hashlib import shake_128
@@ -21,7 +19,7 @@ from itertools import permutations
 from typing import Final
 
 REMNANTS_MERGED_MAX: Final = 6
-Units = dict[int, int]
+type Units = dict[int, int]
 """One worker's units, by partition."""
 
 

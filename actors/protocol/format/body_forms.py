@@ -6,8 +6,6 @@
 3. An edit without that record has the form UNKNOWN.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Final
 

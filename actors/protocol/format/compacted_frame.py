@@ -15,8 +15,6 @@ A compacted frame has the normal frame layout with `FLAG_COMPACTED` set. Its hea
 number and offset), as the journal's control records do. Its payload is the original 64-byte header followed by the records.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, Final

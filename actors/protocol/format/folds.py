@@ -13,8 +13,6 @@
    keeps the positions of pattern readers, and says that the log is whole only with the frames up to `known_upto`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple

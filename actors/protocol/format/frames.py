@@ -9,8 +9,6 @@
 A store's own journal records (fences, incarnations) use the same layout with a flag set; see ``journal``.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import NamedTuple
 

@@ -14,8 +14,6 @@
    each session. So a release that does not know them allows nothing, instead of the whole history.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterable, Iterator, Mapping
@@ -51,7 +49,7 @@ class PartialGrant(NamedTuple):
     after: int
 
 
-Grant = Level | PartialGrant
+type Grant = Level | PartialGrant
 """A bare level covers the session's whole history."""
 
 

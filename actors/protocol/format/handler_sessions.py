@@ -8,8 +8,6 @@ The *outcome* of a call is its encoded return value or exception. The SessionAct
 outcome of a cancelled call, so that the caller need not wait until the actor has reached that call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from enum import StrEnum
 from functools import lru_cache
@@ -59,7 +57,7 @@ CANCELLED_OUTCOME, STOPPED_OUTCOME = (
     for text in ("the call was cancelled before it began", "the call was stopped while it was running")
 )
 
-Results = Mapping[int, bytes]
+type Results = Mapping[int, bytes]
 """{seq of a call: its outcome}, in ascending order."""
 
 

@@ -10,8 +10,6 @@
    map. No sender may use that encoding, and every release reads the same headers from it (``provenance``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import chain
 from typing import Any, Final
@@ -36,7 +34,7 @@ _TRACE_CONTEXT: Final = frozenset({"traceparent", "tracestate"})
 _pack_checked: Final = msgspec.msgpack.Encoder(enc_hook=str.__str__).encode  # Texts may have a subclass of `str`.
 
 Headers = Mapping[str, str]
-BatchHeaders = Headers | Sequence[Headers | None] | None
+type BatchHeaders = Headers | Sequence[Headers | None] | None
 """One set of headers for all messages of a call, or a list with one set per message."""
 
 
@@ -53,7 +51,7 @@ class HeadedBody:
         return len(self.body) + len(self.headers)
 
 
-Content = bytes | HeadedBody
+type Content = bytes | HeadedBody
 """A queued message's content: its body, together with its headers if it has any."""
 
 

@@ -14,8 +14,6 @@
    (``index.call_keys``), so a call's key counts as expired only after a lookup.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from hashlib import blake2b
 from typing import NamedTuple

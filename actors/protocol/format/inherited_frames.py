@@ -9,8 +9,6 @@
 5. So the first record of a log's last frame tells whether the log may take messages (`ending_of`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import lru_cache
 from typing import Any, Final

@@ -4,8 +4,6 @@ A call is late if it ends more than `Limits.late_call_us` after it was stored, o
 it. Each commit lists the recent ones in a few ranges of seqs. A range may include calls that were not late.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 
@@ -16,7 +14,7 @@ from trilogue.actors.protocol.limits import Limits
 LATE_FIELD: Final = 23
 RANGES_PER_LIFETIME: Final = 24
 
-LateCalls = Sequence[Sequence[int]]
+type LateCalls = Sequence[Sequence[int]]
 """[first seq, last seq, ended_us] for each range, in order. All its calls had ended by that time, or just after it.
 
 The time of the last range may be 0, which stands for that of the commit. The next commit of a worker replaces it.

@@ -10,8 +10,6 @@ A restore, a copied data directory or a rescue can set a log back. The log then 
    when it was given out. A frame that was written after a further one cannot be the reader's.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError

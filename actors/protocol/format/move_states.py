@@ -8,8 +8,6 @@
    it (``sequencing.copies``), and all other records get the time of the last one.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
 

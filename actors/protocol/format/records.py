@@ -32,8 +32,6 @@ In a compacted or inherited frame, a string replaces each removed body. The stri
 has an unexpired key, and is empty in all other cases. A message's headers are removed together with its body.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import count, repeat
 from typing import Any, Final, NamedTuple
@@ -290,7 +288,7 @@ Numbered = Run | Skip | Alias | TrimmedRun
 Unnumbered = TrimRecord | LowWatermark | Expiry | ClockJumps | Revised | Edit | Inherited | Sealed | Fold | Omitted
 """The record types that do not use up a sender's message number (n)."""
 
-Record = Numbered | Unnumbered
+type Record = Numbered | Unnumbered
 
 _RUN_TYPES = [int, str, str, int, int, int, list, list]
 _KEYED_TYPES = [*_RUN_TYPES, list]

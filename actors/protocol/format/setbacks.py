@@ -8,8 +8,6 @@
 4. A time never changes once it is set, because the keys of unfinished calls depend on it.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 

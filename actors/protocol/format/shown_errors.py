@@ -5,8 +5,6 @@
 3. No error keeps its traceback, which quotes the error's causes too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

@@ -9,8 +9,6 @@
 4. Both headers have the version `SPAN_VERSION`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import dropwhile
 from typing import Final, NamedTuple

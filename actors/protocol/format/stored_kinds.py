@@ -8,8 +8,6 @@ generated from it. Rules:
 3. A later release may write a kind that is missing here. Its prefix divides and expires it, and it has the strictest readers.
 """
 
-from __future__ import annotations
-
 import re
 from enum import Enum, Flag, auto
 from typing import Final, NamedTuple

@@ -10,8 +10,6 @@ has a list of rules, each with a session pattern and its own watermark (``record
    of rules is dropped once the current list removes every message that the earlier one removed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -19,7 +17,7 @@ from trilogue.actors.protocol.format.records import ExpiryRule
 from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.pattern_relations import covers, may_overlap
 
-Rules = tuple[ExpiryRule, ...]
+type Rules = tuple[ExpiryRule, ...]
 
 
 class Watermarks(NamedTuple):

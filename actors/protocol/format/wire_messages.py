@@ -11,8 +11,6 @@ the connection. The only exceptions are the maps in WHERE, STATUS, WRITTEN and G
 unknown keys are ignored.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
 

@@ -23,8 +23,6 @@ most one response from each acceptor to each request. Rules:
    an earlier one, whose voters may be gone.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import NamedTuple
 
@@ -127,10 +125,10 @@ class AcceptorFailedEvent(NamedTuple):
     name: str
 
 
-Operation = RegisterRead | RegisterCompareAndSet | Restore
-Outcome = ValueFound | ValueWritten | VersionConflict
-Effect = SendPrepareEffect | SendAcceptEffect | RetryRoundEffect | FetchVoterSetEffect | ProposalDoneEffect
-Event = VoteEvent | AcceptorFailedEvent
+type Operation = RegisterRead | RegisterCompareAndSet | Restore
+type Outcome = ValueFound | ValueWritten | VersionConflict
+type Effect = SendPrepareEffect | SendAcceptEffect | RetryRoundEffect | FetchVoterSetEffect | ProposalDoneEffect
+type Event = VoteEvent | AcceptorFailedEvent
 
 
 class _ProposalPhase(Enum):

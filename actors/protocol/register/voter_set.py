@@ -11,8 +11,6 @@
    set of a later era, it no longer votes in earlier eras. Lost stores therefore cannot form a majority if they return.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 

@@ -10,8 +10,6 @@ An acceptor keeps one `AcceptorCell` (its promise and accepted value) per key. R
 5. `NO_BALLOT` is never promised, so a request with it is a pure read that writes nothing and disturbs no proposer.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError

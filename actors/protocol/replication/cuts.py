@@ -11,8 +11,6 @@ in the cut too, whichever program connected the two. No rule compares clocks, an
 would refuse.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 

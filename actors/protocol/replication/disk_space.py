@@ -13,8 +13,6 @@
 6. Inodes have a reserve and a margin too, because a disk without them takes no new segment, however many bytes are free.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple

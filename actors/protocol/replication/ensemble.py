@@ -22,8 +22,6 @@ The set of replicas is the *ensemble*; ``log_writer`` carries out changes to it.
    copies, so the writer changes nothing until it has the current ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 

@@ -27,8 +27,6 @@ The per-frame steps `propose` and `stored` are separate methods with plain argum
 effects of `handle` would cost 6.6 µs per frame instead of 3.0.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Sequence
 

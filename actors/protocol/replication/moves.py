@@ -7,8 +7,6 @@
 3. A log with one copy does not move, because it could not return to one replica (``ensemble``, rule 9).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 

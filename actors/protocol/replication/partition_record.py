@@ -7,8 +7,6 @@
 4. A record is decoded completely, or `ProtocolError` is raised.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
@@ -19,7 +17,7 @@ from trilogue.actors.protocol.layout import Layouts, generation_of
 
 VACANT: Final = "nobody-"
 """Prefix of the store id of a vacancy: a placeholder `Replica` that a real store must replace."""
-Identity = tuple[str, int]
+type Identity = tuple[str, int]
 """A store's UUID and incarnation."""
 
 

@@ -10,8 +10,6 @@ partition without a record in the register is new, and is created as follows:
 3. The writer creates the record with an epoch above any that the stores have seen. This fails if another writer was faster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 
@@ -55,8 +53,8 @@ class RecoveredEffect(NamedTuple):
     upto: int
 
 
-Event = takeover.Event | InspectedEvent | writer_events.Event
-Effect = takeover.Effect | Inspect | writer_events.Effect | RecoveredEffect
+type Event = takeover.Event | InspectedEvent | writer_events.Event
+type Effect = takeover.Effect | Inspect | writer_events.Effect | RecoveredEffect
 
 
 class PartitionWriter:

@@ -8,8 +8,6 @@
 4. A connection waits at most `WAIT_S_MAX` at a time, so that it is not taken for dead.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable
 from typing import Final

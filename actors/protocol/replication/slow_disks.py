@@ -13,8 +13,6 @@ its `SlowDisks`. Rules:
 6. One excessive sample makes a store a *suspect*. A suspect does not become a replica, but it is not replaced either.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple

@@ -12,8 +12,6 @@ Pure. ``slow_disks`` detects the replicas that respond, but late. Rules:
    expired, or the writer could try several frozen spare stores in turn forever.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 

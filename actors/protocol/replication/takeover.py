@@ -19,8 +19,6 @@ The *tail* is the frames at the end of the log that may or may not be committed.
 6. If the compare-and-set fails or a store refuses the fence, the attempt fails.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import NamedTuple
 
@@ -109,7 +107,7 @@ class NoRecordEffect(NamedTuple):
     """The partition has no record yet, so it must be created (``partition_writer``)."""
 
 
-Event = (
+type Event = (
     StoreUpEvent
     | StoreLostEvent
     | RecordReadEvent
@@ -121,7 +119,7 @@ Event = (
     | FramesFetchedEvent
     | WriterTickEvent
 )
-Effect = (
+type Effect = (
     ReadRecord
     | QueryHeartbeatEffect
     | WriteRecordEffect

@@ -3,8 +3,6 @@
 A store is identified by its key, a string that combines its UUID and incarnation.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from trilogue.actors.protocol.format.wire_messages import Code, FenceResponse
@@ -186,7 +184,7 @@ class WriterStoppedEffect(NamedTuple):
     text: str
 
 
-Event = (
+type Event = (
     PayloadProposedEvent
     | FramesStoredEvent
     | FramesRefusedEvent
@@ -204,7 +202,7 @@ Event = (
     | IdleEvent
     | WriterTickEvent
 )
-Effect = (
+type Effect = (
     SendFrames | FramesCommittedEffect | SendFenceEffect | SendJoinEffect | WriteRecordEffect | Backfill | WriterStoppedEffect
 )
 

@@ -10,8 +10,6 @@ one is refused. Rules:
    number is taken, it is a duplicate only if the session has that key. Otherwise it is refused, whatever its body.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 

@@ -7,8 +7,6 @@
    them are missing, they are stored like any other imported messages (``placements``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from operator import itemgetter
 from typing import Any, Final, NamedTuple

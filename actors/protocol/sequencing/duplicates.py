@@ -9,8 +9,6 @@
 4. If no store could be read, the retry is refused temporarily.
 """
 
-from __future__ import annotations
-
 from trilogue.actors.protocol.format.idempotency_keys import digest_of
 from trilogue.actors.protocol.format.records import Alias, Numbered, Run, TrimmedRun
 from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code

@@ -7,8 +7,6 @@ Each key sets sixteen bits in one word. The words are wide, so a key costs one r
 a million seems used while a word has eight keys. A CRC has too few bits for that, so a second checksum adds some.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from functools import cache
 from hashlib import blake2b

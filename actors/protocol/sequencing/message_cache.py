@@ -14,8 +14,6 @@ Pure. A session's *tail* is a contiguous suffix of its committed messages. Rules
    deletion.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Sequence

@@ -9,8 +9,6 @@ If every message has an idempotency key, [key …] follows the bodies.
    first and the last sender id, and their numbers, as pairs. Otherwise the sequencer handles one run per message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Iterator
 from itertools import count, repeat
 from typing import Any, Final, NamedTuple

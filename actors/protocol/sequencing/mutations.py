@@ -22,8 +22,6 @@ Gateways forward HTTP requests as mutations, so a gateway needs no state. Rules,
    continues, so that the retries of later messages are still recognized.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import IntEnum
 from typing import Any, Final, NamedTuple

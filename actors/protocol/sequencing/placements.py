@@ -18,8 +18,6 @@ imported, even after the messages are trimmed. Rules, in the order in which they
 6. All records share one frame, and the response waits until that frame is committed, as for a mutation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby, repeat
 from operator import itemgetter

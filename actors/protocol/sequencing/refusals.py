@@ -3,8 +3,6 @@
 Each refusal carries the next expected number, so that the sender can continue.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache
 

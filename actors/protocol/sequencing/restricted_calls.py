@@ -9,8 +9,6 @@
    calls under that name find it. The keys of unrestricted callers are stored as they are, and all callers find them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from hashlib import blake2b

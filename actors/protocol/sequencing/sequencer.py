@@ -29,8 +29,6 @@ in memory. Rules, in the order in which they are applied:
 µs for a single message instead of 2.7.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Sequence
 from itertools import accumulate, groupby

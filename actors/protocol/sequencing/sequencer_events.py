@@ -1,7 +1,5 @@
 """The events and effects of the ``sequencer``, and the validation of submitted runs."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import Any, Final, NamedTuple
 
@@ -190,7 +188,7 @@ class RevisionChangedEffect(NamedTuple):
     is_gap: bool = False
 
 
-Event = (
+type Event = (
     LogRecordEvent
     | SubmittedEvent
     | NumbersAbandonedEvent
@@ -199,7 +197,7 @@ Event = (
     | HeadsRequestedEvent
     | LookupResultEvent
 )
-Effect = (
+type Effect = (
     RecordCommittedEffect
     | AckedEffect
     | RefusedEffect

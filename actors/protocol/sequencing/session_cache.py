@@ -20,8 +20,6 @@ A session is *hot* while its state is cached, and *cold* otherwise. Rules:
    then requested together.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Iterator, Sequence

@@ -13,8 +13,6 @@ Each name sets bits in only one word of the filter, so a check reads one number 
 Space-Efficient Bloom Filters, 2007).
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable
 from typing import Final

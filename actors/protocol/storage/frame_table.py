@@ -1,19 +1,15 @@
 """Compact tables with two numbers for each frame of a chain. The frames of a span share one row (``format.spans``)."""
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, MutableSequence
-from typing import Generic, Self, TypeVar
+from typing import Self
 
-Item = TypeVar("Item")
-
-Interval = tuple[int, int]
+type Interval = tuple[int, int]
 """An inclusive range of frame indexes: (first, last)."""
 
 
-class TwoEndedArray(Generic[Item]):
+class TwoEndedArray[Item]:
     """A list or array that grows at both ends in constant time per item. Positions count from the front."""
 
     __slots__ = ("_back", "_front", "append")

@@ -28,8 +28,6 @@ The running store and the journal scan share this code, so a replay reproduces t
     clipped to the frames that the store lacks (`part_wanted`).
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence

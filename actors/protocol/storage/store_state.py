@@ -13,8 +13,6 @@
    not prove that it never had the frame (BookKeeper BP-46, #2908; ``partition_state``, rule 8).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
@@ -126,9 +124,9 @@ class RespondEffect(NamedTuple):
 
 
 _Request = FenceRequestEvent | JoinRequestEvent | BackfillRequestEvent
-Event = AppendRequestEvent | _Request
+type Event = AppendRequestEvent | _Request
 Write = WriteFrame | WriteFence | WriteJoin | WriteFill
-Effect = Write | RespondEffect
+type Effect = Write | RespondEffect
 
 
 class StoreState:

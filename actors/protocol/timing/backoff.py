@@ -14,8 +14,6 @@ and two attempts per second follow. Any response from the system resets the dela
 costs at most `attempts_max(D)` attempts.
 """
 
-from __future__ import annotations
-
 from trilogue.actors.protocol.limits import RECONNECT_JITTER, RECONNECT_MS, REGISTER_JITTER, RETRY_JITTER, RETRY_MS, Limits
 
 

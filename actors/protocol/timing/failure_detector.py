@@ -9,8 +9,6 @@
 The caller passes in the time, in ms. A wrong decision costs time, but never loses a message.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from trilogue.actors.protocol.limits import Limits

@@ -3,8 +3,6 @@
 A takeover asks only the replicas about heartbeats. Any other store can merely report a newer writer, so those take turns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 

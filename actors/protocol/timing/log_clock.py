@@ -15,8 +15,6 @@ times are in µs. `boot_us` is CLOCK_BOOTTIME, which never jumps and keeps runni
 6. Clock jumps are recorded in the log (`ClockJumps`), so writers, stores and `verify` compute the same ages without a clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
@@ -30,7 +28,7 @@ A lead of one hour is therefore gone in 20 hours. Meanwhile, an idempotency key 
 less than the usual 24 h.
 """
 
-Times = Sequence[Sequence[int]]
+type Times = Sequence[Sequence[int]]
 """Clock jumps as [from_us, to_us] pairs, earliest first."""
 
 

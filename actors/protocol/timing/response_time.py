@@ -1,7 +1,5 @@
 """Lengthens timeouts while a peer responds slowly, so that overload does not cause retries that add to it. Pure."""
 
-from __future__ import annotations
-
 from typing import Final
 
 RESPONSE_TIMES_WAITED: Final = 4

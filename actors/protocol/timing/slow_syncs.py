@@ -11,8 +11,6 @@ disk, each such wait adds whole syncs. Rules:
    limit, and more frames would add to their load. There is no pace until a commit is prompt again.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

@@ -4,8 +4,6 @@ An export runs in a fresh process, and its memory use is the peak growth in resi
 alone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterable

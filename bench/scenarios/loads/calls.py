@@ -1,7 +1,5 @@
 """The actor class that `bench calls` measures, its worker, and the connection to it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The load of `trilogue bench divide`."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from trilogue.bench import limits

@@ -8,8 +8,6 @@ that they receive. Rules:
 3. A delivery is timed when the reader's application code receives it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from array import array

@@ -3,8 +3,6 @@
 They use a minimal HTTP client, because httpx would add more time to a request than the gateway and the system need together.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

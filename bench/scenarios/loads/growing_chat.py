@@ -1,7 +1,5 @@
 """The actor class of the workload `growing-chat`, its worker, and the connection to it."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

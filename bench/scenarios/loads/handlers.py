@@ -4,8 +4,6 @@ A session's state holds the count of its messages and a CRC of their numbers. To
 reordered messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

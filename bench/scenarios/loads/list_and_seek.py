@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Awaitable, Iterable
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Final, TypeVar
+from typing import Final
 
 import numpy as np
 
@@ -17,8 +17,6 @@ from trilogue.bench.load.driver import LoadTarget, Report, disable_gc
 from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.load.workload import Ints
 from trilogue.client import Ack, Client
-
-Result = TypeVar("Result")
 
 LONG: Final = "long"
 PAGE_SESSIONS: Final = 100
@@ -109,7 +107,7 @@ async def _find_time(client: Client, seq: int, times: list[tuple[int, int]], ver
         verdict.found("lost", f"the time of seq {seq} gave seq {found[0].seq}, but the message before that is not older")
 
 
-async def _timed(call: Awaitable[Result], times: list[tuple[int, int]]) -> Result:
+async def _timed[Result](call: Awaitable[Result], times: list[tuple[int, int]]) -> Result:
     began_ns = time.monotonic_ns()
     result = await call
     times.append((began_ns, time.monotonic_ns()))

@@ -1,7 +1,5 @@
 """The loads of `bench gateway --messenger`: members with granted rooms, each on one `/v1/sync` stream."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -9,7 +7,7 @@ import random
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import numpy as np
 import psutil
@@ -24,8 +22,7 @@ from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.scenarios.loads.gateway import Http, RunningGateway, allow_many_connections, issue_token
 
 CROWD: Final = "crowd"
-Item = TypeVar("Item")
-Pids = Mapping[str, Sequence[int]]
+type Pids = Mapping[str, Sequence[int]]
 
 
 @dataclass(slots=True)
@@ -100,7 +97,7 @@ def _name(number: int) -> str:
     return f"member-{number}"
 
 
-async def _for_each(
+async def _for_each[Item](
     parent: Parent, gateway: RunningGateway, items: Iterable[Item], request: Callable[[Http, Item], Awaitable[object]]
 ) -> None:
     remaining = iter(items)

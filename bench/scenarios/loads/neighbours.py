@@ -3,8 +3,6 @@
 Each user returns a `Footprint`. These are checked after the last load, so that the check does not disturb a measurement.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

@@ -10,8 +10,6 @@ A crash test repeatedly kills the sender. Each new sender resends the messages t
 targeted: they happen right after SET NX or INCR. The others happen at random times.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

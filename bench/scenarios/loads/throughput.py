@@ -3,8 +3,6 @@
 The reader checks every message against the workload as it arrives. It notes when the messages arrive that the sender times.
 """
 
-from __future__ import annotations
-
 import asyncio
 import glob
 import time

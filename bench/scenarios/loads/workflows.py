@@ -1,7 +1,5 @@
 """The actor class of the workflows that `bench calls` measures, its worker, and the connection to it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """`trilogue handlers discard`: count failed calls, ask for confirmation, and remove what is kept of them."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import typer

@@ -1,7 +1,5 @@
 """What `calls`, `handlers retry` and `handlers status` share for failed calls: options, text, and the confirmation."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """The steps of `trilogue handlers retry` that count calls, ask for confirmation, and resume them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 

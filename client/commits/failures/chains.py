@@ -7,8 +7,6 @@
 4. If the actor has never had a failure, only its commit and the heads of its sessions are read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from functools import partial
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Records that workers have dropped errors which could still be resumed, so that the operator hears of it."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Final, NamedTuple
 

@@ -13,8 +13,6 @@
    chains erases those that precede the newest commit, because no later commit can refer to them.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress

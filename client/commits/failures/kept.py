@@ -1,14 +1,12 @@
 """Writes and reads what is kept of failed calls (``notes``). A call that raises `Unavailable` can be repeated."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Sequence
 from contextlib import aclosing
 from datetime import timedelta
 from itertools import chain
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from trilogue.actors.protocol.errors import Unavailable
@@ -44,10 +42,8 @@ MANY_NOTES: Final = 256
 """Reading fewer notes costs no more than checking that a cache of them is valid."""
 _SENDER: Final = "$"
 
-Notes = TypeVar("Notes")
 
-
-class NotesCache(Generic[Notes]):
+class NotesCache[Notes]:
     """The notes of recent actors, so that working on each of an actor's failures does not read all its notes each time.
 
     A reader adds the new notes. The cache may still have notes that were trimmed or erased since.

@@ -1,7 +1,5 @@
 """Finds the large values to which kept failures refer (``value_review``, rule 5)."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import NamedTuple
 

@@ -16,8 +16,6 @@ S is a `Shelf`. These prefixes never expire. A division moves the first two with
 6. Any note may have signals that the failure's work lacks. A continuation inherits them too. If one is a stop, it compensates.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from enum import IntEnum, StrEnum
 from hashlib import blake2b

@@ -6,8 +6,6 @@
    the second.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from hashlib import blake2b
@@ -31,7 +29,7 @@ from trilogue.client.parts import ClientParts
 
 RESUMING_SENDER: Final = "operator"
 
-Picker = Callable[[ActorFailures], FailureNote | None]
+type Picker = Callable[[ActorFailures], FailureNote | None]
 """Picks one of an actor's failures."""
 
 

@@ -8,8 +8,6 @@
 4. The lists are cut to `KEPT_EIGHTHS` of the budget, so that the next failures do not cause another pass over all of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import accumulate
 from typing import Final, NamedTuple

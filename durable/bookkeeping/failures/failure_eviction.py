@@ -9,8 +9,6 @@
 7. Eviction only trims, so it works on a full disk. The errors that were still open are recorded afterwards (``drops``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -59,7 +57,7 @@ PAGE_ENTRIES: Final = 2_000
 FIRST_READ_NOTES: Final = 16
 BUDGET_KNOWN_S: Final = 10.0
 
-Warn = Callable[[str, str], object]
+type Warn = Callable[[str, str], object]
 
 
 def _bounds_of(shelf: Shelf) -> tuple[int, float]:

@@ -8,8 +8,6 @@
 4. If an unattended failure expires whose call has begun work, or was only started, that is logged and recorded (``drops``).
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping, Sequence
 from contextlib import aclosing, suppress

@@ -1,7 +1,5 @@
 """Finds the failed calls whose messages were removed over HTTP or with a restricted token (``failures.erasing``)."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from typing import Final
 

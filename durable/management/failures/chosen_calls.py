@@ -1,7 +1,5 @@
 """Applies an operator's `Choice` to the commit of a parked call. The choice for a failed call is part of its continuation."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from trilogue.actors.protocol.errors import Unavailable, UsageError

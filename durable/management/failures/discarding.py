@@ -6,8 +6,6 @@
 3. It writes nothing else, so it works on a full disk. The notes go last, so it can be repeated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from functools import partial
 from itertools import takewhile
@@ -28,7 +26,7 @@ from trilogue.client.reading.bulk import SeqRange
 from trilogue.durable.management.failures.failed_calls import OpenFailedCall
 from trilogue.durable.management.failures.resuming import ACTORS_AT_ONCE_MAX
 
-_Key = tuple[str, int, int]
+type _Key = tuple[str, int, int]
 """A failure's session, seq and time."""
 
 

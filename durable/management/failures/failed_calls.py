@@ -3,8 +3,6 @@
 The lists lead to the actors, and their notes decide. So the cost depends on the failures, and not on the number of actors.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Collection, Iterable, Sequence
 from contextlib import aclosing

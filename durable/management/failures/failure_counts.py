@@ -4,8 +4,6 @@ Only the newest entries of each list are read. A limit on the open failures woul
 those that were resumed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import ChainMap

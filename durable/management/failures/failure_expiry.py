@@ -1,7 +1,5 @@
 """Finds when a group's oldest open error expires, so that an operator can resume it in time. No worker is needed."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import timedelta
 from typing import Final

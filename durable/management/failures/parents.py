@@ -7,8 +7,6 @@
    parent's own failure is closed or a refusal. A child that was only started stands for itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple

@@ -6,8 +6,6 @@
 3. A parent that starts afresh closes its children and makes new ones. So a child does not start afresh beside its parent.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
@@ -34,7 +32,7 @@ logger = logging.getLogger(__name__)
 
 ACTORS_AT_ONCE_MAX: Final = 16
 
-Omission = Literal["closed", "refusals"]
+type Omission = Literal["closed", "refusals"]
 
 
 class Included(NamedTuple):
@@ -56,7 +54,7 @@ class LeftOut(NamedTuple):
     omission: Omission
 
 
-Result = int | NoResult | LeftOut
+type Result = int | NoResult | LeftOut
 """The seq under which a call goes on, or why it does not."""
 
 

@@ -1,7 +1,5 @@
 """Keeps the call that an operator skips, as a worker keeps one that has failed (``commits.failures``)."""
 
-from __future__ import annotations
-
 from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.actors.protocol.format.records import headers_of
 from trilogue.actors.protocol.ids import sender_id_of

@@ -7,8 +7,6 @@
 4. The number of notes and the size of the work are bounded. The page says what it lacks for that reason.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from bisect import bisect_right

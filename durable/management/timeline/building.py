@@ -3,8 +3,6 @@
 The command and the console only lay it out. Whatever needs a sentence, such as what was left out, is in an entry's `notes`.
 """
 
-from __future__ import annotations
-
 import heapq
 from bisect import bisect_right
 from collections import Counter

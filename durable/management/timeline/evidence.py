@@ -7,8 +7,6 @@
 3. The first few failures of an event are not committed, so the number of attempts is a lower bound.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -33,7 +31,7 @@ class Firing(NamedTuple):
     due_us: int
 
 
-EventKey = int | Firing
+type EventKey = int | Firing
 """A message's seq, or a `Firing`."""
 
 

@@ -1,7 +1,5 @@
 """Reads the timers and the steps that an actor's commits keep in record logs (``commits.record_logs``)."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import groupby

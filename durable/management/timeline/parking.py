@@ -1,7 +1,5 @@
 """Says why a call waits for an operator, and what can continue it. Pure."""
 
-from __future__ import annotations
-
 import re
 from typing import Final, Literal, TypedDict
 

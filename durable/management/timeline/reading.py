@@ -1,7 +1,5 @@
 """Reads one page of an actor's past. The cost depends on the page, the timers and the steps, not on the number of calls."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

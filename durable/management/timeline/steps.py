@@ -4,8 +4,6 @@
 2. A *run* is what happens under one key. A step is *inherited* if the failed call's journal has its result, in the same run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, Final, Literal, NamedTuple, NotRequired, TypedDict

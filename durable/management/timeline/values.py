@@ -5,8 +5,6 @@
    text each number that a float would round.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from contextlib import suppress
@@ -34,9 +32,9 @@ class Detached(NamedTuple):
     child: str = ""  # The actor that keeps it, if that is not the described one.
 
 
-Stored = State | str | Detached
+type Stored = State | str | Detached
 """A value of the value codec, JSON text, or a reference."""
-Value = dict[str, Any]
+type Value = dict[str, Any]
 """``{"json": the value}``, or ``{"omitted_bytes": its stored size}``."""
 
 

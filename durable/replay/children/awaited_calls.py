@@ -12,8 +12,6 @@
    again, so it is parked only when a new call of that method to that actor would leave.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any, Final

@@ -7,8 +7,6 @@
 4. If a continuation has failed without running, the next one continues the same failure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -19,7 +17,7 @@ from trilogue.client.commits.commits import listed_seqs
 from trilogue.durable.replay.journal import CallJournal, JournalEntry, Kind
 from trilogue.durable.replay.recorder import Recorder
 
-FindContinuations = Callable[[Mapping[tuple[str, str], Collection[int]]], Awaitable[Mapping[tuple[str, int], bytes]]]
+type FindContinuations = Callable[[Mapping[tuple[str, str], Collection[int]]], Awaitable[Mapping[tuple[str, int], bytes]]]
 
 
 def argument_of(journal: CallJournal, index: int) -> bytes | None:

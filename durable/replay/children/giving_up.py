@@ -12,8 +12,6 @@
 An entry of the kind `GIVEN_UP` precedes the stop. A second one, which has a place, marks the end of the branch's wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterator
 from contextlib import suppress

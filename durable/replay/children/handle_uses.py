@@ -4,8 +4,6 @@ A *use* is a signal, a stop or a question. It finds its recorded step as a call 
 with the same verb for the same call. A signal's value is its argument, and its key is its name.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from trilogue.durable.replay.attempt import Attempt

@@ -8,13 +8,11 @@
 4. The waits for one result take turns, because they share its record.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from hashlib import blake2b
-from typing import Any, TypeVar
+from typing import Any
 
 from trilogue.actors.protocol.errors import NoResult
 from trilogue.client.calls.call_messages import OutgoingCall
@@ -34,8 +32,6 @@ from trilogue.durable.replay.once import OwnWork, perform
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.replay.shared_work import SharedWork
 from trilogue.durable.replay.step_errors import describe
-
-T = TypeVar("T")
 
 
 class HandleSteps:
@@ -134,7 +130,7 @@ class HandleSteps:
             self._attempt.expected_steps.add(name)
         return name
 
-    async def _step(self, name: str, work: Callable[[], Awaitable[T]]) -> T:
+    async def _step[T](self, name: str, work: Callable[[], Awaitable[T]]) -> T:
         result: T = await self._host.steps().run(name, perform, (OwnWork(work),), {})
         return result
 

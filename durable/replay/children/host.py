@@ -1,9 +1,7 @@
 """The interface between the children of an attempt and the worker that runs it."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.caller import Caller
@@ -12,8 +10,6 @@ from trilogue.client.calls.large_values import ValueRef
 from trilogue.client.calls.stalls import StallWatchers
 from trilogue.durable.replay.call_values import CallValues, Send
 from trilogue.durable.replay.once import Steps
-
-T = TypeVar("T")
 
 
 class StopOutcome(NamedTuple):
@@ -36,7 +32,7 @@ class CalledActors(Protocol):
     async def stop(self, call: OutgoingCall, seq: int) -> StopOutcome:
         """Cancel a stored call, or store a stop for it if it has begun."""
 
-    async def ask(self, request: Callable[[Caller], Awaitable[T]]) -> T:
+    async def ask[T](self, request: Callable[[Caller], Awaitable[T]]) -> T:
         """Make a request with the worker's client, and repeat it until the system responds."""
 
     async def group_of(self, session: str) -> str | None:

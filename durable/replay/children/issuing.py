@@ -4,8 +4,6 @@
 2. The event's earlier one-way sends to the same actor leave just before a new call. Later attempts do not send them again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Final

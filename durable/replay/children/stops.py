@@ -8,8 +8,6 @@
 4. An actor remembers a bounded number of cancelled calls. The stops of further ones wait until it has passed some.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress

@@ -5,8 +5,6 @@
    commit after another, and none gets its outcome before all have left.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Describes a call by digests of its arguments, so that a later attempt can recognize it. Pure."""
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Final
 

@@ -8,8 +8,6 @@
 4. If a request with a name has replaced a record whose own request has come too, it is *added*, and takes none without a name.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass

@@ -6,8 +6,6 @@
    changed code move waits between branches.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """Stops the children of a call that starts afresh, and so closes those that have failed. Nothing else would await them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

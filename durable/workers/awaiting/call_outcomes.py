@@ -13,15 +13,13 @@
    a journal, or that shares its chain with another unfinished run, is awaited as in rule 6.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextvars import Context
 from functools import partial
 from itertools import count, filterfalse, islice
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from trilogue.actors.protocol.errors import NoResult, Unavailable
 from trilogue.actors.protocol.format.handler_sessions import class_of
@@ -47,8 +45,6 @@ from trilogue.durable.bookkeeping.kept_outcomes import find_kept, of_chain
 from trilogue.durable.catalogue.entries import catalogue_of, owner_of
 from trilogue.durable.replay.children.host import StopOutcome
 from trilogue.durable.workers.awaiting.sleeping_calls import ActorLook, look_at_actors
-
-T = TypeVar("T")
 
 ACTORS_AT_ONCE_MAX: Final = 256
 """Calls to this many actors are cancelled or looked up at a time, so that the requests do not delay other work."""
@@ -83,7 +79,7 @@ async def _without_room(commit: HandlerCommit, seq: int) -> StopOutcome:
     return StopOutcome(False, first if first < seq else seq - 1)
 
 
-class _Round(Generic[T]):
+class _Round[T]:
     """The calls to one actor that wait for an answer, and the answers that were not fetched yet."""
 
     def __init__(self) -> None:
@@ -92,7 +88,7 @@ class _Round(Generic[T]):
         self.turn = asyncio.Lock()
 
 
-class _ByActor(Generic[T]):
+class _ByActor[T]:
     """Lets concurrent calls to one actor share a run of `work`, which takes the group, the session and the seqs."""
 
     def __init__(self, work: Callable[[str, str, Collection[int]], Awaitable[Mapping[int, T]]]) -> None:
@@ -326,7 +322,7 @@ class CallOutcomes:
         """See `CalledActors`."""
         return self._parts.caller.listen(call.group, call.session)
 
-    async def ask(self, request: Callable[[Caller], Awaitable[T]]) -> T:
+    async def ask[T](self, request: Callable[[Caller], Awaitable[T]]) -> T:
         """See `CalledActors`."""
         return await retry_forever(partial(request, self._parts.caller))
 

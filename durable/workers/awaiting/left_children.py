@@ -7,8 +7,6 @@
 3. A child whose recorded failure nothing has acted on becomes void once it is resumed. The call then gets its new outcome.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterator, Mapping
 

@@ -1,7 +1,5 @@
 """Finds the sessions whose next event is *queued*: it waits only for its turn on a worker, a permit or a named limit."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 

@@ -12,8 +12,6 @@
    So does an event that waits for other code, because a deploy must end no call.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Collection, Mapping, Sequence

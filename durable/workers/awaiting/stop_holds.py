@@ -8,8 +8,6 @@
 4. The worker that stores the stop of an inner job gives its notice before the outer hold ends, so the holds overlap.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

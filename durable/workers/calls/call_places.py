@@ -1,7 +1,5 @@
 """Takes and gives back the slot and the permit of a running call, as its stage demands (``task_machine``)."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final
 

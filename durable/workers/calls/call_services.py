@@ -1,7 +1,5 @@
 """What a call provides to its handler's `Context`, and to the attempt, steps, waits and awaited calls of its current event."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections.abc import Awaitable, Callable, Sequence

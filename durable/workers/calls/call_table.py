@@ -1,7 +1,5 @@
 """The calls that a partition runs in tasks. Each is reported exactly once, even if its handler ignores a cancellation."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Runs a partition's handler calls in asyncio tasks, with their timeouts and claims."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -4,8 +4,6 @@ Each handler call runs in its own copy of the worker's variables. A task cannot 
 unset, so a call ends after an event that has changed one.
 """
 
-from __future__ import annotations
-
 import decimal
 from contextvars import Context, copy_context
 

@@ -1,7 +1,5 @@
 """Follows what each running call waits for: its steps, other actors, signals, times, queues and large values."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Coroutine, Iterator

@@ -1,7 +1,5 @@
 """What a call's next commit will contain, and whether that fits into a commit (``handler_call``, rule 5)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from trilogue.actors.protocol.errors import MessageTooLarge

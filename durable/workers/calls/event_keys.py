@@ -1,7 +1,5 @@
 """Finds the key and the seed of a call's current event, under the rules of ``handlers.keys``."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from trilogue.actors.protocol.format.setbacks import NO_SETBACKS, Setbacks

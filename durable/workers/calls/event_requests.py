@@ -3,8 +3,6 @@
 A call has at most one, because it ends after such an event. Most calls have none.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

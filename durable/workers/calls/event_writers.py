@@ -10,8 +10,6 @@
 6. An attempt that follows a crash, a failure or a signal has a writer even if it emits nothing, because it may have to discard.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import threading
@@ -19,7 +17,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import aclosing, suppress
 from contextvars import Context
 from functools import partial
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from trilogue.actors.protocol.errors import HistoryTrimmed, Unavailable
 from trilogue.actors.protocol.format.handler_sessions import plain_name
@@ -33,7 +31,6 @@ from trilogue.durable.handlers.event_ledger import Action, Ended, EventLedger
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, Claiming, HandledSession
 from trilogue.durable.workers.rules.phases import Phase
 
-T = TypeVar("T")
 CHECK_S: Final = 0.5
 HISTORY_UNPRUNED_MAX: Final = 256
 GROUP_OVERHEAD_BYTES: Final = 96
@@ -48,7 +45,7 @@ class WritersHost(Protocol):
     tasks: Tasks
     token: bytes
 
-    async def in_partition_of(self, session: str, work: Callable[[PartitionAccess, GroupSessionNames], Awaitable[T]]) -> T:
+    async def in_partition_of[T](self, session: str, work: Callable[[PartitionAccess, GroupSessionNames], Awaitable[T]]) -> T:
         """Retry `work` in the session's current partition until the system responds."""
 
 

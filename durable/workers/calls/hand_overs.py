@@ -1,7 +1,5 @@
 """Passes running calls to other workers, when this one leaves or loses shares."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Final, NoReturn

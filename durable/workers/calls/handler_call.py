@@ -23,8 +23,6 @@ A *call* runs a handler on one timer, or on the pending messages in order. It do
 10. An event fails with `UsageError` if its end would lose work that its handler has asked for (``lost_work``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import decimal
 import inspect

@@ -1,7 +1,5 @@
 """Knows the session of each task, and which tasks the user's own code has created."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Keeps apart the calls that are suspected of killing workers (``claims``)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable

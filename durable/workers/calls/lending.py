@@ -9,8 +9,6 @@
    a late permit gives a warning too.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextvars import Context
 from functools import partial

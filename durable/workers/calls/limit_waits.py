@@ -1,7 +1,5 @@
 """Lets a running call wait for a use of a named limit."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Finds the work that an event has asked for, but that its end would lose. The event then fails with `UsageError`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple

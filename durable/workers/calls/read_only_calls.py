@@ -1,7 +1,5 @@
 """Serves the read-only calls that a partition's SessionActor relays to its worker."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import decimal

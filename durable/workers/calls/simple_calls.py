@@ -4,8 +4,6 @@ Such a method can only change the state and return a value, so it needs none of 
 its commit is large, a `HandlerCall` concludes it. The rules of ``handler_call`` and ``method_runner`` apply unchanged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 

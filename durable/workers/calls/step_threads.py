@@ -9,8 +9,6 @@
 `ThreadPoolExecutor` is unsuitable: a hung step would keep its place in the pool, and keep the process from exiting.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future

@@ -3,8 +3,6 @@
 Two runs of one step never overlap in a worker: the later one waits, and its timeouts run meanwhile.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect
@@ -13,7 +11,7 @@ from concurrent.futures import Future
 from contextvars import Context
 from functools import partial
 from types import CoroutineType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from trilogue.durable.replay.asyncio_internals import is_async_work
 from trilogue.durable.replay.attempt_timeouts import counted_by_timeouts
@@ -24,8 +22,6 @@ from trilogue.durable.workers.calls.unended_runs import UnendedRuns
 from trilogue.durable.workers.limits.places import AwaitedPool
 from trilogue.durable.workers.rules.effects import HandledSession
 from trilogue.durable.workers.rules.scheduling.pools import PlaceTicket
-
-T = TypeVar("T")
 
 LENT_THREADS_MAX: Final = 2_048  # Further threads keep their places while they wait for a named limit.
 EARLIER_RUN_WARNING_S: Final = 60.0
@@ -104,7 +100,7 @@ class StepWork:
         finally:
             warning.cancel()
 
-    async def beside_thread(self, wait: Coroutine[Any, Any, T]) -> T:
+    async def beside_thread[T](self, wait: Coroutine[Any, Any, T]) -> T:
         """Await a named limit on behalf of the running step, if any. If its thread waits, lend the thread's place meanwhile."""
         if (step := current_run.get()) is None:
             return await wait

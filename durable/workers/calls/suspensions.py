@@ -1,7 +1,5 @@
 """Suspends the calls that only wait, and commits the journals of those that must keep their tasks."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The runs of steps that are under way in a worker. A cancelled run counts until its thread and its Ray work have ended too."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Hashable
 from contextlib import suppress

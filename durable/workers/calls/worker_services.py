@@ -1,11 +1,9 @@
 """What a call of a handler needs from its worker."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from trilogue.actors.protocol.format.setbacks import Setbacks
 from trilogue.actors.protocol.limits import Limits
@@ -17,8 +15,6 @@ from trilogue.durable.replay.children.host import CalledActors
 from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.workers.rules.effects import CallResult, HandledSession
 from trilogue.durable.workers.values.value_transfers import ValueRead
-
-T = TypeVar("T")
 
 
 class StepServices(Protocol):
@@ -71,7 +67,7 @@ class Host(Protocol):
     async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int, listening: Listening | None) -> bytes:
         """Wait for the outcome of a stored call to an actor, and cancel the call if it has not begun within its timeout."""
 
-    async def read_value(self, handled: HandledSession, wanted: ValueRead[T]) -> T | None:
+    async def read_value[T](self, handled: HandledSession, wanted: ValueRead[T]) -> T | None:
         """Return a large value, or None if it is not stored."""
 
     async def history(self, session: str, upto: int, last: int | None) -> list[Message]:

@@ -3,8 +3,6 @@
 The parent's method sees nothing. It must go on waiting, because the child is not over.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from contextvars import Context

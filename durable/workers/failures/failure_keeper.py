@@ -1,7 +1,5 @@
 """Executes the dispatcher's effects for failed calls (``rules.endings``)."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Final

@@ -4,8 +4,6 @@ Failures are of one kind if they are raised at the same line, so a flood of one 
 has its own bound and clock. Beyond the bound, a failed call is still named in one short line, up to a second bound.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Final

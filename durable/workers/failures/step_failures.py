@@ -6,8 +6,6 @@
    worker's bound applies too (``failure_log``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -4,8 +4,6 @@ The watchdog's thread answers for a blocked worker. So a contest is noted before
 before the contests are read. At least one of the two threads then sees what the other has done.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict
 from typing import Final

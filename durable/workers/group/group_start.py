@@ -1,7 +1,5 @@
 """What a starting worker does for its group: create the first checkpoints, and check the retention rules."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from datetime import datetime

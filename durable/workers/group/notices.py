@@ -3,8 +3,6 @@
 Each `Notice` contains all of its worker's warnings. So the status shows only the newest `Notice` of each connected worker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -6,8 +6,6 @@
 3. A new handler of a group must not find any messages, unless that group begins with the first message.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncGenerator, Sequence

@@ -11,8 +11,6 @@
 5. A cost that still counts can be *pinned*, because its request is yet to come. Its use begins again after the last pin.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import OrderedDict, deque

@@ -8,8 +8,6 @@
 4. The uses of named limits (``limit_uses``) are declared on the same connection, at the same times.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator

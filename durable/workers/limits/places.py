@@ -1,7 +1,5 @@
 """Lets tasks wait for the places of a pool (``scheduling.pools``)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

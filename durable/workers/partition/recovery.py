@@ -7,8 +7,6 @@ session before the handler runs (`set_careful`). If the worker crashes, the clai
 The record is [count, packed marks]. The count is above zero if anything is marked.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

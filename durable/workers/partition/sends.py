@@ -1,7 +1,5 @@
 """Paces the messages that a partition's handlers send, so that a wide fan-out does not delay other sessions' commits."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Final
@@ -13,7 +11,7 @@ from trilogue.durable.workers.rules.effects import SendEffect
 NARROW_TARGETS_MAX: Final = 8  # The sends of a commit with at most this many targets never wait.
 WIDE_SENDS_AT_ONCE_MAX: Final = 256
 
-OnWritten = Callable[[SendEffect, RunOutcome | TrilogueError], None]
+type OnWritten = Callable[[SendEffect, RunOutcome | TrilogueError], None]
 
 
 class Sends:

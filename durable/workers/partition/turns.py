@@ -1,7 +1,5 @@
 """Shares a worker's event loop between its partitions' queued calls and everything else."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Hashable

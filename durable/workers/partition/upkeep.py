@@ -5,8 +5,6 @@
 3. The worker with share 0 is *responsible* for the upkeep of the whole partition.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

@@ -13,8 +13,6 @@
 21. A call is cancelled when its commit is outdated. An operator's alarm makes the dispatcher check for a newer commit.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from trilogue.actors.protocol.limits import Limits

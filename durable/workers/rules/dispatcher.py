@@ -47,8 +47,6 @@ Rules 38 to 41, about failed calls and their continuations, are in ``endings``.
 Rule 42, about erased messages, is in ``erased_messages``.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Detects a handler that keeps causing its own next event, with no input from elsewhere. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

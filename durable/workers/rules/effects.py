@@ -1,7 +1,5 @@
 """The types that the ``dispatcher`` exchanges with its worker: in-memory session state, call results and effects."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -449,7 +447,7 @@ class ReadFramesEffect(NamedTuple):
 
 
 WriteEffect = WriteCommitEffect | SendEffect | WriteCheckpointEffect
-Effect = (
+type Effect = (
     LoadCommitEffect
     | ReadMessagesEffect
     | CallHandlerEffect

@@ -12,8 +12,6 @@
     cancelled before it began, it continues nothing. Neither does a parent's continuation of a call that was called off.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 

@@ -4,8 +4,6 @@
     (rule 37), unless it is parked. An actor does get an erased call, so that its caller gets an error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import takewhile
 

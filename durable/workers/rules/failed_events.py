@@ -1,7 +1,5 @@
 """Decides what follows a failed event or a refused send: a retry, a dead letter or parking (``dispatcher``, rule 6). Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial

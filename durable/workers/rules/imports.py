@@ -7,8 +7,6 @@
 3. Neither of these applies to the messages that were still waiting for a state that has moved (``commits.moves``).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from operator import itemgetter

@@ -7,8 +7,6 @@
 32. A session stays busy until its spent chunks are trimmed. So the next worker trims them if this one crashes.
 """
 
-from __future__ import annotations
-
 from trilogue.client.commits.commits import HandlerCommit, Parked
 from trilogue.client.commits.record_logs import MISSING_JOURNAL, MISSING_TIMERS, with_index
 from trilogue.client.commits.timers import UnreadTimers

@@ -10,8 +10,6 @@
 37. The journal of a long event has a copy of its message. That is used once retention has removed the original.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, HandlerCommit, Parked, pack

@@ -1,7 +1,5 @@
 """Builds a session's next commit from its last one and from what a handler call reports. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import MISSING, fields
 from operator import attrgetter

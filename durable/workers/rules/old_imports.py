@@ -5,8 +5,6 @@
    number, so every worker chooses the same.
 """
 
-from __future__ import annotations
-
 from trilogue.actors.protocol.ids import FORMER_IMPORTED_ID, OUTBOX_ID_HEX_DIGITS, sender_id_of, sender_of
 from trilogue.client.commits.commits import DISPLACED_IDENTITIES, HandlerCommit
 from trilogue.durable.workers.rules.effects import SendEffect

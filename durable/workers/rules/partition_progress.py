@@ -27,8 +27,6 @@ store, in order, while the feed goes on. Only a group that skips old messages pa
 sessions starts at the first message that the worker sees.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from hashlib import shake_128
 from heapq import heappop, heappush

@@ -1,7 +1,5 @@
 """Finds a session's next events among the runs that the ``dispatcher`` has buffered. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import takewhile
 from typing import Any, Final

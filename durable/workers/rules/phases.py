@@ -9,8 +9,6 @@ call at that time, and otherwise to `READY`. An ordinary call to a cached sessio
 A new phase needs a row in `TRANSITIONS`, and its invariants in ``validation``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Set
 from enum import IntEnum, auto
 from typing import Final

@@ -1,7 +1,5 @@
 """A worker's states and timers that have logs. An entry is valid for every commit that has the same manifest. Pure."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Any, Final, NamedTuple
 

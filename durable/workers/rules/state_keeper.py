@@ -5,8 +5,6 @@
 28. A result's chunks are stored before its commit is written. If that fails, the commit is outdated (rule 2).
 """
 
-from __future__ import annotations
-
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client.commits.chunked_log import is_manifest, manifest_of, states_of, trimmed_before
 from trilogue.client.commits.commits import GroupSessionNames

@@ -1,7 +1,5 @@
 """The invariants that hold between two inputs of the ``dispatcher``. Simulations check them after every input. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from itertools import pairwise
 

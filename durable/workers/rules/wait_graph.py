@@ -1,7 +1,5 @@
 """Decides whether an actor's unfinished event waits for work that is running, or is stuck. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 

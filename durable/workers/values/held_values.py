@@ -7,8 +7,6 @@
    seconds, so that nothing expires because the worker was blocked.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final

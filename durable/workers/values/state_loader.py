@@ -1,7 +1,5 @@
 """Loads states from their change logs into a worker's cache, without delaying the worker's other sessions."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Final

@@ -6,14 +6,12 @@
 4. The reference of a restricted caller is not followed, because it could name the value of another caller.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextvars import Context
 from functools import partial
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.sequencing.restricted_calls import is_restricted
 from trilogue.actors.runtime.tasks import Tasks
@@ -28,10 +26,9 @@ from trilogue.durable.workers.rules.effects import CallHandlerEffect
 UNDER_WAY_BYTES_MAX: Final = 96 << 20
 UNQUEUED_BYTES_MAX: Final = 256 << 10  # Such a value was detached only because its commit was full, and is read at once.
 WRITES_AT_ONCE_MAX: Final = 8  # For each commit.
-T = TypeVar("T")
 
 
-class ValueRead(NamedTuple, Generic[T]):
+class ValueRead[T](NamedTuple):
     """A value of `actor` that a call needs. Unless `seq` is 0, the value must be kept for as long as that message."""
 
     actor: str
@@ -72,14 +69,14 @@ class ValueTransfers:
         self._next_read = asyncio.Lock()
         self._freed = asyncio.Event()
 
-    async def read(self, wanted: ValueRead[T]) -> T | None:
+    async def read[T](self, wanted: ValueRead[T]) -> T | None:
         """Return the value, or None if it is not stored."""
         # A replay must not see the read's tasks and timers. A task's result would stay in memory while the method runs.
         found: list[T | None] = []
         await Context().run(self._tasks.spawn, self._read(wanted, found.append), "trilogue-value")
         return found.pop()
 
-    async def _read(self, wanted: ValueRead[T], deliver: Callable[[T | None], None]) -> None:
+    async def _read[T](self, wanted: ValueRead[T], deliver: Callable[[T | None], None]) -> None:
         actor, ref, read, seq = wanted
         if seq:
             await retry_forever(partial(self._store.note_use, actor, ref, seq))

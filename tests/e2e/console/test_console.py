@@ -1,7 +1,5 @@
 """The console in a real Chromium, against a real system, its worker and two gateways."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

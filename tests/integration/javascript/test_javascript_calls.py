@@ -1,7 +1,5 @@
 """The JavaScript client with a real worker, through a gateway without a key file."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The JavaScript client against a real gateway, in Node and on a page of another origin."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

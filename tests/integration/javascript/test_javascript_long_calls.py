@@ -1,7 +1,5 @@
 """The JavaScript client's handles with a real worker, through a gateway with a key."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """After a restore, the JavaScript client gets back the messages that were lost, and none that were removed on purpose."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Texts that look like JSON, sent by every route and read by every route, and the times of imported messages."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

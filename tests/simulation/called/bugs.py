@@ -1,7 +1,5 @@
 """Planted bugs for the simulation of calls. Each removes one rule by patching a function's source, and must be detected."""
 
-from __future__ import annotations
-
 from handled.bugs import Bug
 
 from trilogue.actors.protocol.delivery.result_waiters import ResultWaiters

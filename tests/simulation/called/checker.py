@@ -1,7 +1,5 @@
 """Checks a finished run against the guarantees of calls. It decodes the stored bytes itself, and imports no product code."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple

@@ -3,8 +3,6 @@
 The attempt number differs each time a method runs. So a result shows whether it came from the attempt that was committed.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 

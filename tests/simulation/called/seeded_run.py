@@ -1,7 +1,5 @@
 """A seeded run of calls to durable actors, under the faults of ``handled``. Callers also lose their connections."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from itertools import count

@@ -4,8 +4,6 @@ Each bug specifies its patches, and the number of schedules within which the che
 invariants are disabled. The first six come from the register's model (`register_model.py`) and keep their names.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from planting import Patch, Setter, plant

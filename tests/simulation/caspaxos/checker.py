@@ -4,8 +4,6 @@ It shares no code with the product. Ballots, values and voter sets arrive as pla
 itself.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

@@ -4,8 +4,6 @@ The schedule covers acceptors (immediately durable, but a directory may be wiped
 changes, and the fate of every message. All operations must complete once the faults stop.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

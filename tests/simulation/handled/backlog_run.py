@@ -1,7 +1,5 @@
 """A seeded run of handlers in which sessions wait in the backlog, although a run has only a few of them."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Planted bugs for the handler simulation. Each removes one rule by patching a function's source, and must be detected."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple

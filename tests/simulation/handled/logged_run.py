@@ -1,7 +1,5 @@
 """A seeded run in which even one timer or step is kept in a record log, with chunks and snapshots of a few bytes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import ExitStack
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """A seeded run of handlers: workers die, pause and compete while messages arrive. Each message must be handled exactly once."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A seeded run of handlers on several workers that divide each partition, during an upgrade of the workers."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from handled.seeded_run import CALM, FAULTS, GROUP, HandlerRun

@@ -5,8 +5,6 @@ pause between any two of them. Log replication is not simulated here (see ``simu
 committed when its step is drawn, and a takeover keeps some of the frames in flight.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Coroutine, Generator, Iterable, Sequence
 from contextvars import Context

@@ -1,7 +1,5 @@
 """Run real writers and readers of atomic batches under the simulated faults. ``batch_load`` has the checker."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from planting import first_detection

@@ -3,8 +3,6 @@
 The bugs for the pure state machines are in ``simulated.bugs``.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Any, NamedTuple

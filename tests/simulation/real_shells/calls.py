@@ -4,8 +4,6 @@ Each client program is a worker and a caller. It makes calls with keys, repeats 
 earlier results, and makes read-only calls. All run in one thread, so the run knows which calls had returned at any moment.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from dataclasses import dataclass, field

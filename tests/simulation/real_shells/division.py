@@ -3,8 +3,6 @@
 The load is that of ``growth``, and ``dividing.traffic``. As with Ray, a restarted actor has the settings of its creation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Collection, Sequence

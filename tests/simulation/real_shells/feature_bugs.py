@@ -1,7 +1,5 @@
 """Planted bugs for `FeaturesRun`: at least one for each kind of anomaly that ``features.checker`` reports."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Run ``features.load`` under the simulated faults, while an operator changes the retention rules through the Supervisor."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import replace

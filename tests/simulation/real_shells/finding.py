@@ -1,7 +1,5 @@
 """List sessions and read from times while sessions are written, trimmed and deleted, under the simulated faults."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 from planting import first_detection

@@ -1,7 +1,5 @@
 """Run two real gateways under the simulated faults, and compare each response with a simple model of its session."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from functools import partial

@@ -3,8 +3,6 @@
 The sizes of change logs are tiny, so that a short run has many chunks and snapshots. ``growing.checker`` judges the result.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Sequence
 from random import Random

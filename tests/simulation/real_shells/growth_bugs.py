@@ -1,7 +1,5 @@
 """Planted bugs for `GrowthRun`, in change logs and in the division of a partition among workers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from planting import Patch, first_detection

@@ -1,7 +1,5 @@
 """Run two real handler workers, stores and SessionActors under the simulated faults. The workers compete or cooperate."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """An import that is interrupted and repeated under the simulated faults."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """The app of a `JobsRun`. Its steps call a mock service, which writes the `diary`. Each run has its own process and diary."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable

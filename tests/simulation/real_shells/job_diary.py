@@ -1,7 +1,5 @@
 """What the mock service and the user see in a `JobsRun`, and the checks of that. All times are seconds into the run."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterator, Mapping

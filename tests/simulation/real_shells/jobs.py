@@ -4,8 +4,6 @@ Each seed mixes a few large jobs, and starts small ones beside them. The workers
 reach them. ``job_diary`` has the checks. Plain steps are not covered, because they need real threads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Run the ``calls`` simulation with commits so small that each call passes large values to a second actor and back."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

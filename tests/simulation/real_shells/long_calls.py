@@ -1,7 +1,5 @@
 """Run the ``errands`` on real workers, SessionActors and stores under the simulated faults."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from typing import Any

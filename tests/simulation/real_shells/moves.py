@@ -4,8 +4,6 @@ During the faults, the Supervisor gives random orders, most of them wrong, so sa
 Afterwards its real rule must make the stores even, and no disk may keep a frame of a log that has left it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Sequence
 from typing import Any

@@ -6,8 +6,6 @@
 3. A process's connections close when it exits. Peers notice immediately, or much later if its machine has vanished.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import itertools

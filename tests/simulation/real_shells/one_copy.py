@@ -4,8 +4,6 @@ As with Ray, a restarted actor has the settings of its creation. The first store
 the growth complete. From then on, every ack must report three copies.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Collection, Sequence

@@ -1,7 +1,5 @@
 """Planted bugs for `OneCopyRun`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from planting import Patch, first_detection

@@ -1,7 +1,5 @@
 """Read recent messages from the SessionActor's cache across edits and trims, under the simulated faults."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -6,8 +6,6 @@ The checker is the same as for real processes (``history_checker``). In addition
 at the time of the ack.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

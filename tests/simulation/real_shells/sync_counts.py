@@ -1,7 +1,5 @@
 """Counts the syncs that operations wait for in a row, on a virtual clock and without faults."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Journals are on in-memory disks (``memory_medium``), and SQLite databases are in
 of these files, which its predecessor cannot reach. Processes that exit are restarted, as Ray would do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Post real traffic under the simulated faults: many short sessions, several senders, headers and idempotency keys."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import defaultdict

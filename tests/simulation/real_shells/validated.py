@@ -1,7 +1,5 @@
 """A real worker whose dispatchers check their invariants after every input."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from typing import Any

@@ -7,8 +7,6 @@
 4. `enter` replaces the operating system's clocks, random bytes and process exit with simulated ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import heapq

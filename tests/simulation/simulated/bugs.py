@@ -6,8 +6,6 @@ explains those that cannot be planted. Shells do not run here, so for a rule in 
 equivalent of that shell (`glue`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

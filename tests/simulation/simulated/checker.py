@@ -6,8 +6,6 @@ alias, pushed, heads, skipped, twice, behind, disagree, forgotten, refused, dama
 begins. ``witness`` adds: not held, two commits, deposed, junk.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ This module tracks which clients are cut off and until when. It records each con
 history, so that the checker can count attempts.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from simulated.scheduler import Link, Process

@@ -5,8 +5,6 @@ time lies between its enqueueing and the sending of its frame, so only results t
 anomalies.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

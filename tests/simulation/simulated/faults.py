@@ -4,8 +4,6 @@ Faults stay within the fault model: in every range that is declared or being dec
 data.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -3,8 +3,6 @@
 Each step has its own random generator. This module must not know how steps are executed (see ``seeded_run`` and ``faults``).
 """
 
-from __future__ import annotations
-
 import random
 from typing import NamedTuple
 

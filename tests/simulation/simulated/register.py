@@ -4,8 +4,6 @@ The acceptors' rounds are simulated separately (``test_register_simulation``). T
 tolerate: a compare-and-set that is applied after its caller has died, or whose response never arrives.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -6,8 +6,6 @@ because the new store has a new acceptor. The voter set never changes here (see 
 wiped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -5,8 +5,6 @@ messages. Like TCP, a link delivers its messages in order. There is no order acr
 closed may still arrive long after the next link was opened.
 """
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 import random

@@ -5,8 +5,6 @@ every enqueued message has an outcome, and three identical copies of the log are
 about seven to ten times as fast as production (see `SMALL` and the client's backoff).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from random import Random
 from typing import Any

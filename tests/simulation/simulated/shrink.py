@@ -4,8 +4,6 @@ The search treats steps as opaque. Removing a step changes later events unpredic
 the result is short but not necessarily minimal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from traceback import extract_tb
 

@@ -4,8 +4,6 @@ A frame counts as committed when a writer declares it so, and its bytes are thos
 shares no code with the product. It reads only a record's ranges and a disk's bytes at an index.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 Frame = tuple[int, int]  # epoch, CRC

@@ -1,7 +1,5 @@
 """The bank's actor classes."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass, field
 from typing import Any
 

@@ -4,8 +4,6 @@ Each account has a balance, and the sums that it has paid to and received from e
 counters, which a program raises one after another, so each value is the cause of the next one.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise, permutations

@@ -3,8 +3,6 @@
 The worker and the load locate the system through the environment. The audit runs the restored data itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

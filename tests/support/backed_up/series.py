@@ -1,7 +1,5 @@
 """Backs up a busy bank again and again, with or without a fault, and restores and audits the result each time."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The bank's actor class. Each method returns (version, balance), where the version is the number of changes so far."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from trilogue.client import CallTimeout

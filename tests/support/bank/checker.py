@@ -9,8 +9,6 @@ A log has these records, with times from one monotonic clock:
     {"id", "ended", "outcome": [version, balance, refused]}    for each result; a repeated call has several
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ The program runs in a child process, which is restarted immediately when it is k
 A caller logs each call before it makes it, and each result when it arrives. After a restart it repeats its unfinished calls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

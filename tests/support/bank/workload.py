@@ -1,7 +1,5 @@
 """A bank's workers, gateways and callers in front of a system, and the check of its accounts."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Workloads whose load runs in a thread of the test's own process."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor

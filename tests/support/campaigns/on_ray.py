@@ -1,7 +1,5 @@
 """Kills of the actors of a system on Ray, which recovers automatically."""
 
-from __future__ import annotations
-
 import signal
 from functools import partial
 from random import Random

@@ -1,7 +1,5 @@
 """Processes of a workload that come back after a kill."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

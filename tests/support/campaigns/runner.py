@@ -3,8 +3,6 @@
 A plan is a series of fault names. A seeded generator chooses each victim.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import cycle, islice

@@ -1,7 +1,5 @@
 """A system without Ray whose actors a campaign can kill."""
 
-from __future__ import annotations
-
 import os
 import sys
 from functools import partial

@@ -4,8 +4,6 @@
 actor by printing "kill HOST PID", and waits for a line in return. It exits with 0 if all checks pass.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

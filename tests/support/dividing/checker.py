@@ -3,8 +3,6 @@
 A message is (session, seq, body). A body is "WRITER NUMBER", where each writer counts from 0 in each session.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Senders, HTTP producers and readers that keep running through divisions. They record all that ``checker`` needs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

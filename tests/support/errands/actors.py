@@ -4,8 +4,6 @@ Each step notes in a shared file when its work begins, and which result the meth
 which is restarted immediately when it is killed. Each child's process id is printed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """Starts errands, and follows their events. Signals race the timeouts, and stops come at any moment, also at the very end."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import Counter, defaultdict

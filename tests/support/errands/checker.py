@@ -1,7 +1,5 @@
 """Compares what an errand's caller has seen with what its steps have noted. It imports nothing from trilogue."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """How a job tells the runner what it has done: one line of JSON for each event, in the file that `VARIABLE` names."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

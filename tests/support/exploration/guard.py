@@ -4,8 +4,6 @@ The command is stopped when this program's input ends, which also happens if its
 Ctrl-C and the grace period, because only a test's own clean-up removes its mounts and network namespaces.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import math

@@ -1,7 +1,5 @@
 """The processes that exploration starts, and how their events change the record."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

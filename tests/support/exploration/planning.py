@@ -4,8 +4,6 @@ A test has one turn in each round, so no failing or skipped file starves the oth
 continues with its remaining tests in the next run. A test does not start if it is known to need more time than is left.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from random import Random

@@ -1,7 +1,5 @@
 """What exploration has run so far, and the file that keeps it."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Literal

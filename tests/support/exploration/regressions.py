@@ -1,7 +1,5 @@
 """The committed table of seeds that have failed. Each line has a simulation, a seed and a comment."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 COMMENT_CHARS_MAX = 90

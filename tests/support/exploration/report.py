@@ -1,7 +1,5 @@
 """The report on a record: what has not run yet, the recorded durations, and what failed."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable, Iterator
 

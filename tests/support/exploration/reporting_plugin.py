@@ -1,7 +1,5 @@
 """A pytest plugin that reports the selected tests and their outcomes as events."""
 
-from __future__ import annotations
-
 import pytest
 
 from exploration.events import Event, EventWriter

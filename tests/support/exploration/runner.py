@@ -1,7 +1,5 @@
 """One run of exploration: it starts the jobs that the planning rules choose, and saves the record as they report."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

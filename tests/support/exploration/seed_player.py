@@ -3,8 +3,6 @@
 The repeated seeds come first. New seeds follow from `FIRST` on, until the time is over or one of them fails.
 """
 
-from __future__ import annotations
-
 import itertools
 import signal
 import sys

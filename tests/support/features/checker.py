@@ -4,8 +4,6 @@ Each session has one writer, so every message's seq is known before it is sent. 
 `began` and `done`. A reader must see what was done before its request, and may see what had begun before the response.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence

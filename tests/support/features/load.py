@@ -1,7 +1,5 @@
 """Writers and readers that use the features together, and record everything for ``checker``."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

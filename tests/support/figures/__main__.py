@@ -5,8 +5,6 @@ the source, delete the folder. The pages change only when every run has passed i
 named, only they must pass, and the figures that need a run without a result stay as they are.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Sequence

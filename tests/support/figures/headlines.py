@@ -1,7 +1,5 @@
 """The README's workloads, each beside the fastest comparable peer, and their picture."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple

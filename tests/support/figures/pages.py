@@ -1,7 +1,5 @@
 """Writes the tables between the markers of the pages, and the plots beside them."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Mapping

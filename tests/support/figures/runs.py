@@ -1,7 +1,5 @@
 """The measurements, and the folder that keeps their results."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Turns the results into Markdown. Each function in `BLOCKS` yields the paragraphs between the markers of its name."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 

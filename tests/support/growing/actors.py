@@ -1,7 +1,5 @@
 """Two actor classes with the same methods: one has durable collections beside a large plain list, and one only plain fields."""
 
-from __future__ import annotations
-
 import asyncio
 from contextvars import ContextVar
 from dataclasses import dataclass, field

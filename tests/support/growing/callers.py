@@ -1,7 +1,5 @@
 """Makes random calls to growing actors, and records their histories for the checker."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

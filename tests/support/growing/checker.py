@@ -4,8 +4,6 @@ An actor's *journal* lists the ids of the calls that have changed it, and its *v
 schedule the call "X+".
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field

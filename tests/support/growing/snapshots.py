@@ -1,7 +1,5 @@
 """Lets a test act while a worker is in the middle of a snapshot."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 from weakref import WeakSet

@@ -5,8 +5,6 @@ If DIRECTORY has the file `TRAP`, one worker renames it to "trapped PID PARTITIO
 until that file is gone.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

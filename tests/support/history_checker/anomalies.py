@@ -1,7 +1,5 @@
 """The kinds of anomaly that the checker detects, and their report format."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from enum import StrEnum

@@ -4,8 +4,6 @@ They are pure and share no code with the product. A message that was enqueued bu
 be stored if it was saved in an outbox that was later flushed (G10).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 

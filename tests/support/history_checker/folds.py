@@ -6,8 +6,6 @@ with one `after_frame`, the last counts. `packed` is zlib-compressed msgpack: [[
 records.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable, Iterator
 from typing import Any

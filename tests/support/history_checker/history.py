@@ -22,8 +22,6 @@ Each process incarnation ("life") writes one JSON Lines file, `NAME.LIFE.jsonl`:
     {"e": "fault", "t", "what", "bound_s", "sessions"}     the sessions must recover within bound_s of t
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 from pathlib import Path

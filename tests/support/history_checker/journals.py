@@ -29,8 +29,6 @@ higher epoch. A hole at the end of the last segment is a torn write, unless a la
 committed, or the store has since recorded the loss.
 """
 
-from __future__ import annotations
-
 import json
 import struct
 from collections.abc import Iterator, Sequence

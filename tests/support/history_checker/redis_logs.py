@@ -7,8 +7,6 @@ in files. The store NAME has these keys:
     trilogue:{…/NAME}:STORE:1  strings: the segments
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -12,8 +12,6 @@ The key `partition/<p>` holds msgpack [epoch, writer, address, [[first, [[name, 
 of the partition's log to stores. The current value is the one with the highest ballot in a majority of the newest voter set.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 from collections.abc import Iterable, Sequence

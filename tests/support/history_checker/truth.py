@@ -13,8 +13,6 @@ compacted on all stores keeps its seq, but its mark is unknown. No store may com
 A store may remove a record altogether only if a fold restates it (`folds`).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

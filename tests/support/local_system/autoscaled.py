@@ -1,7 +1,5 @@
 """A Ray cluster with Ray's own autoscaler. Machine 1 is the head, and machine 2 joins while work needs the resource "rare"."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 Each process runs ``bare_actor``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -3,8 +3,6 @@
 Run it as ``python -m local_system.bare_actor CONFIG CLOCK_FILE``. It also runs on released code (see ``releases.PROGRAMS``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Find the Chromium that the tests of the gateway's pages drive."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from redis_server import missing

@@ -4,8 +4,6 @@ Each fault is recorded and followed by probes: new messages to every session, wh
 bound (G11). All waits are for conditions, never for fixed durations.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

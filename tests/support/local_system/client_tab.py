@@ -1,7 +1,5 @@
 """A Chromium tab with a JavaScript client, which its scripts find as `client`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -3,8 +3,6 @@
 Each fault leaves the system fully replicated and accepting messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

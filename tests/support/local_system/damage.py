@@ -3,8 +3,6 @@
 Frames are decoded, modified and chained again, so every CRC is valid and only the contents are wrong.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterator, Sequence
 from mmap import PROT_READ, mmap

@@ -1,7 +1,5 @@
 """Chromium tabs that can freeze. Playwright's own cannot, because it keeps them visible."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager

@@ -3,8 +3,6 @@
 Each has its own system directories, so the host stays unchanged. `stand_ins/` replaces sudo, systemd and the package index.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Fills a system with messages that can be folded, waits until they are, and repeats them. It knows no stored format."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

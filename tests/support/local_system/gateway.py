@@ -1,7 +1,5 @@
 """Run gateway processes in front of a `LocalSystem` or a `BareSystem`, and create tokens as an application back end would."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -7,8 +7,6 @@ seq}`, `trouble` and `stop`. Each event is written to a history file (see ``hist
 can depend on it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

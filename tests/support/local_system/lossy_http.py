@@ -1,7 +1,5 @@
 """A load balancer for gateways that loses HTTP requests and responses, and whose connections can become half-open."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -3,8 +3,6 @@
 `machines.sh` creates the machines on this host, which requires root.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

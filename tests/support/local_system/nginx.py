@@ -1,7 +1,5 @@
 """Run a real nginx in front of a gateway, with its default settings or with a given configuration."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import socket

@@ -4,8 +4,6 @@
 system is up, and exits when its standard input is closed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import sys

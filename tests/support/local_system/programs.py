@@ -1,7 +1,5 @@
 """Control ``local_system.load`` processes from tests: start them, send commands, kill them and restart them."""
 
-from __future__ import annotations
-
 import json
 import queue
 import signal

@@ -5,8 +5,6 @@ contain addresses. It rewrites those addresses, so that a client of the proxy re
 it never reorders or otherwise changes data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

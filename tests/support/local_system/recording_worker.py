@@ -5,8 +5,6 @@ It runs the worker in a child process, restarts the child immediately when it is
 With PLACES 0, the worker competes with the others by claiming all partitions.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """A local system with some stores on real Redis servers, one server per store, and faults to inject into those servers."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -5,8 +5,6 @@ example with a proxy's. The process prints its address and retries the takeover 
 when deposed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

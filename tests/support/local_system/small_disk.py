@@ -1,7 +1,5 @@
 """A small file system, on which a store really runs out of space."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Run it as ``python -m local_system.steady_caller DATA``. It has the commands of 
 code (see ``releases.PROGRAMS``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

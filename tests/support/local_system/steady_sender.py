@@ -4,8 +4,6 @@ Run it as ``python -m local_system.steady_sender DATA``. It responds to each com
 It also runs on released code (see ``releases.PROGRAMS``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -4,8 +4,6 @@ Signals are sent only to processes in this system's own POSIX sessions. Teardown
 processes and directories.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -3,8 +3,6 @@
 This process acts as the senders and the reader. The only fixed delay is the one between trims.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

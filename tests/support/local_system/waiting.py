@@ -3,17 +3,13 @@
 Deadlines only stop a test that hangs. They are long enough for a busy machine that is ten times slower.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
-Value = TypeVar("Value")
 POLL_S, POLL_MAX_S = 0.02, 0.25
 
 
-def eventually(condition: Callable[[], Value], deadline_s: float, what: str | Callable[[], str]) -> Value:
+def eventually[Value](condition: Callable[[], Value], deadline_s: float, what: str | Callable[[], str]) -> Value:
     """Poll `condition` and return its first truthy value. After `deadline_s`, raise AssertionError with the message `what`."""
     asked = time.monotonic()
     deadline = asked + deadline_s

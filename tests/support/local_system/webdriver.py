@@ -1,7 +1,5 @@
 """Drive the system's own Firefox and WebKit, which Playwright cannot. Both take WebDriver's commands."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """A handler worker for a `BareSystem`, in the test's event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

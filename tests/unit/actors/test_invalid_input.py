@@ -1,7 +1,5 @@
 """A malformed message from a peer may close its connection, but never terminates the actor."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Retention by session name, with a real store, real SessionActors and a real client in one process."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """The benchmarks' checker detects every kind of anomaly in acks and histories, and reports none for a correct run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pyarrow as pa

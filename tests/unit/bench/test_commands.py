@@ -1,7 +1,5 @@
 """`trilogue bench` reports usage errors in one line before it starts anything, and its output has a stable format."""
 
-from __future__ import annotations
-
 import io
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """`trilogue bench failover`: victim selection, recovery detection and stall measurement."""
 
-from __future__ import annotations
-
 import math
 import os
 import signal

@@ -1,7 +1,5 @@
 """A load submits each message once, times its ack and reads it back. Its subprocess exits when the parent dies."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pkgutil

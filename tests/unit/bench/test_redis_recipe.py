@@ -1,7 +1,5 @@
 """Counting the messages that the Redis recipe loses when its sender is killed."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

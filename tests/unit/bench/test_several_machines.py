@@ -1,7 +1,5 @@
 """Clients on machines with different clocks are measured as one load, and RAY_ADDRESS applies only where it can work."""
 
-from __future__ import annotations
-
 import itertools
 import os
 from contextlib import ExitStack

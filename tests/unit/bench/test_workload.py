@@ -1,7 +1,5 @@
 """Synthetic workloads are determined by the seed, and conversation files are validated line by line."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The client against a fake SessionActor that injects failures."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from functools import partial

@@ -1,7 +1,5 @@
 """Deadlines and cancellation report the true outcome, and do not block later messages (G4, G5, G8, G10)."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """Idempotency keys in the client: a message that is sent twice is stored once, and later ones follow (G4, G5, G8, G10)."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import threading

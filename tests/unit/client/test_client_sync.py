@@ -1,7 +1,5 @@
 """`SyncClient` offers the same calls as `Client` to threads without an event loop."""
 
-from __future__ import annotations
-
 import inspect
 import queue
 import threading

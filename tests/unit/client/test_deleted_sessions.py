@@ -1,7 +1,5 @@
 """After each kind of deletion, a session's name is usable again: for keys, unread counts, readers and handlers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Clients write and read through divisions of the partitions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from datetime import timedelta

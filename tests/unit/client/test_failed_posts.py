@@ -1,7 +1,5 @@
 """Who learns that a posted message has failed."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

@@ -1,7 +1,5 @@
 """A client rejects calls from another event loop or thread without side effects, and keeps working in its own loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator

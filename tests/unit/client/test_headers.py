@@ -1,7 +1,5 @@
 """Headers from the sender to every kind of reader, through a real store and real SessionActors."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -1,7 +1,5 @@
 """An interrupted `SyncClient` call consumes nothing, and the next call resumes correctly."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dis
@@ -15,7 +13,7 @@ import warnings
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import FrameType
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -23,7 +21,6 @@ from fake_session_actor import TOKEN, FakeSessionActor, in_loop, opened, threade
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.client import Client, ClientClosed, Message, SyncClient, Unsent
 
-Result = TypeVar("Result")
 SIGNALS_COME_AFTER = {"CALL", "CALL_FUNCTION_EX", "CALL_KW", "JUMP_BACKWARD", "RESUME"}
 """The bytecode instructions after which CPython handles signals."""
 
@@ -38,7 +35,7 @@ def actor() -> Iterator[FakeSessionActor]:
         yield actor
 
 
-def interrupted_at(step: int, call: Callable[[], Result]) -> Result:
+def interrupted_at[Result](step: int, call: Callable[[], Result]) -> Result:
     """Run `call()`, and raise `Interrupt` at the `step`-th point in sync.py where a signal could be handled."""
     source = SyncClient.post.__code__.co_filename
     left = step

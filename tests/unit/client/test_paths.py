@@ -1,7 +1,5 @@
 """Path resolution without a home directory, in a removed working directory, and inside Ray's copy of a `working_dir`."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

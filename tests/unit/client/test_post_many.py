@@ -1,7 +1,5 @@
 """`post_many` has the effect of one `post` for each message, and reports all outcomes through one future (G4, G5, G8, G10)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

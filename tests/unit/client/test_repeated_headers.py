@@ -1,7 +1,5 @@
 """A repeated key with other headers is refused, never dropped. Only the trace context may differ."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """Run files, and locating the system through them."""
 
-from __future__ import annotations
-
 import os
 import signal
 import stat

@@ -1,7 +1,5 @@
 """Following a pattern over HTTP, with `trilogue tail`, and as the input of a Ray dataset."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """What Ray passes between processes of different versions keeps its module and name, and tolerates added fields."""
 
-from __future__ import annotations
-
 import inspect
 import pickle  # noqa: TID251  # what Ray does
 import pkgutil

@@ -1,7 +1,5 @@
 """Cursors and exports from before a restore continue correctly, or are refused. A restore starts a copy of the store here."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

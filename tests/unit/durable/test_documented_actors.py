@@ -1,7 +1,5 @@
 """The examples of the guides on actors work as described. `e2e/test_ray_pages.py` runs the one that needs Ray."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

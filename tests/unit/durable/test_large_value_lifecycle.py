@@ -1,7 +1,5 @@
 """Large arguments and results stay while something refers to them, and no longer."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from dataclasses import dataclass

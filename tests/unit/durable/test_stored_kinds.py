@@ -1,7 +1,5 @@
 """Every internal session has a kind, and rights, forgetting, removal and divisions treat it as its kind says."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import defaultdict

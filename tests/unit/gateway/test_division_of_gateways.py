@@ -1,7 +1,5 @@
 """A gateway's producers and live streams continue through divisions of the partitions."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from asgi import AsgiRequest, producer

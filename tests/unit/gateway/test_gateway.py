@@ -1,7 +1,5 @@
 """Gateway behaviour that the conformance suite does not cover, tested on a whole system in one event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gzip

@@ -1,7 +1,5 @@
 """The costliest requests that the limits allow neither run on the gateway's event loop nor fill its processes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gzip

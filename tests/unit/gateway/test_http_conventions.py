@@ -1,7 +1,5 @@
 """Idempotency keys on streams, problem types, traces, URLs behind a proxy, and connections that close."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

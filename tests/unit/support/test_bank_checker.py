@@ -1,7 +1,5 @@
 """The bank's checker accepts a correct history, and rejects each kind of wrong one."""
 
-from __future__ import annotations
-
 import ast
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The order of a campaign's steps, and what its seed decides."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from random import Random

@@ -1,7 +1,5 @@
 """The guards of the unit tests: no Ray, and no waiting in real time."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import subprocess

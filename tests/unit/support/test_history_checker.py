@@ -1,7 +1,5 @@
 """The checker detects every kind of bad history, and reports nothing for a good one. Each test corrupts one good run."""
 
-from __future__ import annotations
-
 import ast
 import json
 from pathlib import Path

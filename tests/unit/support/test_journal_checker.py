@@ -1,7 +1,5 @@
 """The checker's independent journal parser, tested against journals that trilogue wrote."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Which seed a test gets, and how its failure is repeated."""
 
-from __future__ import annotations
-
 import pytest
 
 from seeds import seed, with_seed

@@ -1,7 +1,5 @@
 """`TestSystem` in memory: its clock, settling, reports of failures, crashes and isolation."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

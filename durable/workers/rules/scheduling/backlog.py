@@ -9,8 +9,6 @@ A worker reads its feed much faster than it runs handlers. So it reads ahead, an
    have memory of their own, so they advance however many new runs arrive.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@
 3. A *party* is one sender of a source, such as a calling actor or a member of a gateway.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Hashable, Sequence
 from typing import TYPE_CHECKING, Final
@@ -23,7 +21,7 @@ OUTER_CALLERS_MAX: Final = 2  # In a path.
 _AWAITED: Final = pack(CALL)
 _NAME_END: Final = -OUTBOX_ID_HEX_DIGITS - 1  # In a sender's id.
 
-TurnPath = tuple[str, ...]
+type TurnPath = tuple[str, ...]
 """A place in a `FairQueue`: a method, a source, and one or more callers."""
 NO_PATH: Final[TurnPath] = ("",)
 """That of work outside of any session's turn, such as a read-only call."""

@@ -6,8 +6,6 @@
 4. A party holds, lends and queues for at most `party_max` places. Its other requests wait behind those.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Collection
 from enum import Enum, auto

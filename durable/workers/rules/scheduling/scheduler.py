@@ -16,8 +16,6 @@ to be long. It is also *queued*, and not active, while its call waits only for a
    but actors.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ Everything that the client receives is recorded in the history for the checker. 
 would: old retries, out-of-order numbers and overlapping page requests.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from functools import partial
 from random import Random

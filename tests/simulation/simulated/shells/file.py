@@ -3,8 +3,6 @@
 It survives the client's process. A commit is applied atomically, some time after it starts.
 """
 
-from __future__ import annotations
-
 from trilogue.client.outbox.durable import NumberRow, OutboxCommit, OutboxContents, QueueRow, StoredRun
 
 

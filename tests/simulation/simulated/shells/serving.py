@@ -4,8 +4,6 @@ It has no rules of its own. It handles events and effects as the modules of `act
 sockets.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

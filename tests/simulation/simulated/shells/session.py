@@ -3,8 +3,6 @@
 It has no rules of its own. It handles events and effects as `replicated_log` and `session.actor` do, without sockets.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -3,8 +3,6 @@
 The disk is a list of entries, of which a prefix is synced. Glue code takes the place of `store.actor`.
 """
 
-from __future__ import annotations
-
 from itertools import count
 from typing import Any, NamedTuple
 from zlib import crc32

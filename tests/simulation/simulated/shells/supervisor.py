@@ -3,8 +3,6 @@
 It has no rules of its own. It polls the SessionActors' status, and sends the orders that `Assignment` decides.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from simulated.scheduler import Link, Process

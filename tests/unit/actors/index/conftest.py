@@ -1,7 +1,5 @@
 """Uses tiny index segments, so that twenty messages reach the states that take millions in production."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Reading single messages of a burst costs the same, however long the burst is."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The on-disk index survives restarts, and is discarded whenever it might not match the journal."""
 
-from __future__ import annotations
-
 import cProfile
 import re
 import sqlite3

@@ -1,7 +1,5 @@
 """Bloom filters save queries and never hide a session. A session mistaken for new would have its seqs assigned twice."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 from random import Random

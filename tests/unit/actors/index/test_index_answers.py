@@ -1,7 +1,5 @@
 """Index queries match a full scan of the records, whether the entries are in memory, in segments or in merged segments."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Listings and searches for times, compared with plain lists, wherever the index keeps its entries."""
 
-from __future__ import annotations
-
 import glob
 from fnmatch import fnmatchcase
 

@@ -1,7 +1,5 @@
 """Fixtures that run each test on all three storage backends: files, memory and a real Redis server."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Segment compaction: copying, crashes and backfill (G2, G8). ``test_journal_damage`` covers damaged compacted segments."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Any

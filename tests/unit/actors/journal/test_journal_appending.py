@@ -1,7 +1,5 @@
 """An append is durable, ordered and uses one write and one sync, or it raises an error (G1, G2)."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

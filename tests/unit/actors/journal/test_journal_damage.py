@@ -1,7 +1,5 @@
 """After bit flips, truncation, lost segments or misdirected writes, a log opens with holes and reports them (G2, G8)."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

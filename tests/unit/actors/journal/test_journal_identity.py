@@ -1,8 +1,6 @@
 """A directory belongs to one store, one cluster and one process at a time. Unsuitable ones are refused with a one-line
 error."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """A log with joins and backfilled frames is replayed as it was written (G2, G9)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

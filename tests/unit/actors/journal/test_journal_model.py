@@ -1,7 +1,5 @@
 """After any mix of appends, fences, takeovers, torn writes and restarts, replay returns what was appended (G2, G9)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A reopened store has the same contents after any sequence of frames, fences, joins and backfills (G2, G9)."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Any

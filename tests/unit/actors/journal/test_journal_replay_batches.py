@@ -1,7 +1,5 @@
 """Replaying ordinary frames in batches gives the same result as replaying them one by one."""
 
-from __future__ import annotations
-
 from collections import deque
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A summary is replayed instead of its closed segment, and never instead of a different segment."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """A bounded number of segment files stay open for reading single records. Replaced files are closed."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

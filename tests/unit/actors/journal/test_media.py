@@ -1,7 +1,5 @@
 """Behaviour common to all storage backends: exclusive ownership, running out of space, and torn writes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

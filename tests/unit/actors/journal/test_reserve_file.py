@@ -1,7 +1,5 @@
 """The reserves of the stores on one small disk."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The wire protocol: malformed input closes only its own connection, and every peer must prove the token."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import random

@@ -1,7 +1,5 @@
 """Version negotiation in the handshake, and the error that names the side to upgrade."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Hedged requests: when each store is queried, and which response is used (G8, G11)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any

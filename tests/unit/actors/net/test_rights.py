@@ -1,7 +1,5 @@
 """Authorization and rate limits of restricted tokens, tested on the ports of real actors."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

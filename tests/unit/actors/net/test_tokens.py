@@ -1,7 +1,5 @@
 """Authentication: TLS, token rotation and expiry, and limits on unauthenticated peers."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import shutil

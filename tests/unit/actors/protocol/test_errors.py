@@ -1,7 +1,5 @@
 """Every error survives pickling (Ray carries it between processes) and appears in the module docstring's class tree."""
 
-from __future__ import annotations
-
 import copy
 import inspect
 import pickle  # noqa: TID251  # what Ray does with an error

@@ -1,7 +1,5 @@
 """Globs mean what they mean to fnmatch, and the worst ones that the limits allow cost little."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import re

@@ -1,7 +1,5 @@
 """Name validation and the mapping of sessions to partitions, with fixed test vectors."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The default limits are consistent, and inconsistent limits are rejected."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 from typing import Any

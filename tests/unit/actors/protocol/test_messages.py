@@ -1,7 +1,5 @@
 """Records round-trip, and only the output of `pack_records` is accepted."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

@@ -1,7 +1,5 @@
 """Comparisons of shell globs, and the watermarks that rely on them, checked against the names that the globs match."""
 
-from __future__ import annotations
-
 from fnmatch import fnmatchcase
 from itertools import product
 from random import Random

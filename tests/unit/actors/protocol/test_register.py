@@ -1,7 +1,5 @@
 """The register, rule by rule: what an acceptor promises, and what a proposer may conclude (G2, G11)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Backfill: a writer copies missing frames between stores, and creates a placeholder for a frame that all have lost."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from itertools import pairwise

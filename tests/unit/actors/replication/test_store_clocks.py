@@ -1,7 +1,5 @@
 """Reading the stores' clocks over a slow connection."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

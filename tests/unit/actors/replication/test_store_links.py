@@ -1,7 +1,5 @@
 """A writer reconnects to a restarted store even if the address book is slow to respond."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """A directory lock stays exclusive across file deletions, renames and forks."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

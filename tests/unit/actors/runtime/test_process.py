@@ -1,7 +1,5 @@
 """How an actor's process is tuned."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import time

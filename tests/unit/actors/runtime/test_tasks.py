@@ -1,7 +1,5 @@
 """Background tasks and timers: shared work runs once, failures are reported, and all tasks are cancelled together."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A SessionActor's session lookups: partial responses, ordering, retries and timeouts."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, cast
 

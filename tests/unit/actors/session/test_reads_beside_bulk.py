@@ -1,7 +1,5 @@
 """A light user's reads while another client does bulk work."""
 
-from __future__ import annotations
-
 import pytest
 
 from in_process_system import PARTITIONS, TOKEN, System, in_system

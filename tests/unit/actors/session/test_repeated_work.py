@@ -1,7 +1,5 @@
 """Retries and timeouts add little work for a SessionActor, its stores and its workers. The tests count requests."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from dataclasses import dataclass

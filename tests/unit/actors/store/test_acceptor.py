@@ -1,7 +1,5 @@
 """An acceptor's votes survive a crash, and a damaged acceptor never votes (G2, G11)."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import sqlite3

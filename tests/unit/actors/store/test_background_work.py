@@ -1,7 +1,5 @@
 """A store's background work yields to appends, and keeps up with them. All times are virtual."""
 
-from __future__ import annotations
-
 from itertools import count
 from pathlib import Path
 

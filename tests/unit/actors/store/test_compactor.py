@@ -1,7 +1,5 @@
 """Compaction frees the disk space of trimmed messages and removes nothing else."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """How a store samples the speed of its disk."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Edits and properties in a store: indexing, compaction, restarts, and the removal of erased bodies from its files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

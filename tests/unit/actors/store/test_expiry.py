@@ -1,7 +1,5 @@
 """Retention by session name: what a store returns and frees after EXPIRY records."""
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 from collections.abc import Iterator

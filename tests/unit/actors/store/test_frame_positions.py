@@ -1,7 +1,5 @@
 """Rewriting a segment updates the positions of its frames in batches and leaves other frames in place."""
 
-from __future__ import annotations
-
 from array import array
 from random import Random
 

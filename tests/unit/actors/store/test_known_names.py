@@ -1,7 +1,5 @@
 """A store lists every session for which it has any state, so that a SessionActor can recognize new ones."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A store's pages for a pattern reader reflect trims, edits and retention, wherever the index keeps them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from fnmatch import fnmatchcase
 from typing import Any

@@ -1,7 +1,5 @@
 """The search for frames beyond the age or size limit reads few frames, and always finishes."""
 
-from __future__ import annotations
-
 from array import array
 from itertools import count
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The scrubber rereads old frames at a bounded rate and reports the corrupted ones."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """How messages are printed on a terminal, and how commands report errors and exit."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """`trilogue timeline` says of a call only what its records show."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """How `trilogue nodes` describes a system's machines."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Calls to durable actors, through a real client, SessionActor, store and worker on a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from dataclasses import dataclass, field

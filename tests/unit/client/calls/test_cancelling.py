@@ -1,7 +1,5 @@
 """Polling and cancelling a started call, and listing schedules."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta

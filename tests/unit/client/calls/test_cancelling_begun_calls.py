@@ -1,7 +1,5 @@
 """Nothing reports that a call never ran while a live worker is running it."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from types import SimpleNamespace

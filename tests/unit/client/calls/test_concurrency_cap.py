@@ -1,7 +1,5 @@
 """`@app.actor(concurrency=…)`, as the outside service sees it, with real workers and SessionActors on a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import dataclass

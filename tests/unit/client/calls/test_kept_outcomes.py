@@ -1,7 +1,5 @@
 """An outcome is kept for as long as an actor awaits it, and no longer."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Call events with takeovers, divisions, retention, rights and rebuilds."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

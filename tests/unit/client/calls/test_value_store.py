@@ -1,7 +1,5 @@
 """The references to large values, and the writing and reading of their pieces."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import random

@@ -1,7 +1,5 @@
 """The order in which the client discovers a system, and the errors when it finds none."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

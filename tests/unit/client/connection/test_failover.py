@@ -1,7 +1,5 @@
 """When a SessionActor dies, pauses or loses its partition, messages are still stored in order and once (G4, G5, G11)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

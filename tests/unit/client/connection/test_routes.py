@@ -1,7 +1,5 @@
 """Route look-ups depend on no single actor, and a stale response never overrides a newer one."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """A client adds no requests, and little work of its own, because responses are slow."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The client on an unreliable network: shared connection backoff, pings, and the observable connection state."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -1,7 +1,5 @@
 """Atomic batches (`send_batch`) and deletions (`delete`)."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import itertools

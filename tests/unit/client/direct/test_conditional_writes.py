@@ -1,7 +1,5 @@
 """`Client.write` is conditional: of all clients that write the same number under one sender name, one succeeds."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from typing import Any

@@ -1,7 +1,5 @@
 """Message edits (`replace`, `erase`, `edits`) and read positions (`read`, `unread`)."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """An unread count does not depend on the size of bodies, and does not fetch large ones."""
 
-from __future__ import annotations
-
 import pytest
 
 from in_process_system import System, in_system

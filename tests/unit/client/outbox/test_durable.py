@@ -1,7 +1,5 @@
 """The commits that `FileOutbox` produces, tested without a real file. No message may be deleted too early (G10)."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

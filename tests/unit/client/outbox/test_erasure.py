@@ -1,7 +1,5 @@
 """Acked bodies leave the outbox file and its WAL while the client stays open."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

@@ -1,7 +1,5 @@
 """The outbox's handling of retries and rare responses: refusals, conflicts, proof of loss and renumbering."""
 
-from __future__ import annotations
-
 import pytest
 
 from fake_session_actor import single_runs

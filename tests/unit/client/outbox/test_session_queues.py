@@ -3,8 +3,6 @@
 No message may be lost, duplicated or reordered, and the file must hold every message reported as saved (G4, G5, G10).
 """
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

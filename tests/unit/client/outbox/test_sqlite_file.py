@@ -1,7 +1,5 @@
 """The SQLite outbox file: its contents after a crash, and the errors when it is unusable (G10)."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Following a pattern, on a whole system in one event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

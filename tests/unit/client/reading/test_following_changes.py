@@ -1,7 +1,5 @@
 """A pattern reader with `changes=True`, on a whole system in one event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -1,7 +1,5 @@
 """History, heads and subscriptions are in order, have no gaps, and include every acked message (G3, G7)."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from typing import Any

@@ -1,7 +1,5 @@
 """An `Inbox` delivers seqs 1, 2, 3, … regardless of the order in which runs arrive (G7)."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """How far a pattern reader is behind, and its start at a time."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

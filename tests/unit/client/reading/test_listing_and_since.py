@@ -1,7 +1,5 @@
 """`sessions` and `since=` in the clients and over HTTP, on a whole system in one event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import tempfile

@@ -1,7 +1,5 @@
 """Several pattern readers share the sessions, and their number changes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

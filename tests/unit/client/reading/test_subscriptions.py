@@ -1,7 +1,5 @@
 """Multi-session subscriptions, `sync` and cursors deliver in order, once, and within the credit window (G7)."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """`Client.table` returns a session's complete history in order, read from the stores (G3, G7)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator

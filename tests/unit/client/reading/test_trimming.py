@@ -1,7 +1,5 @@
 """After a trim, the client reports the first available seq and never skips messages unnoticed (G7, G8)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Retention rules as a setting: what is accepted, stored and shown."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shlex

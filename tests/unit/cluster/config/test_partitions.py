@@ -1,7 +1,5 @@
 """The check of free space before a division, and the advice to add partitions."""
 
-from __future__ import annotations
-
 import pytest
 
 from trilogue.cluster.config.partitions import space_problem

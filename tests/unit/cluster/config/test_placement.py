@@ -1,7 +1,5 @@
 """Store placement: existing stores stay with their data, new stores are spread out, and none moves silently."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

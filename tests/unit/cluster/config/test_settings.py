@@ -1,7 +1,5 @@
 """Settings and the data directory: invalid settings get a one-line error, and existing data keeps its settings."""
 
-from __future__ import annotations
-
 import json
 import stat
 from datetime import timedelta

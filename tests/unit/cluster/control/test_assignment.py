@@ -1,7 +1,5 @@
 """Partition assignment: every partition recovers (G11) with one writer (G9), whichever actor or Supervisor fails."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import pytest

@@ -1,7 +1,5 @@
 """The rules that even out replicas and writers, and simulated clusters in which they must settle."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 from typing import Any

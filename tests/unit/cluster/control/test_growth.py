@@ -1,7 +1,5 @@
 """Which machines get new stores automatically."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

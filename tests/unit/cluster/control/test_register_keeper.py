@@ -1,7 +1,5 @@
 """When a voter of the register is replaced (at once, after a timeout, or never), and by which store (G11)."""
 
-from __future__ import annotations
-
 import pytest
 
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS

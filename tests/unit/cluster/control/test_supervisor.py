@@ -1,7 +1,5 @@
 """The Supervisor maintains the desired state, and only forwards routing information that comes from a store."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """Metrics, event logs, and how `top` and `doctor` evaluate measurements."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

@@ -1,7 +1,5 @@
 """The recovery plan that a rescue derives from the surviving stores, rule by rule (G2, G8, G11)."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

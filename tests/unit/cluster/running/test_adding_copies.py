@@ -1,7 +1,5 @@
 """Waiting for one copy to grow: the progress that is shown, and what counts against the timeout."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import cycle, repeat
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What `trilogue status` reports about a system, and the advice that it gives."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

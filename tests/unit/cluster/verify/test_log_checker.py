@@ -1,7 +1,5 @@
 """The checker behind `trilogue verify` accepts correct logs and reports each kind of violation (G1-G7)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from hashlib import blake2b
 from typing import Any

@@ -1,7 +1,5 @@
 """`trilogue verify` on a system that keeps running while it is read."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

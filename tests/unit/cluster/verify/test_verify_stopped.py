@@ -1,7 +1,5 @@
 """`trilogue verify` on a stopped system reports damaged frames, lost frames and unreadable stores (G2, G8)."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Holds and cuts, on real SessionActors and a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import count, cycle
 from typing import Any

@@ -1,7 +1,5 @@
 """What an export of a real system contains: deletions, text, patterns and secrets."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterator

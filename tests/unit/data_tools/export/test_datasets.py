@@ -1,7 +1,5 @@
 """A dataset's read task yields the same blocks on every attempt, however slowly they are consumed (G3, G7)."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Exports, imports and datasets continue after divisions of the partitions."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from unittest import mock

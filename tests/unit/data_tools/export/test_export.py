@@ -1,7 +1,5 @@
 """Exports write complete files, hold each message once and resume incrementally, and verification detects damage."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import json

@@ -1,7 +1,5 @@
 """An export waits for a partition that is unavailable for longer than a single request is retried."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest import mock

@@ -1,7 +1,5 @@
 """The files of Arrow tools give the right values, in any container and at any depth, and need little memory."""
 
-from __future__ import annotations
-
 import gzip
 import itertools
 import json

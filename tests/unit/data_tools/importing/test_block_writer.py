@@ -1,7 +1,5 @@
 """One write task of `write_sessions`, without Ray."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta, timezone

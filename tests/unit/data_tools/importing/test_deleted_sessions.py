@@ -1,7 +1,5 @@
 """A deleted session stays deleted, and its name can be used for a corrected file (G16)."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Files as people save them are imported like clean ones, or are refused with their cause and line."""
 
-from __future__ import annotations
-
 import gzip
 import itertools
 import json

@@ -1,7 +1,5 @@
 """An import stores the messages that a JSON file has, or refuses the file and names the option that decides."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import math

@@ -1,7 +1,5 @@
 """An import keeps further columns as headers, or as members of a JSON body."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from decimal import Decimal
 

@@ -1,7 +1,5 @@
 """Imported messages never collide with live senders, and imported calls run again only if an operator asks for it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """An import gives each message its seq once, or refuses the session by name (G16)."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

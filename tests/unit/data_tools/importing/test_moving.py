@@ -1,7 +1,5 @@
 """A move by export and import carries the grants, and reports what it leaves behind."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A move by export and import carries the states of actors and handlers, so that no finished call runs again."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import threading

@@ -1,7 +1,5 @@
 """A move has one live system at any time, and keeps what depends on the times at which messages were stored."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import subprocess

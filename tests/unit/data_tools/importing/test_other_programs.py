@@ -1,7 +1,5 @@
 """The files that other programs write are imported with the right values, or are refused with the option that decides."""
 
-from __future__ import annotations
-
 import bz2
 import itertools
 import json

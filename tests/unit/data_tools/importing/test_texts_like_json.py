@@ -1,7 +1,5 @@
 """An import marks the texts that readers would take for JSON, and keeps what was JSON."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """An unknown time inside an imported history is that of a neighbouring message."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

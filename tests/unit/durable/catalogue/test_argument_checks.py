@@ -1,7 +1,5 @@
 """The check of JSON arguments: its results, and the work that it takes for the largest ones."""
 
-from __future__ import annotations
-
 import json
 import sys
 from decimal import Decimal

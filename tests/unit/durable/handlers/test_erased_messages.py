@@ -1,7 +1,5 @@
 """What handlers and actors do with a message that is erased before they have finished with it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Deploys, retries, hung calls, deaths and warnings, with real workers on a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

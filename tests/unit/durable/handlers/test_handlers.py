@@ -1,7 +1,5 @@
 """The guarantees of handlers, with real workers on a virtual clock. The simulation covers crashes at every step."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import sys

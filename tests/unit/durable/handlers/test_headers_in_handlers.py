@@ -1,7 +1,5 @@
 """Headers through the sync client and through handlers that crash."""
 
-from __future__ import annotations
-
 import copy
 from dataclasses import dataclass, field
 from typing import Any

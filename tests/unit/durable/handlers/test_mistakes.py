@@ -1,7 +1,5 @@
 """Code that would silently do nothing, or the wrong thing, is reported."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import dataclass

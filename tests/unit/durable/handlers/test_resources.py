@@ -1,7 +1,5 @@
 """Resources are set up once in each worker, before its first call, and torn down after its last."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Actor classes in a `TestSystem`: schedules, method timeouts, and calls across crashes."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """A worker that starts during an outage waits for the system, and can be stopped meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

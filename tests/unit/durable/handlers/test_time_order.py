@@ -1,7 +1,5 @@
 """Timers, schedules and calls have one order, and `ctx` tells a time that never changes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from uuid import UUID

@@ -1,7 +1,5 @@
 """Forgetting, listing and rebuilding the sessions of handlers, as docs/guides/actors/lifecycle.md describes them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import enum

@@ -1,7 +1,5 @@
 """One sender's backlog does not delay other sessions, and is itself handled completely. Real workers on a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Workers, calls and operator commands continue through divisions of the partitions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from dataclasses import dataclass, field

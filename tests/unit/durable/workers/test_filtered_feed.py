@@ -1,7 +1,5 @@
 """Real workers lose nothing, although the SessionActors send them only the sessions of their handlers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

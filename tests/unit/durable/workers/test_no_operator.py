@@ -1,7 +1,5 @@
 """Deploys, failing schedules and actors that expire need no operator."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import pytest

@@ -1,7 +1,5 @@
 """The phases that a session passes in the dispatcher, and the checks that guard them. No worker runs."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Waiting sessions hold up neither timers, retries nor checkpoints, and they cause no requests."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 import traceback

@@ -1,7 +1,5 @@
 """Every route of the gateway, tried by a member, a reader, a removed member and a stranger."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import dataclass

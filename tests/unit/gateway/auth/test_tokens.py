@@ -1,7 +1,5 @@
 """Tokens from identity providers, and the key files that verify them."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Who may do what to a durable actor (the table in docs/operate/tokens.md), natively and on every HTTP route."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

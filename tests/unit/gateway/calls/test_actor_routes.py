@@ -1,7 +1,5 @@
 """Calls to durable actors over HTTP and from the command line's logic, which know the classes only from the catalogue."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import enum

@@ -1,7 +1,5 @@
 """A call's events as server-sent events."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Stopping and signalling calls over HTTP, and who may do that."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import dataclass

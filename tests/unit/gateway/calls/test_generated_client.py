@@ -1,7 +1,5 @@
 """The OpenAPI document of awkward actor classes, as openapi-python-client and a validator read it."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import pkgutil

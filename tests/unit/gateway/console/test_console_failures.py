@@ -1,7 +1,5 @@
 """Failed calls in the timeline and in the console's lists, and who may resume them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """The data behind the console: an actor's timeline and state, a session's messages, actions, and who may use them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """The JavaScript client's unit tests, which use a fake clock and a fake gateway."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

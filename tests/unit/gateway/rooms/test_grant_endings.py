@@ -1,7 +1,5 @@
 """A grant ends with its session."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

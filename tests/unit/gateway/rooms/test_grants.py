@@ -1,7 +1,5 @@
 """Grants: how they are given and stored, and how gateways keep them current."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """`POST /v1/signal/SESSION`, up to the clients that subscribe to the session."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

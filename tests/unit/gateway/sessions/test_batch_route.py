@@ -1,7 +1,5 @@
 """Atomic batches over HTTP."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Callable
 from functools import partial

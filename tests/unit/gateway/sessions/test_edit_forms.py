@@ -1,7 +1,5 @@
 """An edited body reads as it would in a new message from the party that has made the edit."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

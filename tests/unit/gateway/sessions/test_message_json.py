@@ -1,7 +1,5 @@
 """How JSON responses tell text from JSON, and which time they give a message."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

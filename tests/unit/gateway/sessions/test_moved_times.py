@@ -1,7 +1,5 @@
 """A moved message shows the time that it showed before."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """`GET /v1/sync`, tested on a whole system in one event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

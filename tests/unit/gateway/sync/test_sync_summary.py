@@ -1,7 +1,5 @@
 """The comparison of one bucket of a device's summary."""
 
-from __future__ import annotations
-
 from functools import reduce
 from itertools import product
 from operator import xor

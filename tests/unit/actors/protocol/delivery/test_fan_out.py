@@ -1,7 +1,5 @@
 """Delivery to subscriptions: in any interleaving, each reader gets each seq once, in order and within its credit (G7)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

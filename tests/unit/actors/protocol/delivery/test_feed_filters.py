@@ -1,7 +1,5 @@
 """A worker that names its patterns gets all runs that concern it, and no others."""
 
-from __future__ import annotations
-
 import random
 from fnmatch import fnmatchcase
 from typing import Any

@@ -1,7 +1,5 @@
 """Which worker owns a partition's feed, and which runs it receives."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

@@ -1,7 +1,5 @@
 """The index of waiting pattern readers, checked against `fnmatch`."""
 
-from __future__ import annotations
-
 import glob
 from fnmatch import fnmatchcase
 

@@ -1,7 +1,5 @@
 """A seeded simulation of a pattern reader, its index, the feed and a store: takeovers, evictions, compaction and cursors."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The matching of waiting callers with an actor's commits. The simulation of calls covers the other interleavings."""
 
-from __future__ import annotations
-
 import msgpack
 import pytest
 from hypothesis import given

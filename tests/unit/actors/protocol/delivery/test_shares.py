@@ -1,7 +1,5 @@
 """How a partition is divided among workers: their shares, their feeds and their common checkpoint."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import reduce
 from operator import or_

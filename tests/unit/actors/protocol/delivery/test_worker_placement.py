@@ -1,7 +1,5 @@
 """Which partitions a worker serves, when each partition decides alone."""
 
-from __future__ import annotations
-
 from functools import reduce
 from math import ceil
 from operator import or_

@@ -1,7 +1,5 @@
 """The frame codec: its layout is stable, and every damaged byte is detected."""
 
-from __future__ import annotations
-
 from zlib import crc32
 
 import pytest

@@ -1,7 +1,5 @@
 """A member's grants are read correctly, whatever the order in which changes, snapshots and trims were stored."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

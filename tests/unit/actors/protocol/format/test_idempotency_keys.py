@@ -1,7 +1,5 @@
 """Idempotency keys in a partition: duplicate detection, aliased numbers and key lifetime (G4, G5, G8)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Which records a child inherits from its parent's frames, and under which names."""
 
-from __future__ import annotations
-
 import msgpack
 import pytest
 from hypothesis import given

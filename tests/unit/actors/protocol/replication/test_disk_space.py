@@ -1,7 +1,5 @@
 """The rules by which a store counts as full, sizes its reserve, and is replaced."""
 
-from __future__ import annotations
-
 import pytest
 
 from trilogue.actors.protocol.replication.disk_space import (

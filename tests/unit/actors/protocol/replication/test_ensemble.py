@@ -1,7 +1,5 @@
 """The choice of a partition's replicas, rule by rule."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from itertools import pairwise
 from typing import Any

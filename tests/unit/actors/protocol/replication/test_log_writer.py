@@ -1,7 +1,5 @@
 """The log writer, rule by rule: writes to all replicas, a bounded window, ordered commits, and ensemble changes."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """A partition's record is decoded completely or rejected, and is authoritative only for closed ranges."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

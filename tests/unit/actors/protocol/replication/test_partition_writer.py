@@ -3,8 +3,6 @@
 Takeovers and the log have their own tests. The simulations cover the interaction of many writers, stores and faults.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Which disks a writer avoids, given the durations of their writes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """When a replica that delays commits counts as stalled or trailing."""
 
-from __future__ import annotations
-
 import pytest
 
 from trilogue.actors.protocol.limits import Limits

@@ -1,7 +1,5 @@
 """The takeover of an existing partition, rule by rule."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

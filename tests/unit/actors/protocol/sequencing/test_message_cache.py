@@ -1,7 +1,5 @@
 """The cache of recent messages, behind a real sequencer, against a plain list of each session's messages."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import msgpack

@@ -1,7 +1,5 @@
 """The assignment of seqs, rule by rule: G1, G3, G4, G5, G7, G8."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """The sequencer's cache of session states: eviction and reloading, rule by rule."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

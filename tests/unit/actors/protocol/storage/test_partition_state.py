@@ -1,7 +1,5 @@
 """A store's state of one partition, checked against a simple model: joins, holes, backfills and superseded frames."""
 
-from __future__ import annotations
-
 from array import array
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Which requests a store accepts, rule by rule."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

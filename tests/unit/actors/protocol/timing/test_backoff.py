@@ -1,7 +1,5 @@
 """Retry delays and the bound on connection attempts."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """The failure detector, which distinguishes a dead peer from a late one."""
 
-from __future__ import annotations
-
 import pytest
 
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS

@@ -1,7 +1,5 @@
 """Log time never goes backwards and never overstates an age, whatever the machines' clocks show."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

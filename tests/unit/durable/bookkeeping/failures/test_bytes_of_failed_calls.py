@@ -1,7 +1,5 @@
 """Failed calls keep to a share of the size limit, report what is dropped, and can be discarded."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """What is kept of a failed call goes with its message and its actor, and outlasts trims and retention."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Actors that await each other: once through every crash, in order, and without lasting deadlocks (G12)."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 

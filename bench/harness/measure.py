@@ -15,7 +15,7 @@ from trilogue.bench import limits
 from trilogue.bench.harness.baseline import HardwareBaseline, measure_baseline
 from trilogue.bench.harness.clients import ClientProcess
 from trilogue.bench.harness.system import MeasuredSystem, SystemOptions, running_system
-from trilogue.bench.load.driver import Report, ReportType
+from trilogue.bench.load.driver import Report
 from trilogue.bench.load.machine import commit, machine_facts, us_each
 from trilogue.bench.load.subprocesses import BenchSubprocess, ProgressUpdate
 from trilogue.bench.load.workload import Ints

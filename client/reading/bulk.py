@@ -45,7 +45,7 @@ from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.layout import partition_number
 from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.runtime.tasks import cancel_and_wait
-from trilogue.client.connection.links import Links, Read, Result
+from trilogue.client.connection.links import Links, Read
 from trilogue.client.connection.queries import History
 from trilogue.client.reading.marks import PartitionMarks
 

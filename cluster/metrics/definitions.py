@@ -105,7 +105,7 @@ def _blocked_workers(status: GroupStatus) -> int:
     return len({one["worker"] for one in status["hung"] if one.get("blocks_worker")})
 
 
-OF_ACTORS: Final[tuple[Metric[ServerStatus], ...]] = (
+OF_ACTORS: Final[tuple[Metric[AnyActorStatus], ...]] = (
     Metric("received_bytes_total", "Bytes received on the actor's port", _count("bytes_in")),
     Metric("sent_bytes_total", "Bytes sent from the actor's port", _count("bytes_out")),
     Metric("connections", "Open authenticated connections", lambda s: s["connections"]),

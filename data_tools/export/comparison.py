@@ -47,7 +47,6 @@ from trilogue.data_tools.export.manifest import (
     Coverage,
     DataFile,
     ExportManifest,
-    Rows,
     coverage,
     deleted_among,
     is_ours,

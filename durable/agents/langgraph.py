@@ -29,7 +29,7 @@ from trilogue.durable.agents.checkpoint_entries import (
     self_contained,
 )
 from trilogue.durable.agents.pending import let_queued_writes_start, pending_writes
-from trilogue.durable.agents.threads import RecordSpan, Result, Thread, ThreadRecord, View, new_id, run_on
+from trilogue.durable.agents.threads import RecordSpan, Thread, ThreadRecord, View, new_id, run_on
 
 try:
     from langchain_core.runnables import RunnableConfig
@@ -53,7 +53,7 @@ except ModuleNotFoundError as error:
 VIEW = "__trilogue_view"  # LangGraph excludes keys that start with two underscores from metadata.
 CACHED_THREADS_MAX = 4096
 
-type Work = Callable[[Client], Coroutine[Any, Any, Result]]
+type Work[Result] = Callable[[Client], Coroutine[Any, Any, Result]]
 type Records = AsyncIterator[ThreadRecord]
 type Histories = Mapping[str, DeltaChannelHistory]
 

@@ -4,7 +4,8 @@
    that leads to the outbox. The outbox's limits apply to the sum of both.
 2. A call can be interrupted at any moment, for example by Ctrl-C or by a signal handler that raises. An interrupt loses no
    message: the client's thread buffers what it reads, and a call removes a message from that buffer only as its last step.
-   Closing also runs in the client's thread, so an interrupt cannot stop it halfway.
+   Closing also runs in the client's thread, so an interrupt cannot stop it halfway. The two threads share no lock
+   that an interrupt could leave taken (`_locked`, ``outbox.thread_future``).
 3. A forked child lacks the client's thread and must not use the sockets, so each call checks for a fork before it takes a lock.
 """
 
@@ -48,6 +49,7 @@ from trilogue.client.outbox.deadlines import check_deadline
 from trilogue.client.outbox.failures import PostFuture
 from trilogue.client.outbox.outbox import ManyMessages, with_headers
 from trilogue.client.outbox.submit_pacing import PIPELINE_MESSAGES_MIN
+from trilogue.client.outbox.thread_future import ThreadFuture, start_thread
 from trilogue.client.ownership import CLOSED, new_loop
 from trilogue.client.reading.following import OnTrimmed, PatternSubscription
 from trilogue.client.reading.page_steps import Convert, messages_in, table_in
@@ -107,8 +109,8 @@ class SyncClient:
         self._pid: int | None = None  # The process that opened the client.
         self._get_ident = threading.get_ident  # As it was when the client opened. gevent replaces it.
         self._closed = False  # Set when closing begins; new messages are then refused.
-        self._opened: Future[None] = Future()
-        self._ended: Future[None] = Future()  # Resolves when the client's thread exits, with any error from closing.
+        self._opened: Future[None] = ThreadFuture()
+        self._ended: Future[None] = ThreadFuture()  # Resolves when the client's thread exits, with any error from closing.
         self._is_left_to_exit = False  # True if no `with` block will close the client.
         self._main: asyncio.Task[None] | None = None  # The main task of the client's thread.
         self._calls: set[Future[Any]] = set()  # Calls that wait for the client's thread.
@@ -453,7 +455,7 @@ class SyncClient:
             self._pid = ownership.pid
             self._get_ident = threading.get_ident
             self._thread = threading.Thread(target=self._run, name="trilogue-client", daemon=True)
-            self._thread.start()
+            start_thread(self._thread)
             self._opened.result()
         except BaseException:
             self._closed = True
@@ -490,7 +492,7 @@ class SyncClient:
         while self._get_ident is not threading.get_ident and not self._ended.done():
             time.sleep(CLOSING_LOOK_S)  # gevent would report a blocking wait for a real thread as a deadlock.
         error = self._ended.exception()
-        if thread.ident is not None:
+        if thread.is_alive():
             thread.join()
         if error is not None:
             raise error
@@ -590,7 +592,7 @@ class SyncClient:
         """
         if threading.current_thread() is self._thread:
             raise UsageError(OWN_THREAD)
-        call: Future[Result] = Future()
+        call: Future[Result] = ThreadFuture()
         try:
             self._submit(work, call)
             return call.result()
@@ -675,8 +677,8 @@ async def with_client_async[Result](client: SyncClient, work: Callable[[Client],
 
     Cancellation only stops the waiting: `work` runs to completion.
     """
-    call: Future[Result] = Future()
-    outcome: Future[Result] = Future()
+    call: Future[Result] = ThreadFuture()
+    outcome: Future[Result] = ThreadFuture()
     outcome.set_running_or_notify_cancel()  # Cancelling the awaiting task then cannot cancel this future.
 
     def finish(_: object) -> None:

@@ -17,6 +17,7 @@ from typing import Any, Final
 from trilogue.actors.protocol.errors import counted
 from trilogue.client.outbox.bulk_posts import BulkPost, Waiter, future_of
 from trilogue.client.outbox.session_queue import PendingMessage
+from trilogue.client.outbox.thread_future import ThreadFuture
 
 logger = logging.getLogger(__name__)
 
@@ -26,7 +27,7 @@ DESCRIBED_FAILURES_MAX: Final = 20
 SWEPT_FROM_FAILURES: Final = 1024
 
 
-class PostFuture[Result](concurrent.futures.Future[Result]):
+class PostFuture[Result](ThreadFuture[Result]):
     """A future that records whether its outcome was retrieved, as asyncio's does. A thread that waits for it counts too."""
 
     is_retrieved = False

@@ -6,8 +6,9 @@ busy-waiting also terminates.
 
 1. All loops of a test share one clock, including loops in other threads. `monotonic` in the project's modules uses it too.
 2. A loop is waiting when it has no callbacks to run and nothing to read. Any other thread is waiting when it is blocked in
-   `Condition.wait` (including `Queue.get`, `Event.wait` and `Future.result`) and has not been notified, or when it joins a
-   running thread. Everything else counts as work, including SQLite calls and waiting for a process.
+   `Condition.wait` (including `Queue.get`, `Event.wait` and `Future.result`) and has not been notified, when it waits for
+   a client's future, or when it joins a running thread.
+   Everything else counts as work, including SQLite calls and waiting for a process.
 3. The network is a table of listeners, isolated from the real network in both directions. A connection is a Unix socket pair,
    so written data is readable immediately, which TCP does not guarantee on a busy kernel.
 4. Any other asyncio loop is refused. It would read the virtual clock without moving it, so its timers would never fire.
@@ -35,6 +36,8 @@ from weakref import WeakKeyDictionary
 import pytest
 import uvloop
 
+from trilogue.client.outbox.thread_future import ThreadFuture
+
 LOOK_AGAIN_S = 0.001  # The real-time interval at which a loop checks whether other threads are still working.
 TESTS = str(Path(__file__).parents[1])
 TURN_S = 1e-5
@@ -46,7 +49,7 @@ NO_REAL_LOOP = "its timers would never fire on the virtual clock: add @pytest.ma
 # thread has released the GIL while it leaves a function.
 _blocked: WeakKeyDictionary[threading.Thread, Callable[[], bool]] = WeakKeyDictionary()
 """Maps each thread to a function that returns whether the thread is still blocked in its last wait."""
-_join = threading.Thread.join
+_join, _wait_for_future = threading.Thread.join, ThreadFuture._wait
 
 
 class _Waiters(deque[Any]):
@@ -65,6 +68,15 @@ def _recorded_join(thread: threading.Thread, timeout: float | None = None) -> No
         _blocked.pop(threading.current_thread(), None)
 
 
+def _recorded_wait(future: ThreadFuture[Any], timeout_s: float | None) -> Any:
+    _blocked[threading.current_thread()] = lambda: not future.done()
+    try:
+        return _wait_for_future(future, timeout_s)
+    finally:
+        _blocked.pop(threading.current_thread(), None)
+
+
+ThreadFuture._wait = _recorded_wait
 threading._deque = _Waiters
 threading.Thread.join = _recorded_join
 

@@ -30,6 +30,7 @@ ALLOWED = {
     "gateway/serving/server.py": {PRIVATE},
     # Failures that nobody has retrieved, and the end of a program
     "client/outbox/failures.py": {PRIVATE},
+    "client/outbox/thread_future.py": {PRIVATE},
     "client/program_end.py": {FRAMES, PRIVATE},
     # Fewer pauses of the collector
     "actors/runtime/process.py": {GC},

@@ -1,6 +1,7 @@
 """An interrupted `SyncClient` call consumes nothing, and the next call resumes correctly."""
 
 import asyncio
+import concurrent.futures
 import contextlib
 import dis
 import gc
@@ -262,6 +263,110 @@ def test_an_interrupted_call_blocks_no_other_thread(actor: FakeSessionActor, cal
         return was_interrupted
 
     assert each_interrupt(interrupt) > 1
+
+
+def interrupted_anywhere(step: int, call: Callable[[], object]) -> bool:
+    """Run `call()`, and raise `Interrupt` at the `step`-th start of a function or return of a built-in, in any module."""
+    steps = itertools.count(1)
+
+    def profile(frame: FrameType, event: str, _: object) -> None:
+        if event in ("call", "c_return") and frame.f_code.co_filename != __file__ and next(steps) == step:
+            raise Interrupt
+
+    gc.disable()  # An exception in a finalizer would be ignored.
+    sys.setprofile(profile)
+    try:
+        call()
+    except Interrupt:
+        return True
+    finally:
+        sys.setprofile(None)
+        gc.enable()
+    return False
+
+
+def works_in_another_thread(call: Callable[[], object]) -> bool:
+    returned: list[object] = []
+    thread = threading.Thread(target=lambda: returned.append(call()), daemon=True)
+    thread.start()
+    thread.join(30)
+    return bool(returned)
+
+
+@pytest.mark.real_clock
+@pytest.mark.parametrize("call", [lambda client: client.send("room", b"1"), lambda client: client.heads(["room"])])
+def test_an_interrupt_inside_the_standard_library_leaves_the_client_working(actor: FakeSessionActor, call: Any) -> None:
+    client = opened(actor).open()
+
+    def interrupt(step: int) -> bool:
+        was_interrupted = interrupted_anywhere(step, lambda: call(client))
+        assert works_in_another_thread(client.flush), f"interrupted at step {step}"
+        return was_interrupted
+
+    assert each_interrupt(interrupt) > 10
+    client.close()
+
+
+def timed_out(wait: Callable[[], object]) -> None:
+    with contextlib.suppress(TimeoutError, RuntimeError):  # The second is what `Event.wait` makes of some interrupts.
+        wait()
+
+
+USES_OF_A_FUTURE = {
+    "done": lambda future: future.done(),
+    "repr": repr,
+    "cancel": lambda future: future.cancel(),
+    "callback": lambda future: future.add_done_callback(id),
+    "result": lambda future: timed_out(lambda: future.result(0.001)),
+    "wait": lambda future: timed_out(lambda: concurrent.futures.wait([future], 0.001)),
+    "as_completed": lambda future: timed_out(lambda: [*concurrent.futures.as_completed([future], 0.001)]),
+}
+
+
+@pytest.mark.real_clock
+@pytest.mark.parametrize("use", USES_OF_A_FUTURE)
+def test_an_interrupted_use_of_a_posts_future_does_not_hold_up_its_ack(actor: FakeSessionActor, use: str) -> None:
+    client, interrupts = opened(actor).open(), 0
+    for step in range(1, 120):
+        actor.holding = True
+        future = client.post("room", b"1")
+        client.heads([])  # The client's thread now has the message.
+        interrupts += interrupted_anywhere(step, lambda: USES_OF_A_FUTURE[use](future))  # noqa: B023
+        actor.in_its_thread(actor.release)
+        assert works_in_another_thread(lambda: concurrent.futures.wait([future])), f"interrupted at step {step}"  # noqa: B023
+        assert future.result(0).seq == step
+        if step > interrupts + 10:
+            break
+    assert interrupts
+    client.close()
+
+
+@pytest.mark.real_clock
+def test_the_futures_of_posts_work_with_the_standard_librarys_waits(actor: FakeSessionActor) -> None:
+    with opened(actor) as client:
+        first = client.post("room", b"1")
+        first.result()
+        actor.holding = True
+        later = [client.post("room", b"2") for _ in range(50)]
+        assert concurrent.futures.wait([first, *later], return_when="FIRST_COMPLETED") == ({first}, {*later})
+        assert concurrent.futures.wait(later, 0.01) == (set(), {*later})
+        completed = concurrent.futures.as_completed([first, *later], 60)
+        assert next(completed) is first
+        actor.in_its_thread(actor.release)
+        assert sorted(future.result(0).seq for future in completed) == [*range(2, 52)]
+        last = [client.post("room", b"3") for _ in range(500)]
+        assert concurrent.futures.wait(last, 60) == ({*last}, set())
+
+
+@pytest.mark.real_clock
+def test_a_client_whose_opening_is_interrupted_anywhere_can_be_closed(actor: FakeSessionActor) -> None:
+    def interrupt(step: int) -> bool:
+        client = opened(actor)
+        was_interrupted = interrupted_anywhere(step, client.open)
+        assert works_in_another_thread(client.close), f"interrupted at step {step}"
+        return was_interrupted
+
+    assert each_interrupt(interrupt) > 10
 
 
 def test_a_signal_handler_can_post_during_another_post(actor: FakeSessionActor) -> None:

@@ -492,7 +492,7 @@ class Client:
         """
         return await parts_of(self).history.history(session, after, limit, last, since, before)
 
-    async def table(self, session: str | Iterable[str], after: int = START, limit: int | None = None) -> pyarrow.Table:
+    async def table(self, session: str | Iterable[str], after: int = START, limit: int | None = None) -> "pyarrow.Table":  # noqa: UP037
         """Return up to `limit` messages as a `pyarrow.Table`. `session` is a name, a pattern such as "order-*", or a list.
 
         Columns: session, seq, sender, sender_id, n, sent_at and stored_at (timestamps, µs, UTC), body (binary; null if erased)

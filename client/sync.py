@@ -304,7 +304,7 @@ class SyncClient:
         """Return the session's messages after a seq, from a time on, or its `last` messages. See `Client.history`."""
         return self._call(lambda: self._client.history(session, after, limit, last, since=since, before=before))
 
-    def table(self, session: str | Iterable[str], after: int = START, limit: int | None = None) -> pyarrow.Table:
+    def table(self, session: str | Iterable[str], after: int = START, limit: int | None = None) -> "pyarrow.Table":  # noqa: UP037
         """Return the selected sessions' messages as a `pyarrow.Table`. See `Client.table`."""
         return self._call(lambda: self._client.table(session, after, limit))
 
@@ -835,7 +835,7 @@ class SyncPatternSubscription(Iterator[Message]):
         """See `PatternSubscription.batch`. Raises `StopIteration` at the end."""
         return self._next_batch(messages_in)
 
-    def table(self) -> pyarrow.Table:
+    def table(self) -> "pyarrow.Table":  # noqa: UP037
         """See `PatternSubscription.table`. Raises `StopIteration` at the end."""
         return self._next_batch(table_in)
 

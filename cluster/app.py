@@ -454,7 +454,9 @@ class Workers:
     """
 
     def __init__(
-        self, running: Sequence[WorkerThread | WorkerActor], block: Callable[[], AbstractContextManager[object]] | None = None
+        self,
+        running: "Sequence[WorkerThread | WorkerActor]",
+        block: Callable[[], AbstractContextManager[object]] | None = None,  # noqa: UP037
     ) -> None:
         self._running = running
         self._block = block

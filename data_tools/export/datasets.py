@@ -52,7 +52,7 @@ def read_sessions(
     *,
     after: str | None = None,
     skip_trimmed: bool = False,
-) -> ray.data.Dataset:
+) -> "ray.data.Dataset":  # noqa: UP037
     """Return the sessions with these names or patterns, or all sessions, as a Ray dataset. It has each message once.
 
     The columns are those of `Client.table`, but names are plain strings. `columns` selects a subset. This function finds the

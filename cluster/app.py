@@ -455,8 +455,8 @@ class Workers:
 
     def __init__(
         self,
-        running: "Sequence[WorkerThread | WorkerActor]",
-        block: Callable[[], AbstractContextManager[object]] | None = None,  # noqa: UP037
+        running: "Sequence[WorkerThread | WorkerActor]",  # noqa: UP037
+        block: Callable[[], AbstractContextManager[object]] | None = None,
     ) -> None:
         self._running = running
         self._block = block

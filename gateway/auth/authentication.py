@@ -40,6 +40,8 @@ CLAIMS: Final = ("read", "write", "trim", "requests_per_s", "bytes_per_s", "conn
 SESSION_CLAIMS: Final = ("read", "write", "trim", "grant")
 EARLY_S: Final = 60
 """If no leeway is configured, a token is accepted this many seconds before its `nbf`, but never after its `exp`."""
+EXPIRY_S_END: Final = 253_402_387_200
+"""The end of the year 9999 in every zone. A later `exp` is a time in milliseconds, or in a smaller unit."""
 LEEWAY_S_MAX: Final = 3600
 
 
@@ -161,6 +163,8 @@ class Members:
 
     def _rights_in(self, claims: dict[str, Any]) -> MemberRights:
         granted, limits = claims["trilogue"], self._limits
+        if int(claims["exp"]) >= EXPIRY_S_END:
+            raise UsageError("its `exp` lies beyond the year 9999: give a Unix time in seconds, not in milliseconds")
         if self.serves_owner:
             return owner.owner_rights(claims["sub"], claims["exp"])
         if not isinstance(granted, dict) or granted.keys() - CLAIMS:

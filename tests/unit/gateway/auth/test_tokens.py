@@ -97,6 +97,13 @@ def test_jwt_time_checks_allow_the_configured_leeway(tmp_path: Path, leeway_s: f
     assert [accepts(members, one) for one in tokens] == wanted
 
 
+def test_an_expiry_must_be_in_seconds(tmp_path: Path) -> None:
+    members, soon_s = members_with(tmp_path / "key", SECRET), int(time.time()) + 60
+    assert all(accepts(members, token(exp=expiry)) for expiry in (soon_s, soon_s + 0.5, 9_999_999_999, 253_402_300_799))
+    for expiry in (soon_s * 10**3, soon_s * 1e3, str(soon_s * 10**3), soon_s * 10**6, soon_s * 10**9):
+        assert not accepts(members, token(exp=expiry)), expiry
+
+
 def test_keys_are_selected_by_key_id_from_a_reloaded_jwks(tmp_path: Path) -> None:
     path, old, new = tmp_path / "jwks.json", token("RS256", "old"), token("ES256", "new")
     members = members_with(path, json.dumps({"keys": [jwk_of("RS256", kid="old")]}))

@@ -130,7 +130,7 @@ class Spans:
         attributes["messaging.batch.message_count"] = len(many.sessions)
         if not many.sessions or many.sessions.count(many.sessions[0]) < len(many.sessions):
             del attributes[_DESTINATION]
-        span = self._start_span("post_many", None, SpanKind.PRODUCER, attributes)
+        span = self._tracer.start_span("post_many", None, SpanKind.PRODUCER, attributes)
         with _ending_with(future, span):
             if own := _headers_of(span):
                 add_trace = cache(partial(_headers_with, own))
@@ -201,7 +201,7 @@ class Spans:
             actor_class = session.partition("/")[0]
             name = f"{operation} {actor_class}.{method}"
             attributes |= {"messaging.destination.template": f"{actor_class}/*", "trilogue.method": method}
-        return self._start_span(name, parent, role, attributes)
+        return self._tracer.start_span(name, parent, role, attributes)
 
     def mute(self) -> None:
         """Record nothing in the current context, whose code is only tried. Its spans would show work that did not happen."""
@@ -210,12 +210,6 @@ class Spans:
     @property
     def _tracer(self) -> trace.Tracer:
         return trace.NoOpTracer() if _is_muted.get() else self._recording
-
-    def _start_span(self, name: str, parent: Context | None, role: SpanKind, attributes: Mapping[str, Any]) -> Span:
-        span = self._tracer.start_span(name, parent, role, attributes)
-        if span is trace.INVALID_SPAN:  # Without an SDK, older versions of OpenTelemetry drop the parent's trace.
-            return trace.NonRecordingSpan(trace.get_current_span(parent).get_span_context())
-        return span
 
     def _start_process(
         self, handler: _Handler, group: str, session: str, call: CallMessage | None, headers: Mapping[str, str]

@@ -44,10 +44,9 @@ def file_system_at(url: str) -> tuple[Any, str]:
     system, root = ObjectStoreRequests(url).make(lambda: fs.FileSystem.from_uri(url))  # This may ask for the bucket's region.
     if system.type_name != "s3":
         return system, root
-    # A URL cannot set these options, and its default is to retry without back-off. Earlier versions of Arrow lack some.
+    # A URL cannot set these options, and its default is to retry without back-off.
     _, (options,) = system.__reduce__()
-    options |= {name: value for name, value in _S3_OPTIONS.items() if name in options}
-    return fs.S3FileSystem(**options, retry_strategy=fs.AwsStandardS3RetryStrategy(max_attempts=2)), root
+    return fs.S3FileSystem(**options | _S3_OPTIONS, retry_strategy=fs.AwsStandardS3RetryStrategy(max_attempts=2)), root
 
 
 class ObjectStoreRequests:

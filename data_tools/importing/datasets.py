@@ -37,7 +37,7 @@ BUCKET: Final = "_trilogue_bucket"
 
 
 def write_sessions(
-    dataset: ray.data.Dataset,
+    dataset: "ray.data.Dataset",  # noqa: UP037
     *,
     key: str,
     order: str | None = None,
@@ -153,7 +153,7 @@ def _applied(write: Callable[[Any], Any], dataset: Any, fields: Fields, kept: Ke
     marked = dataset.map_batches(with_buckets, fn_args=[fields, kept], batch_size=None, batch_format="pyarrow").materialize()
     if not marked.count():
         return marked
-    # The hash shuffle reserves actors, and in Ray 2.52 fails on few groups. A materialized dataset has its own context.
+    # The hash shuffle reserves actors. A materialized dataset has its own context.
     marked.context.shuffle_strategy = ShuffleStrategy.SORT_SHUFFLE_PULL_BASED
     return marked.groupby(BUCKET).map_groups(write, batch_format="pyarrow")
 

@@ -36,13 +36,13 @@ COMPACTION_ATTEMPTS_MAX = 3
 
 async def run_agent(
     ctx: Context,
-    agent: Agent[Any],
+    agent: "Agent[Any]",  # noqa: UP037
     input: str | list[Any],
     *,
     name: str | None = None,
     stream: bool = True,
     **options: Any,
-) -> RunResult:
+) -> "RunResult":  # noqa: UP037
     """Run an agent durably, within an actor's method or a handler. `options` are those of the SDK's `Runner.run`.
 
     Each call of a model, a tool or a guardrail is a step, also after a handoff and in an agent that is a tool. Once its result
@@ -105,7 +105,7 @@ class TrilogueSession:
         session_id: str,
         client: Client | SyncClient,
         *,
-        session_settings: SessionSettings | dict[str, Any] | None = None,
+        session_settings: "SessionSettings | dict[str, Any] | None" = None,  # noqa: UP037
         prefix: str = "openai/",
         cache_bytes_max: int = 16 * 1024 * 1024,
     ) -> None:
@@ -122,7 +122,7 @@ class TrilogueSession:
         self._compaction_read_n: int | None = None
         self._last_reads_n: deque[int] = deque(maxlen=2)
 
-    async def get_items(self, limit: int | None = None) -> list[TResponseInputItem]:
+    async def get_items(self, limit: int | None = None) -> "list[TResponseInputItem]":  # noqa: UP037
         """Return all items, or the newest `limit` items, oldest first."""
         if limit is None and (settings := _as_settings(self.session_settings)) is not None:
             limit = settings.limit
@@ -130,14 +130,14 @@ class TrilogueSession:
         self._last_reads_n.append(self._view.n or 0)
         return items
 
-    async def add_items(self, items: list[TResponseInputItem]) -> None:
+    async def add_items(self, items: "list[TResponseInputItem]") -> None:  # noqa: UP037
         """Append the items atomically."""
         if (summary := _summary.get()) and summary.session is self:
             summary.items.extend(json.dumps(item) for item in items)
         elif items:
             await self._append([json.dumps(item) for item in items], self._view)
 
-    async def pop_item(self) -> TResponseInputItem | None:
+    async def pop_item(self) -> "TResponseInputItem | None":  # noqa: UP037
         """Remove and return the newest item. Its bytes stay in the stores until `clear_session`."""
         items, now = await self._read(1)
         if not items:
@@ -152,14 +152,14 @@ class TrilogueSession:
 
     # ------------------------------------------------------------------ the SDK's compaction
 
-    async def _read_compaction_items(self, limit: int | None) -> tuple[list[TResponseInputItem], bool]:
-        """Return the items to summarize, and whether the list is complete. Bypasses the SDK's cache, which may be stale."""
+    async def _read_compaction_items(self, limit: int | None) -> tuple[list[TResponseInputItem], bool, None]:
+        """Return the items to summarize, whether they are all, and no test of expiry. The SDK's cache may be stale."""
         view = self._view
         items = await self.get_items(limit)
         # The running agent has not seen these items, so its next write must still be checked against its own last read.
         self._compaction_read_n = self._view.n
         self._view = view
-        return items, limit is not None and len(items) < limit
+        return items, limit is not None and len(items) < limit, None
 
     async def _get_compaction_snapshot(
         self, limit: int, *, prune_prefix: Callable[[TResponseInputItem], bool] | None = None

@@ -717,9 +717,18 @@ def test_compaction_up_to_a_response_id_keeps_the_conversation_turns_after_that_
 
 
 def test_compaction_does_not_restore_a_session_that_was_cleared(client, name):
-    with pytest.raises(ConflictingRetry, match="the summary was not stored"):
-        asyncio.run(turn_and_compaction(TrilogueSession(name, client), False, TrilogueSession(name, client).clear_session))
+    asyncio.run(turn_and_compaction(TrilogueSession(name, client), False, TrilogueSession(name, client).clear_session))
     assert held(TrilogueSession(name, client)) == []
+
+
+def test_compaction_does_not_replace_a_session_that_was_begun_again(client, name):
+    async def begin_again():
+        await (other := TrilogueSession(name, client)).clear_session()
+        await turn(other, "b")
+
+    with pytest.raises(ConflictingRetry, match="the summary was not stored"):
+        asyncio.run(turn_and_compaction(TrilogueSession(name, client), False, begin_again))
+    assert held(TrilogueSession(name, client)) == ["b", "B"]
 
 
 # ------------------------------------------------------------------ threads of an earlier release

@@ -161,7 +161,7 @@ def assert_same(restored, value):
         assert _objects(restored) == _objects(value)
         restored, value = _with_comparable_cells(restored), _with_comparable_cells(value)
         assert restored.equals(value)
-        if value.ndim == 2:  # pandas 2.2 cannot compare all labels as the names of columns.
+        if value.ndim == 2:  # pandas 2 cannot compare all labels as the names of columns.
             pd.testing.assert_index_equal(restored.columns, value.columns, exact=True)
             assert restored.flags == value.flags
             restored, value = (one.set_axis(range(one.shape[1]), axis=1) for one in (restored, value))

@@ -105,8 +105,6 @@ def load_objects(items: list[Any], detail: Any) -> Any:
         _check_shape(shape)
         if stored_dtype == OBJECTS:
             return array.reshape(shape).copy()
-        if not hasattr(numpy.dtypes, "StringDType"):
-            raise BadValue(f"the stored array of text needs numpy 2, but this process has numpy {numpy.__version__}")
         count = math.prod(shape)
         missing = {"na_object": items[count]} if len(items) == count + 1 else {}
         dtype = numpy.dtypes.StringDType(coerce=detail[2], **missing)

@@ -146,8 +146,6 @@ def _compacted(array: pa.Array) -> pa.Array:
         starts = range(0, rows or 1, _TAKEN_ROWS_MAX)
         return single(pa.chunked_array([_taken(array.slice(start, _TAKEN_ROWS_MAX)) for start in starts]))
     except pa.ArrowNotImplementedError:
-        if kind in (pa.string_view(), pa.binary_view()):  # pyarrow 17 cannot cast them.
-            return pa.array(array.to_pylist(), kind)
         return pa.concat_arrays([array])
 
 

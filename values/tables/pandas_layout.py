@@ -237,8 +237,7 @@ class PandasReader:
                 values = _to_numpy(single(column).fill_null(pa.scalar(False).cast(column.type)))
                 return _MASKED[values.dtype.kind](values, _to_numpy(single(column).is_null()))
             case ["string", storage, has_na] if column.type in (pa.string(), pa.large_string()):
-                dtype = _string_dtype(storage, bool(has_na))
-                return _to_objects(single(column), np.nan) if dtype is None else dtype.__from_arrow__(column)
+                return _string_dtype(storage, bool(has_na)).__from_arrow__(column)
             case ["arrow"]:
                 return pd.arrays.ArrowExtensionArray(column)
             case ["zoned", zone]:
@@ -345,10 +344,8 @@ def _check_levels(levels: Any, codes: Any) -> None:
 
 @lru_cache(8)
 def _string_dtype(storage: str, has_na: bool) -> Any:
-    """Return None for the `str` of later versions in pandas 2.2, which uses objects for text."""
-    if has_na or (storage == "pyarrow_numpy" and _VERSION < (2, 3)):
-        return pd.StringDtype(storage)
-    return pd.StringDtype(storage.removesuffix("_numpy"), np.nan) if _VERSION >= (2, 3) else None
+    """Stored tables of pandas 2.2 have the storage `pyarrow_numpy`."""
+    return pd.StringDtype(storage) if has_na else pd.StringDtype(storage.removesuffix("_numpy"), np.nan)
 
 
 def _with_frequency(index: Any, frequency: str) -> Any:

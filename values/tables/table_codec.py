@@ -4,7 +4,6 @@ A table's data is ``[stream, layout]``, and its detail is its kind. The stream i
 array or a Series. The layout is nil, except for pandas (``pandas_layout``).
 """
 
-import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -151,19 +150,9 @@ def _from_polars_column(column: Any) -> pa.Table:
 
 
 def _from_nested(column: Any) -> pa.Table:
-    """Export a copy, because Polars 1 exports a slice of a nested column with wrong offsets.
-
-    Polars 1.20 panics on some copies with a single row, and on lists of categories that are all missing.
-    """
-    polars, rows = library("polars"), len(column)
+    """Export a copy, because Polars 1 exports a slice of a nested column with wrong offsets."""
     cells = column.alias("cells").rechunk()  # Polars takes some names for patterns.
-    if column.null_count() == rows and _has_local_categories(polars) and re.search("Categorical|Enum", str(column.dtype)):
-        copy = cells.clear(rows + 1)
-    elif rows == 1:
-        copy = polars.concat([cells, cells], rechunk=False).rechunk().gather([0, 1])
-    else:
-        copy = cells.gather(polars.int_range(rows, eager=True))
-    return copy.alias(column.name).to_frame().to_arrow().slice(0, rows)
+    return cells.gather(library("polars").int_range(len(column), eager=True)).alias(column.name).to_frame().to_arrow()
 
 
 def _to_polars(table: pa.Table) -> Any:
@@ -171,33 +160,8 @@ def _to_polars(table: pa.Table) -> Any:
     if not table.num_columns:
         return polars.DataFrame(height=len(table)) if len(table) else polars.DataFrame()
     frame = polars.from_arrow(table)
-    if _has_local_categories(polars):
-        frame = polars.DataFrame([_with_comparable_enums(one.alias(str(at))) for at, one in enumerate(frame.get_columns())])
     frame.columns = table.column_names  # Polars invents a name in place of an empty one.
     return frame
-
-
-def _has_local_categories(polars: Any) -> bool:
-    """Polars 1.32 has replaced its implementation of categories."""
-    return not hasattr(polars, "Categories")
-
-
-def _with_comparable_enums(column: Any) -> Any:
-    """Earlier versions tell enums apart by the memory layout of their categories, which an import changes."""
-    polars = library("polars")
-
-    def replaced(dtype: Any, replace: Convert) -> Any:
-        if isinstance(dtype, polars.List):
-            return polars.List(replaced(dtype.inner, replace))
-        if isinstance(dtype, polars.Array):
-            return polars.Array(replaced(dtype.inner, replace), dtype.size)
-        if isinstance(dtype, polars.Struct):
-            return polars.Struct({one.name: replaced(one.dtype, replace) for one in dtype.fields})
-        return replace(dtype) if isinstance(dtype, polars.Enum) else dtype
-
-    if (as_text := replaced(column.dtype, lambda _: polars.String)) == column.dtype:
-        return column
-    return column.cast(as_text).cast(replaced(column.dtype, lambda enum: polars.Enum(enum.categories.to_list())))
 
 
 @contextmanager

@@ -14,7 +14,7 @@ import httpx
 import pytest
 from fastapi import FastAPI
 from opentelemetry.sdk.trace import TracerProvider
-from opentelemetry.trace import INVALID_SPAN, NoOpTracer, NoOpTracerProvider
+from opentelemetry.trace import NoOpTracerProvider
 
 from asgi import AsgiRequest, producer
 from in_process_system import System, in_system
@@ -172,17 +172,7 @@ def traced(provider: Any) -> Iterator[None]:
         disable_tracing()
 
 
-class OldNoOpTracer(NoOpTracer):
-    """OpenTelemetry 1.25 without an SDK, as a provider and its tracer."""
-
-    def get_tracer(self, *_: Any, **__: Any) -> NoOpTracer:
-        return self
-
-    def start_span(self, *_: Any, **__: Any) -> Any:
-        return INVALID_SPAN
-
-
-@pytest.mark.parametrize("provider", [TracerProvider, NoOpTracerProvider, OldNoOpTracer])
+@pytest.mark.parametrize("provider", [TracerProvider, NoOpTracerProvider])
 @in_system
 async def test_every_stored_call_continues_the_trace_of_its_request_and_no_other(system, provider):
     async with serving(system) as http, system.working(app):

@@ -52,8 +52,6 @@ def objects(*cells):
 
 
 def string_arrays():
-    if not hasattr(np.dtypes, "StringDType"):
-        return []
     missing = [np.array([["a", one]], np.dtypes.StringDType(na_object=one)) for one in (None, np.nan, pd.NA, "none")]
     return [np.array(["a", "王" * 20], "T"), np.array("a", np.dtypes.StringDType(coerce=False)), *missing]
 

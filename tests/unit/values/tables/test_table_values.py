@@ -35,7 +35,6 @@ pytestmark = pytest.mark.environments("lowest-tables")
 ROWS = [{"n": (1 << 60) + 1, "ok": True, "text": "a"}, {"n": None, "ok": False, "text": None}]
 ARROW = pa.Table.from_pylist(ROWS)
 PANDAS = pd.DataFrame(ROWS).assign(n=pd.array([row["n"] for row in ROWS], "Int64"))
-KEEPS_UNUSED_CATEGORIES = not hasattr(pl, "Categories")  # Before Polars 1.32, each column has categories of its own.
 FRAMES = [ARROW, ARROW.to_batches()[0], PANDAS, pl.DataFrame(ROWS)]
 COLUMNS = [pa.array([1, 2]), pa.chunked_array([[1], [2]]), pd.Series([1, 2]), pl.Series([1, 2])]
 dump, load = ValueCodec().dump, ValueCodec().load
@@ -51,7 +50,7 @@ def test_no_generated_table_comes_back_different(generate, count):
         restored = random.choice(ROUTES)(random.choice([Any, type(value)]), value)
         assert_same(restored, value)
         assert are_equal(restored, value)
-        assert dump(restored) == dump(value) or (KEEPS_UNUSED_CATEGORIES and generate is polars_value and value.is_empty())
+        assert dump(restored) == dump(value)
         json.dumps(readable(dump(value), shortens=seed % 2), allow_nan=False)
 
 
@@ -219,7 +218,7 @@ def test_the_bytes_do_not_depend_on_chunks_or_slices():
         return pa.table([*columns, pa.array(texts, pa.string_view())], [*"abcde"])
 
     def polars(table):
-        return pl.from_arrow(table, rechunk=False).cast({} if KEEPS_UNUSED_CATEGORIES else {"d": pl.Categorical})
+        return pl.from_arrow(table, rechunk=False).cast({"d": pl.Categorical})
 
     for convert in (lambda table: table, polars):
         chunked = pa.concat_tables([arrow([1, 2]), arrow([3, 4])])

@@ -72,7 +72,7 @@ def _records(file: Any, kind: str, reading: Reading, expected_rows: int | None) 
         if not (table.schema.names or reading.is_alone):  # Ray Data writes such a file for an empty block.
             return
         reading.fraction = lambda: number / table.rows if table.rows else 0
-        wanted = reading.wanted(tuple(table.schema.names))
+        wanted = reading.wanted(tuple(table.schema.names)) or table.schema.names[:1]  # Rows of mere defaults count too.
         places = reading.columns.layout(reading.names(tuple(table.schema.names))).places
         uses: defaultdict[str, list[str]] = defaultdict(list)
         for field, place in places.items():

@@ -5,16 +5,19 @@
 3. A record may lack an optional field, or one with a default. But every column that the user names must occur somewhere.
 4. A column that is kept (``kept``) may hold another field as well.
 5. A JSON wrapper or a folder may give the session and the sender too. `../NAME` is its column, and `./NAME` the record's own.
+6. The report names each column that holds no field, and each member that the paths into a nested value pass by.
 """
 
-from collections import Counter
+import shlex
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.data_tools.importing.findings import InputFindings, short
+from trilogue.data_tools.importing.findings import Ambiguous, InputFindings, short
 from trilogue.data_tools.importing.kept import MEMBER, has_members, kept_among
+from trilogue.data_tools.importing.values import is_null
 
 FIELDS: Final = ("session", "sender", "body", "body_base64", "headers", "seq", "sent_at", "sent_at_us", "sender_id", "edit")
 ORDER: Final = "order"
@@ -75,6 +78,11 @@ class FieldLocation(NamedTuple):
         return keys
 
 
+type _Paths = frozenset[tuple[str, ...]]
+type _Entered = list[tuple[Any, str, _Paths]]
+"""(key, its name in notes, the rest of the paths) for each member that paths enter, and that no field takes as a whole."""
+
+
 class SpelledRecord(dict[str, Any]):
     """A record from JSON. `spelled` has the values of the fields that parsing would change."""
 
@@ -86,6 +94,7 @@ class RecordLayout(NamedTuple):
 
     places: dict[str, FieldLocation]
     is_exported: bool
+    entered: _Entered
 
     @property
     def is_flat(self) -> bool:
@@ -125,6 +134,8 @@ class Columns:
         self._first_names: Sequence[str] = ()
         self._uses = self._index_fields()
         self._match = lru_cache(maxsize=256)(self._find_fields)
+        self._entered = lru_cache(maxsize=256)(self._enter)
+        self._has_advised = False
         self.layout = lru_cache(maxsize=256)(self._layout)
         """Maps a tuple of column names to a `RecordLayout`. Raises `ValueError` if a column is missing or ambiguous."""
 
@@ -171,7 +182,7 @@ class Columns:
             if field in self._shared and place.column in record:
                 own, other = (value_at(one, place.keys_in(one, NestedKeys()) or [place.column]) for one in (record, outer))
                 if own != other and str(own) != str(other):
-                    name = ".".join((place.column, *place.path))
+                    name = _dotted(place)
                     fix = f"add --column {field}=../{name} for the {what}, or --column {field}=./{name} for the row"
                     return f"{name!r} is {short(other)} in the {what}, but {short(own)} in a row: {fix}"
         return ""
@@ -209,22 +220,75 @@ class Columns:
         for field in self.missing(names):
             # Some programs omit a null from a JSON object, such as the body of an erased message.
             if field not in self.defaults and not (field == "body" and (is_exported or self.members)):
-                raise ValueError(self._no_column(field, names))
+                raise ValueError(self._no_column(field, names) + self._other_kinds(field))
         used = {place.column for place in found.values()}
         for name in used:
             if normal[_normal(name)] > 1:
                 raise ValueError(f"there are several columns named {name!r}: rename all but one")
-        for name in names:
-            if name not in used and not (is_exported and _normal(name) in _DERIVED):
-                self._findings.note(f"the column {short(name)} is not imported")
+        own = tuple(name for name in names if name in used or not (is_exported and _normal(name) in _DERIVED))
+        entered = self._enter("", frozenset((column, *path) for column, path in found.values()), own)
+        if {*TIMES} <= found.keys() and not is_exported:
+            unused, chosen = (short(_dotted(found[field])) for field in ("sent_at", "sent_at_us"))
+            self._findings.note(f"the column {unused} is not imported from the rows that have {chosen}")
         self._has_seen_body |= "body" in found or "body_base64" in found or bool(self.members)
         self._unseen -= {field for field, place in found.items() if not place.path}
-        return RecordLayout(found, is_exported)
+        return RecordLayout(found, is_exported, entered)
+
+    def _other_kinds(self, field: str) -> str:
+        """Advise once on the records that lack this field because they are no messages."""
+        if self.array and MESSAGES in self._unseen:
+            return f"; the object also has no array {self.array!r} of messages"
+        if field != "session" or self._has_advised:
+            return ""
+        self._has_advised = True
+        lacking = [one for one in REQUIRED if one not in self.defaults and not (one == "body" and self.members)]
+        options = " ".join(f"--default {one}={'' if one == 'body' else 'other'}" for one in lacking)
+        return f"; if the rows without a session are no messages, leave them out with {options} --exclude other"
+
+    def _enter(self, name: str, paths: _Paths, keys: tuple[Any, ...] | range) -> _Entered:
+        """Note the keys at which no path begins. They are those of the object or array `name`, or else of a record."""
+        rests: defaultdict[Any, set[tuple[str, ...]]] = defaultdict(set)
+        value = {"": [*keys] if isinstance(keys, range) else dict.fromkeys(keys)}
+        nested = NestedKeys()
+        for path in paths:
+            if found := FieldLocation("", path[:1]).keys_in(value, nested):
+                rests[found[1]].add(path[1:])
+        for key in keys:
+            if key not in rests and isinstance(keys, range):
+                self._findings.note(f"further elements of {short(name)} are not imported")
+            elif key not in rests:
+                what = f"the member {short(key)} of {short(name)}" if name else f"the column {short(key)}"
+                self._findings.note(f"{what} is not imported")
+        return [(key, f"{name}.{key}" if name else key, frozenset(own)) for key, own in rests.items() if () not in own]
+
+    def _note_members(self, outer: Any, entered: _Entered) -> None:
+        for key, name, paths in entered:
+            if isinstance(value := outer[key], dict | list):
+                keys = tuple(value) if isinstance(value, dict) else range(len(value))
+                self._note_members(value, self._entered(name, paths, keys))
+            elif not is_null(value) and value != "":
+                self._findings.note(f"the values of {short(name)} that are no objects or arrays are not imported", 1)
+
+    def note_unused(self, field: str, layout: RecordLayout) -> None:
+        """Note that a column only has the name of this field, unless it holds another one."""
+        if [*layout.places.values()].count(place := layout.places[field]) == 1:
+            self._findings.note(f"the column {short(_dotted(place))} is not imported")
+
+    def refuse_object(self, field: str, value: Any) -> None:
+        """Raise `ValueError` if the value is an object, such as MongoDB's `{"$date": …}`, and name the path into it."""
+        path, member = [self.named.get(field, field)], value
+        while isinstance(member, dict) and member:
+            key, member = next(iter(member.items()))
+            path.append(str(key)[:60])
+        if path[1:]:
+            option = shlex.quote(f"{field}={'.'.join(path)}")
+            raise Ambiguous(f"{field} is the object {short(value)}: name one of its members, as in --column {option}")
 
     def check_header(self, names: Collection[str]) -> None:
-        """Raise `ValueError` if the only header of the input lacks a named column, or the body."""
+        """Raise `ValueError` if the only header of the input lacks a named column, or a required one."""
         found = self._match(tuple(names))
-        absent = [field for field, column in self.named.items() if column and field not in found]
+        absent = [field for field in self.missing(names) if field != "body" and field not in self.defaults]
+        absent += [field for field, column in self.named.items() if column and field not in found]
         if absent := absent or [field for field in self.missing(names) if field == "body"]:
             raise ValueError(self._no_column(absent[0], [*names]))
 
@@ -240,7 +304,8 @@ class Columns:
                 self._unseen.discard(field)
             elif field in REQUIRED and field not in self.defaults:
                 what = f"{place.column} is {short(record[place.column])}, which has no field {'.'.join(place.path)!r}"
-                raise ValueError(f"{what}: correct --column {field}, or add --default {field}=VALUE")
+                raise ValueError(f"{what}: correct --column {field}, or add --default {field}=VALUE{self._other_kinds(field)}")
+        self._note_members(record, layout.entered)
         return values | record.spelled if isinstance(record, SpelledRecord) else values
 
     def unseen(self) -> str:
@@ -263,6 +328,10 @@ def value_at(record: Any, keys: Iterable[Any]) -> Any:
     for key in keys:
         record = record[key]
     return record
+
+
+def _dotted(place: FieldLocation) -> str:
+    return ".".join((place.column, *place.path))
 
 
 def _normal(name: str) -> str:

@@ -8,7 +8,7 @@ from trilogue.actors.protocol.errors import InvalidImport, counted
 PROBLEMS_SHOWN_MAX: Final = 5
 PROBLEMS_MAX: Final = 100
 """Reading stops at this many bad rows, because the rest of the input probably has the same fault."""
-NOTES_MAX: Final = 50
+NOTES_MAX: Final = 500
 SESSIONS_SHOWN_MAX: Final = 5
 
 

@@ -112,7 +112,7 @@ def import_messages(
         source: The path or URL of an export, a folder or a file, or "-" for standard input.
         columns: Maps fields to column names, such as ``{"body": "message", "sender": "author.name"}``. An empty name ignores
             an optional field. The field ``"headers.NAME"`` keeps a column as a header, and ``"body.NAME"`` keeps it as a member
-            of a JSON body. ``"messages"`` names the array that holds the messages of a JSON object, or is empty for none.
+            of a JSON body. ``"messages"`` names the member that holds the messages of a JSON object, or is empty for none.
         exclude: Shell patterns for the sessions to leave out. Each must match a session of the input.
         encoding: The encoding of a text file that is not in UTF-8.
         progress: Called with a line of text at each step, about once a second, and for each warning before anything is stored.

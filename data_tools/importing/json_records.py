@@ -15,7 +15,7 @@ from functools import lru_cache, partial
 from itertools import count
 from typing import IO, Any, Final
 
-from trilogue.data_tools.importing.columns import FieldLocation, NestedKeys, SpelledRecord, value_at
+from trilogue.data_tools.importing.columns import Columns, FieldLocation, NestedKeys, SpelledRecord, value_at
 from trilogue.data_tools.importing.findings import Unreadable, short
 from trilogue.data_tools.importing.json_scanner import JsonScanner, SourceTexts, ValueTooLong, decoded, without_duplicates
 from trilogue.data_tools.importing.json_text import JsonText, SpelledFloat
@@ -44,7 +44,7 @@ def json_records(text: Text, reading: Reading) -> FileRecords:
     is_document = bool(START.match(text.start))
     with suppress(ValueError, RecursionError):
         value = json.loads(text.start)
-        is_document &= not isinstance(value, dict) or array_of(value, _arrays_in(value), reading.columns) is not None
+        is_document &= not isinstance(value, dict) or _array_of(value, reading.columns) is not None
     if is_document:
         return FileRecords(
             reading.at("object"), map(RecordBlock._make, in_blocks(reader.document(JsonScanner("", text.pieces()))))
@@ -96,15 +96,15 @@ class _Reader:
 
     def _in_large_object(self, scanner: JsonScanner) -> Iterator[tuple[Any, str, Mapping[str, Any]]]:
         with ExitStack() as files:
-            yield from self._unwrapped(_large_object(scanner, files), "")
+            yield from self._unwrapped(_large_object(scanner, files, self._reading.columns), "")
 
     def _unwrapped(self, value: Any, text: str) -> Iterable[tuple[Any, str, Mapping[str, Any]]]:
         """Return (object, its text, the columns from its wrapper) for the messages in a value. A large one has no `text`."""
         columns = self._reading.columns
         key = None
         if isinstance(value, dict):
-            if not text or "[" in text:
-                key = array_of(value, _arrays_in(value), columns)
+            if not text or "[" in text or columns.array:
+                key = _array_of(value, columns)
             if key is None:
                 self._has_records = True
             else:
@@ -120,6 +120,8 @@ class _Reader:
         for name in value:
             if name != key and name not in outer and f"../{name}" not in outer:
                 self._reading.findings.note(f"the member {short(name)} of the outer object is not imported")
+        if isinstance(value[key], dict) or getattr(value[key], "has_keys", False):
+            self._reading.findings.note(f"the keys of {short(key)} are not imported")
         elements = _elements(JsonScanner(SourceTexts(text).at([key]))) if text else value[key].with_texts()
         return ((element, own_text, outer) for element, own_text in elements)
 
@@ -153,10 +155,11 @@ class _Reader:
 
 
 class _LargeArray:
-    """An array in a temporary file."""
+    """An array in a temporary file, or the values of an object."""
 
     def __init__(self, scanner: JsonScanner, file: IO[str]) -> None:
         self._file = file
+        self.has_keys = scanner.peek() == "{"
         file.writelines(f"{text}\n" for _, text in _elements(scanner))
 
     def with_texts(self) -> Iterator[tuple[Any, str]]:
@@ -173,15 +176,21 @@ def _elements(scanner: JsonScanner) -> Iterator[tuple[Any, str]]:
     return (scanner.take() for _ in scanner.entries())
 
 
-def _arrays_in(value: Mapping[str, Any]) -> dict[str, Iterable[Any]]:
-    return {key: one for key, one in value.items() if isinstance(one, list | _LargeArray)}
+def _array_of(value: Mapping[str, Any], columns: Columns) -> str | None:
+    """An object of objects counts as an array only if the user names it."""
+    arrays = {
+        key: one
+        for key, one in value.items()
+        if isinstance(one, list | _LargeArray) or (columns.array and type(one) is dict and {*map(type, one.values())} == {dict})
+    }
+    return array_of(value, arrays, columns)
 
 
-def _large_object(scanner: JsonScanner, files: ExitStack) -> dict[str, Any]:
+def _large_object(scanner: JsonScanner, files: ExitStack, columns: Columns) -> dict[str, Any]:
     members: list[tuple[str, Any]] = []
     size = arrays = 0
     for key in scanner.entries():
-        if scanner.peek() == "[":
+        if scanner.peek() == "[" or (scanner.peek() == "{" and columns.named_array([key])):
             file = files.enter_context(tempfile.TemporaryFile("w+", encoding="utf-8", newline=""))  # noqa: SIM115
             value, text, arrays = _LargeArray(scanner, file), "", arrays + 1
         else:

@@ -3,12 +3,12 @@
 Rows are sorted by their seqs, or else by the field `order` if the user names it, and otherwise keep the input's order.
 """
 
+import shlex
 import sqlite3
 from collections.abc import Iterable, Sequence
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from trilogue.data_tools.importing.findings import InputFindings
-from trilogue.data_tools.importing.sorting import FILE, IS_AT_CLOCK_CHANGE, NUMBER, SENT_AT_US, SEQ, SortedRows
+from trilogue.data_tools.importing.sorting import FILE, INDEX, IS_AT_CLOCK_CHANGE, NUMBER, ORDER, SENT_AT_US, SEQ, SortedRows
 
 HARMLESS_FILLERS_MAX: Final = 1_000
 
@@ -21,23 +21,6 @@ class Ordering(NamedTuple):
     trusts_seqs: bool = True  # True if the seqs are known to be those of the messages.
     time_column: str = "sent_at"
     seq_column: str = "seq"
-
-    def checked(self, session: str, portions: SortedRows, labels: Sequence[str], findings: InputFindings) -> SortedRows:
-        """Pass on a session's rows. Raises `InvalidImport` if their times run backwards. `labels` are those of the files."""
-        last_us = 0
-        for rows in portions:
-            for row in () if self.is_chosen else rows:
-                if (time_us := row[SENT_AT_US]) is None or row[SEQ] or row[IS_AT_CLOCK_CHANGE]:
-                    continue
-                if time_us < last_us:
-                    fix = f"add --column order={self.time_column} to sort the rows by time"
-                    fix += ", or --column order= to keep their order"
-                    fix += "; add --reverse if the newest messages come first" * (not self.is_reversed)
-                    cause = f"this row is older than the previous one of session {session!r}: {fix}"
-                    findings.problem(f"{labels[row[FILE]]} {row[NUMBER]}", cause)
-                    findings.check()
-                last_us = time_us
-            yield rows
 
     def doubt_about_seqs(
         self, sessions: Iterable[tuple[str, SortedRows]], database: sqlite3.Connection
@@ -66,3 +49,83 @@ class Ordering(NamedTuple):
         fix = f"sort by it with --column seq= --column order={self.seq_column}"
         fix += f"; if these are the messages' seqs, add --column seq={trusted}"
         return "the column of the seqs", f"{cause}, so it seems to count across sessions: {fix}"
+
+
+class DirectionCheck:
+    """Counts how often the times, or the values of `order`, run forwards and backwards within the sessions of an input.
+
+    Sorting keeps equal values in the order of the input. So an input that lists the newest messages first must be reversed
+    even if it is sorted, and only the whole input shows whether it does.
+    """
+
+    def __init__(self, ordering: Ordering, labels: Sequence[str]) -> None:
+        self._ordering = ordering
+        self._labels = labels
+        self._forwards = self._backwards = 0
+        self._has_unsorted_session = self._has_clock_change = False
+        # Each of these is a row's location and its session.
+        self._older: tuple[str, str] | None = None
+        self._ties: dict[bool, tuple[str, str]] = {}  # By whether the session mostly runs backwards.
+        self._tie: tuple[str, str] | None = None
+
+    def counted(self, session: str, portions: SortedRows) -> SortedRows:
+        """Pass on a session's sorted rows."""
+        is_chosen, is_reversed = self._ordering.is_chosen, self._ordering.is_reversed
+        forwards = backwards = 0
+        last: Sequence[Any] | None = None
+        tie = None
+        for rows in portions:
+            for row in () if is_chosen and rows[0][ORDER] is None else rows:
+                if row[SEQ] or (not is_chosen and row[SENT_AT_US] is None):
+                    continue
+                if row[IS_AT_CLOCK_CHANGE]:
+                    self._has_clock_change = True
+                    continue
+                if last is None:
+                    pass
+                elif is_chosen and row[ORDER] == last[ORDER]:
+                    tie = tie or self._place(session, row)
+                elif (row[INDEX] < last[INDEX]) != is_reversed if is_chosen else row[SENT_AT_US] < last[SENT_AT_US]:
+                    backwards += 1
+                    self._older = self._older or self._place(session, row)
+                elif is_chosen or row[SENT_AT_US] > last[SENT_AT_US]:
+                    forwards += 1
+                last = row
+            yield rows
+        self._forwards += forwards
+        self._backwards += backwards
+        self._has_unsorted_session |= bool(forwards and backwards)
+        self._tie = self._tie or tie
+        if tie and forwards != backwards:
+            self._ties.setdefault(backwards > forwards, tie)
+
+    def doubt(self) -> tuple[str, str] | None:
+        """Return the location and the description of a doubt, once all sessions are counted."""
+        if self._older is None:
+            return None
+        ordering = self._ordering
+        is_backwards = self._backwards >= 2 * self._forwards  # A shuffled input has about as many of each.
+        turn = "remove --reverse" if ordering.is_reversed else "add --reverse"
+        if not ordering.is_chosen:
+            # Sorting by time would mix up the hour that a change of the clocks repeats.
+            column, by = ("NAME", "an id") if self._has_clock_change else (ordering.time_column, "time")
+            fix = f"add --column {shlex.quote(f'order={column}')} to sort the rows by {by}"
+            fix += ", or --column order= if only the times are wrong"
+            if is_backwards:
+                fix = f"so are most rows: {turn}, and then {fix}" if self._forwards else f"no row is newer: {turn}"
+            where, session = self._older
+            return (
+                where,
+                f"this row is older than the previous one of session {session!r}{', and' if is_backwards else ':'} {fix}",
+            )
+        cause = "this row of session {!r} has the same order as another, and sorting would store them backwards"
+        if True in self._ties and not self._has_unsorted_session and (False in self._ties or not is_backwards):
+            where, session = self._ties[True]
+            fix = f"only some sessions list the newest rows first, so import those separately, and {turn} for them"
+            return where, f"{cause.format(session)}: {fix}"
+        if is_backwards and (tie := self._ties.get(True, self._tie)) and self._ties.keys() != {False}:
+            return tie[0], f"{cause.format(tie[1])}: {turn}, or sort by a column without equal values"
+        return None
+
+    def _place(self, session: str, row: Sequence[Any]) -> tuple[str, str]:
+        return f"{self._labels[row[FILE]]} {row[NUMBER]}", session

@@ -109,9 +109,9 @@ class Reading:
 
     def wanted(self, header: tuple[str, ...]) -> list[str]:
         """Return the columns of the file's header that hold fields. Raises `ValueError` if one is missing."""
-        places = self.columns.layout(self.names(header)).places
         if self.is_alone:
             self.columns.check_header(header)
+        places = self.columns.layout(self.names(header)).places
         own = {*header}
         return [*dict.fromkeys(place.column for place in places.values() if place.column in own)]
 

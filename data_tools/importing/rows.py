@@ -37,6 +37,7 @@ from trilogue.data_tools.importing.values import body_of, is_null, name_of, numb
 _SENDER_ID: Final = re.compile(rf".+/[0-9a-f]{{{OUTBOX_ID_HEX_DIGITS}}}")
 _WHOLE_FLOAT: Final = re.compile(r"-?(0|[1-9][0-9]{0,14})\.0")
 _INTEGER_END: Final = 2**63
+_EDITS: Final = ("", "erased", "replaced")
 
 
 class Row(NamedTuple):
@@ -164,10 +165,19 @@ class RowParser:
         fields.map_distinct(check_writable, sessions)
         senders = fields.map_distinct(partial(self._name, "sender", is_typed), fields["sender"], instead="?")
         fields.map_distinct(check_sender, senders)
+        for field in "seq", *TIMES, ORDER:
+            if field in fields.values and dict in map(type, fields[field]):
+                fields.map(partial(self._columns.refuse_object, field), fields[field])
         nulls = seqs = arguments = former_bodies = former_headers = [None] * len(sessions)
         if "seq" in fields.values:
             seqs = fields.map(seq_of, fields["seq"], instead=1)
         forms = fields.map_distinct(_form_of_copy, fields["sender_id"])
+        if "sender_id" in fields.values and any(
+            one for one, form in zip(fields["sender_id"], forms, strict=True) if form is None
+        ):
+            self._columns.note_unused("sender_id", fields.layout)
+        if "edit" in fields.values and not all(one in _EDITS or is_null(one) for one in fields["edit"]):
+            self._columns.note_unused("edit", fields.layout)
         if not self.is_copy and any(seqs):
             self.is_copy = fields.layout.is_exported or any(
                 seq and form is not None for seq, form in zip(seqs, forms, strict=True)
@@ -200,7 +210,10 @@ class RowParser:
         ]  # fmt: skip
 
     def _name(self, field: str, is_typed: bool, value: Any) -> str:
-        if field in self._columns.defaults and (is_null(value) or value in ("", b"")):
+        if is_null(value) or value in ("", b""):
+            if field not in self._columns.defaults:
+                what = "null" if is_null(value) else "empty"
+                raise ValueError(f"the {field} is {what}: give such rows a value with --default {field}=VALUE")
             return self._columns.defaults[field]
         name = name_of(field, value)
         if self._are_floats.get(field, True):

@@ -1,15 +1,10 @@
 """Opens the input of an import, recognizes its format by its content, and yields its records. The input is never changed."""
 
-import bz2
 import codecs
-import gzip
 import io
-import lzma
 import os
 import re
-import zlib
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator
 from typing import Any, Final
 
 import pyarrow as pa
@@ -23,6 +18,7 @@ from trilogue.data_tools.external_files.object_stores import file_system_at
 from trilogue.data_tools.external_files.urls import has_unescaped_secret
 from trilogue.data_tools.importing.arrow_records import PARQUET, arrow_records, typed_format
 from trilogue.data_tools.importing.columns import Columns
+from trilogue.data_tools.importing.compressed import SIGNATURE_BYTES, decompressed, is_compressed, naming_damage, with_signature
 from trilogue.data_tools.importing.csv_records import csv_records
 from trilogue.data_tools.importing.dialects import DIALECTS
 from trilogue.data_tools.importing.findings import InputFindings, Unreadable
@@ -30,14 +26,6 @@ from trilogue.data_tools.importing.folders import parts_in
 from trilogue.data_tools.importing.json_records import START, json_records
 from trilogue.data_tools.importing.reading import Blocks, FileRecords, Reading, Text
 
-_DECOMPRESSORS: Final[dict[bytes, Callable[[Any], Any]]] = {
-    rb"\x1f\x8b": gzip.open,
-    rb"BZh[1-9](1AY&SY|\x17rE8P)": bz2.open,
-    rb"\xfd7zXZ": lzma.open,
-    rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18": lambda file: pa.CompressedInputStream(file, "zstd"),
-    rb"\x04\x22\x4d\x18": lambda file: pa.CompressedInputStream(file, "lz4"),
-}
-"""By the signature that each format prescribes, because a pipe has no name."""
 _UNSUPPORTED: Final = {
     b"PK\x03\x04": "a ZIP archive or a spreadsheet: unpack it, or save it as CSV",
     b"\xd0\xcf\x11\xe0": "a spreadsheet: save it as CSV",
@@ -153,16 +141,16 @@ class InputSource:
             size_bytes = max(file.seek(0, os.SEEK_END), 1)
             file.seek(at)
             reading.fraction = lambda: 1 if file.closed else file.tell() / size_bytes
-        decompress = next((one for magic, one in _DECOMPRESSORS.items() if re.match(magic, file.peek())), None)
-        if decompress is None:
-            yield from self._content(file, reading, is_seekable=file.seekable())
+        whole = with_signature(file)
+        if not is_compressed(whole.peek()):
+            yield from self._content(whole, reading, is_seekable=whole.seekable())
             return
-        with _naming_damage(reading):
-            for found in self._content(io.BufferedReader(decompress(file)), reading, is_seekable=False):
-                yield found._replace(blocks=_decompressed(found.blocks, reading))
+        with naming_damage(reading.at()):
+            for found in self._content(decompressed(whole), reading, is_seekable=False):
+                yield found._replace(blocks=_checked(found.blocks, reading))
 
     def _content(self, file: io.BufferedReader[Any], reading: Reading, *, is_seekable: bool) -> Iterator[FileRecords]:
-        start = file.peek()[:64]
+        start = file.peek()[:SIGNATURE_BYTES]
         for magic, what in _UNSUPPORTED.items():
             if start.startswith(magic):
                 raise Unreadable(reading.at(), f"it is {what}")
@@ -179,18 +167,8 @@ class InputSource:
                 yield FileRecords(reading.at("line"), csv_records(text.lines(), reading, self._dialect), is_typed=False)
 
 
-@contextmanager
-def _naming_damage(reading: Reading) -> Iterator[None]:
-    try:
-        yield
-    except (EOFError, OSError, zlib.error, lzma.LZMAError, pa.ArrowException) as error:
-        if getattr(error, "errno", None):
-            raise
-        raise Unreadable(reading.at(), f"its compressed data is incomplete or damaged ({error})") from None
-
-
-def _decompressed(blocks: Blocks, reading: Reading) -> Blocks:
-    with _naming_damage(reading):
+def _checked(blocks: Blocks, reading: Reading) -> Blocks:
+    with naming_damage(reading.at()):
         yield from blocks
 
 

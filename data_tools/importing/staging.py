@@ -25,7 +25,7 @@ from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RELAYED
 from trilogue.actors.protocol.limits import KIB
 from trilogue.data_tools.importing.dating import Dating
 from trilogue.data_tools.importing.findings import InputFindings
-from trilogue.data_tools.importing.ordering import Ordering
+from trilogue.data_tools.importing.ordering import DirectionCheck, Ordering
 from trilogue.data_tools.importing.sorting import FILE, NUMBER, RowSorter, SortedRows
 
 FILLERS_PER_SESSION_MAX: Final = 100_000
@@ -146,9 +146,12 @@ class Staging:
         ):
             findings.problem(*doubt)
         findings.check()
+        direction = DirectionCheck(ordering, self._labels)
         for session, rows in sessions():
-            self._number(session, ordering.checked(session, rows, self._labels, findings), on_step)
+            self._number(session, direction.counted(session, rows), on_step)
             self.session_count += 1
+        if doubt := direction.doubt():
+            findings.problem(*doubt)
         now_us = time_ns() // 1000
         for (session,) in self._database.execute("SELECT session FROM undated"):
             self._date(session, now_us)

@@ -14,7 +14,7 @@ import pyarrow as pa
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.limits import TIME_END_US
 from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND
-from trilogue.cluster.config.dates import UnclearTime, read_datetime, zone_named
+from trilogue.cluster.config.dates import UnclearTime, UnclearZone, in_zone, read_datetime, zone_named
 from trilogue.data_tools.importing.findings import Ambiguous, InputFindings, short
 from trilogue.data_tools.importing.json_text import NanosecondTime
 
@@ -97,6 +97,10 @@ class TimeReader:
         except Ambiguous as error:
             shown = _naive(value).isoformat() if isinstance(value, Microseconds) else value
             raise Ambiguous(f"{field} is {short(shown)}: {error}") from None
+        except UnclearZone as unclear:
+            time_format = next(_formats_of(str(value).strip(), reads_zone=False), "%Y-%m-%d %H:%M CET")
+            fix = f"write offsets, or give --time-zone and a --time-format that has the name as text, such as {time_format!r}"
+            raise Ambiguous(f"{field} is {short(value)}: {unclear}: {fix}") from None
         except UnclearTime as unclear:
             fix = str(unclear)
             if formats := [*map(repr, _formats_of(str(value).strip()))][:2]:
@@ -155,7 +159,7 @@ class TimeReader:
         offsets_us = []
         for hour in hours.tolist():
             ends = _naive(hour * _HOUR_US), _naive((hour + 1) * _HOUR_US - 1)
-            offset, *others = {self._zone.utcoffset(end.replace(fold=fold)) for end in ends for fold in (0, 1)}
+            offset, *others = {in_zone(end.replace(fold=fold), self._zone).utcoffset() for end in ends for fold in (0, 1)}
             if others or offset is None:
                 return None
             offsets_us.append(offset // MICROSECOND)
@@ -184,8 +188,8 @@ class TimeReader:
         if _ROUNDED.fullmatch(text):
             raise UnclearTime("a spreadsheet has rounded it, so save the column as text")
         number = Decimal(text)
-        if self._format is not None or not number:
-            return number * UNITS_US[self._format or "s"]
+        if self._format is not None:
+            return number * UNITS_US[self._format]
         if compact := _COMPACT.fullmatch(text.removesuffix(".0")):
             day, clock, fraction, decimals = compact.groups("")
             time = None
@@ -203,7 +207,10 @@ class TimeReader:
         if time.tzinfo is None:
             if self._zone is None:
                 raise Ambiguous("it has no time zone, so name one, as in --time-zone UTC or --time-zone Europe/Paris")
-            time = time.replace(tzinfo=self._zone)
+            try:
+                time = in_zone(time, self._zone)
+            except UnclearZone as unclear:
+                raise Ambiguous(f"{unclear}, so give --time-zone the offset or the region") from None
         if time.utcoffset() != time.replace(fold=1).utcoffset():
             if self._clock_change is None:
                 fix = "choose the offset with --clock-change before or --clock-change after"
@@ -228,7 +235,7 @@ def _formatted(text: str, time_format: str) -> datetime:
             time = datetime.strptime(text, time_format.replace("%Z", name))
         except ValueError:
             continue
-        return time if time.tzinfo else time.replace(tzinfo=zone_named(name))
+        return time if time.tzinfo else in_zone(time, zone_named(name))
     raise ValueError
 
 
@@ -242,11 +249,13 @@ def _keeps_all_fields(time_format: str) -> bool:
     return is_prefix and ("%p" not in time_format or "%I" in time_format)
 
 
-def _formats_of(text: str) -> Iterator[str]:
+def _formats_of(text: str, *, reads_zone: bool = True) -> Iterator[str]:
     """Yield the formats that read a date which is followed by a time of day."""
     for day in ("dmY", "mdY", "dmy", "mdy", "Ymd", "dy"):
         fields = iter(day + ("I" if re.search(r"[AaPp][Mm]\b", text) else "H") + "MSf")
         time_format = _TOKEN.sub(lambda token: f"%{token.lastgroup or next(fields, '')}", text)  # noqa: B023
+        if not reads_zone:
+            time_format = time_format.replace("%Z", re.split("[^A-Z]", text)[-1])
         with suppress(ValueError, re.error):
             _formatted(text, time_format)
             if _keeps_all_fields(time_format):

@@ -32,7 +32,7 @@ def name_of(field: str, value: Any) -> str:
     if type(value) in (str, int) or isinstance(value, UUID):
         return str(value)
     if is_null(value):
-        raise ValueError(f"the {field} is null: give such rows a value with --default {field}=VALUE")
+        raise ValueError(f"the {field} is null")
     if isinstance(value, Rounded) or (isinstance(value, float) and abs(value) >= FLOAT_EXACT_END):
         raise ValueError(f"the {field} is {value!r}, a float that has lost digits: write the ids as text or as integers")
     if isinstance(value, float | Decimal) and value == int(value):

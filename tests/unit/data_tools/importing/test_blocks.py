@@ -111,9 +111,7 @@ def test_bad_rows_are_named_in_their_order_each_with_its_first_fault(tmp_path) -
     rows[1102] = "{"
     rows[1103] = json.dumps({"session": "room", "sender": "ann", "body": None})
     (tmp_path / "rows").write_text("\n".join(rows))
-    faults = (
-        "line 1101: sent_at .*; line 1102: a session's id is empty.*; line 1103: it is not valid JSON.*; line 1104: the body"
-    )
+    faults = "line 1101: sent_at .*; line 1102: the session is empty.*; line 1103: it is not valid JSON.*; line 1104: the body"
     with TestSystem(), pytest.raises(InvalidImport, match=faults):
         import_messages(tmp_path / "rows")
 

@@ -128,7 +128,7 @@ def test_parquet_rows_are_sorted_by_seq_and_structs_become_json(system, session,
     [
         (HEADER + '@,ann,"two\nlines"\n@,ann,a,b\n@,ann\n', "line 4: it has 4 fields, .*; line 5: it has 2 fields"),
         (HEADER + '@,ann,x\n@,ann,"open\n@,ann,x\n', "line 3: it is not valid CSV"),
-        (HEADER + "@,ann,x\n@,,x\n", "line 3: a sender's name is empty"),
+        (HEADER + "@,ann,x\n@,,x\n", "line 3: the sender is empty: .* --default sender=VALUE"),
         (HEADER + "@,ann,x\n@ ,ann,x\n", "line 3: the session .* ends with a space"),
         (HEADER + "@,ann,x\n" + HEADER, "line 3: it repeats the header"),
         (HEADER + "@,ann,x\n$trilogue/x,ann,x\n", "line 3: .* reserved for handlers"),

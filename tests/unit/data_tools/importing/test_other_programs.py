@@ -5,6 +5,7 @@ import itertools
 import json
 import lzma
 import os
+import re
 import threading
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -168,7 +169,8 @@ def test_the_backslashes_of_a_spark_part_are_in_doubt(importing) -> None:
         "2024-01-31 04:30:00 America/New_York", "2024-01-31 01:30:00 PST", "Wed, 31 Jan 2024 09:30:00 GMT", "31.01.2024 09:30",
         "Wed Jan 31 09:30:00 +0000 2024", "Wed Jan 31 09:30:00 2024", "Wed Jan 31 09:30:00 UTC 2024", "1/31/2024 9:30:00 AM",
         "Wed Jan 31 2024 10:30:00 GMT+0100 (Central European Standard Time)", "January 31st, 2024 at 12:30 PM GMT+3",
-        "31-Jan-2024 09:30", "Jan 31, 2024, 12:30\u202fAM -09:00",
+        "31-Jan-2024 09:30", "Jan 31, 2024, 12:30\u202fAM -09:00", "20240131093000Z", "20240131103000+0100",
+        "2024-01-31 09:30:00.000000 PM +12:00", "2024-01-31 10:30:00.000000 Europe/Vaduz", "31JAN2024:09:30:00",
     ],
 )  # fmt: skip
 def test_the_usual_spellings_of_a_time_are_read(importing, spelling) -> None:
@@ -182,10 +184,12 @@ def test_the_usual_spellings_of_a_time_are_read(importing, spelling) -> None:
         ("04/05/2023 9:30 PM", "such as '%d/%m/%Y %I:%M %p' or '%m/%d/%Y %I:%M %p'"),
         ("31/01/24 09:30:15 +0100", "its year is unclear.* '%d/%m/%y %H:%M:%S %z'"),
         *((one, "it has no time zone.* --time-zone") for one in ("2024-01-31 09:30", "31 Jan 2024", "20240131093000")),
-        *((one, "give its unit") for one in ("240131093000", "20240131", "45322.4", "4000000000")),
+        *((one, "give its unit") for one in ("240131093000", "20240131", "45322.4", "4000000000", "0", 0)),
         *((one, "write an ISO 8601 time") for one in ("Jan 2024 09:30Z", "01/2024 09:30Z", "31 Jan 2024 9 PM", "2024/31/01")),
         ("2024-01-31+01:00", "a time of day or the offset"),
         ("2024-01-31 09:30 IST", "'IST' is unknown or has several meanings"),
+        ("2024-07-31 09:30 CET", r"CET may mean \+01:00, or the \+02:00 .* --time-zone .* '%Y-%m-%d %H:%M CET'"),
+        ({"$date": {"$numberLong": "1706693400000"}}, r"--column 'sent_at=sent_at\.\$date\.\$numberLong'"),
         ("1.70669E+12", "a spreadsheet has rounded it"),
         ("09:30", "write an ISO 8601 time"),
         ("2024-02-31 09:30 UTC", "write an ISO 8601 time"),
@@ -205,7 +209,9 @@ def test_an_unclear_time_is_refused(importing, spelling, cause) -> None:
         ("31/01/2024 04:30 EST", "%d/%m/%Y %H:%M %Z", TIME_US),
         ("31/01/2024 09:30UTC", "%d/%m/%Y %H:%M%Z", TIME_US),
         ("31/01/2024 15:00 IST", "%d/%m/%Y %H:%M IST", TIME_US + 4.5 * 3_600_000_000),
+        ("2024-07-31 11:30 CET", "%Y-%m-%d %H:%M CET", TIME_US + 182 * 86_400_000_000),
         (86_400_000, "ms", 86_400_000_000),
+        (0, "ms", 0),
     ],
 )
 def test_a_time_format_decides_an_unclear_time(importing, time, time_format, time_us) -> None:
@@ -241,6 +247,16 @@ def test_a_time_zone_applies_to_a_typed_column_without_one(importing, zone, earl
     assert [one.sent_at_us for one in importing.run(time_zone="Europe/Paris")] == [TIME_US - earlier_us]
 
 
+@pytest.mark.parametrize(
+    ("time", "options"),
+    [("2024-07-31 11:30:00", {"time_zone": "CET"}), ("31/07/2024 11:30 EST", {"time_format": "%d/%m/%Y %H:%M %Z"})],
+)
+def test_an_abbreviation_is_refused_out_of_its_season_wherever_it_is_given(importing, time, options) -> None:
+    with pytest.raises(InvalidImport, match=r"may mean .* --time-zone"):
+        importing.run(lines({"sent_at": time}), **options)
+    assert len(importing.run(lines({"sent_at": time.replace("07", "01")}), **options)) == 1
+
+
 def test_an_unclear_zone_is_refused(importing) -> None:
     for zone in "IST", "", "Europe/Atlantis":
         with pytest.raises(UsageError, match="is not a time zone"):
@@ -261,19 +277,46 @@ def dated(days: list[int]) -> str:
     return lines(*({"body": k, "sent_at": f"2024-01-0{day}T00:00Z"} for k, day in enumerate(days)))
 
 
+BY_TIME = {"columns": {"order": "sent_at"}}
+
+
 @pytest.mark.parametrize(
-    ("days", "options", "bodies"),
+    ("days", "advised", "options", "bodies"),
     [
-        ([3, 2, 2, 1], {"reverse": True}, "3210"),
-        ([3, 2, 2, 1], {"columns": {"order": ""}}, "0123"),
-        ([1, 3, 2, 2], {"columns": {"order": "sent_at"}}, "0231"),
-        ([3, 1, 2, 2], {"columns": {"order": "sent_at"}, "reverse": True}, "1320"),
+        ([3, 2, 2, 1], ["--reverse"], {"reverse": True}, "3210"),
+        ([3, 2, 2, 1], ["--reverse"], {"columns": {"order": ""}}, "0123"),
+        ([3, 2, 1], ["--reverse"], BY_TIME, "210"),
+        ([1, 3, 2, 2], ["--column order=sent_at", "--column order="], BY_TIME, "0231"),
+        ([5, 4, 4, 1, 2], ["--reverse", "--column order=sent_at", "--column order="], BY_TIME | {"reverse": True}, "34210"),
     ],
 )
-def test_times_that_run_backwards_need_a_choice_of_order(importing, days, options, bodies) -> None:
-    with pytest.raises(InvalidImport, match=r"older than .* --column order=sent_at .* --column order= .* --reverse"):
+def test_times_that_run_backwards_need_a_choice_of_order(importing, days, advised, options, bodies) -> None:
+    with pytest.raises(InvalidImport, match="older than") as error:
         importing.run(dated(days))
+    assert re.findall(r"--reverse|--column \S+", str(error.value)) == advised
     assert "".join(importing.bodies(dated(days), **options)) == bodies
+
+
+@pytest.mark.parametrize(
+    ("text", "reverse", "fix"),
+    [
+        (dated([3, 2, 2, 1]), False, "add --reverse"),
+        (dated([5, 4, 4, 1, 2]), False, "add --reverse"),
+        (dated([2, 2]) + dated([3, 1]).replace("@", "@-other"), False, "add --reverse"),
+        (dated([1, 2, 2, 3]), True, "remove --reverse"),
+        (dated([2, 1, 1]) + dated([1, 2, 2, 3, 4]).replace("@", "@-other"), False, "import those separately"),
+    ],
+    ids=itertools.count(),
+)
+def test_sorting_never_stores_simultaneous_messages_backwards(importing, text, reverse, fix) -> None:
+    with pytest.raises(InvalidImport, match=f"would store them backwards: .*{fix}"):
+        importing.run(text, reverse=reverse, **BY_TIME)
+
+
+def test_sorting_by_time_is_not_advised_across_a_change_of_the_clocks(importing) -> None:
+    text = lines(*({"sent_at": f"2024-10-27 {clock}"} for clock in ("01:10", "01:05", "02:55", "02:05", "03:10")))
+    with pytest.raises(InvalidImport, match="--column order=NAME to sort the rows by an id"):
+        importing.run(text, time_zone="Europe/Paris", clock_change="before")
 
 
 @pytest.mark.parametrize("columns", [{"order": "sent_at"}, {"order": "at", "sent_at": "at"}], ids=str)

@@ -27,7 +27,7 @@ _FILLER: Final = re.compile(r"(mon|tues?|wed(nes)?|thu(rs?)?|fri|sat(ur)?|sun)(d
 _WORD: Final = re.compile(r"[0-9]+|[a-z]+|[^\s,;.:/|@_-]")
 _ISO_DAY: Final = r"[0-9]{4}-?(?:W[0-9]{2}-?[0-9]|[0-9]{2}-?[0-9]{2})"
 _ISO: Final = re.compile(
-    rf"({_ISO_DAY})(?:[T _-]|(?<=^\d{{8}})(?=\d{{6}}(?!\d)))(\d\d(?:(:?)\d\d(?:\3\d\d(?:[.,]\d+)?)?)?)"
+    rf"({_ISO_DAY})(?:[T ,;:/_-]|(?<=^\d{{8}})(?=\d{{6}}(?!\d)))(\d\d(?:(:?)\d\d(?:\3\d\d(?:[.,]\d+)?)?)?)"
     r" ?(Z|[+-]\d\d(?:(:?)[0-5]\d(?:\5[0-5]\d)?)?|)",
     re.ASCII,
 )
@@ -40,7 +40,7 @@ _CLOCK: Final = re.compile(
 )
 """Finds the time of day and its zone, where they are not in ISO 8601."""
 _EARLY_FRACTION: Final = re.compile(rf"{_ISO_DAY}\D(?:.*[+-])?\d\d(?::?\d\d)?[.,]\d")
-_CLOCK_OR_OFFSET: Final = re.compile(rf"{_ISO_DAY}(?:[+-]\d\d(?::?\d\d)?|\D\d\d-\d\d)|[^:]* [+-]\d\d:\d\d")
+_CLOCK_OR_OFFSET: Final = re.compile(rf"{_ISO_DAY}(?:[+-]\d\d(?::?\d\d)?|\D\d\d-\d\d)")
 _YEAR_LAST: Final = re.compile(r"(?<![\d:./-])\d\d?[./-]\s?\d\d?[./-]\s?\d\d")
 _NO_TIME: Final = "it is not a date with a time of day such as 10:30"
 
@@ -66,7 +66,11 @@ def read_datetime(text: str, firsts: set[str] | None = None) -> datetime:
     if iso := _ISO.fullmatch(text.upper()):
         return datetime.fromisoformat(f"{iso[1]}T{iso[2]}{iso[4]}")
     clock = _CLOCK.search(text)
-    day, first = _day(f"{text[: clock.start()]} {text[clock.end() :]}" if clock else text)
+    before, after = (text[: clock.start()], text[clock.end() :]) if clock else (text, "")
+    # A sign begins an offset. Only the year may be apart from the rest of the date, as in the output of `date`.
+    if before.endswith(" -") or (before and any(len(number) != 4 for number in re.findall("[0-9]+", after))):
+        raise ValueError(_NO_TIME)
+    day, first = _day(f"{before} {after}")
     if first and firsts is not None:
         firsts.add(first)
         if len(firsts) > 1:

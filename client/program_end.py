@@ -5,35 +5,29 @@
    ends, after its other threads. That includes a child of `multiprocessing`, which may run no `atexit` handlers.
 3. A pool stops its workers with SIGTERM, also after success. So a child of `multiprocessing` that has no handler for that
    signal closes its clients before it dies, unless the signal has interrupted a client or an event loop.
-4. If posts are lost, the error goes to standard error, and the exit code is 1. Python cannot change the code once it exits, and
-   `os._exit` would skip other handlers and lose the buffers of open files. So the C library sets it, after Python has finished.
-5. A pool ignores the exit codes of its workers. So such a worker also leaves a file, which makes its parent fail in the end.
+4. If posts are lost, the error goes to standard error, and the exit code is 1, also for the parent of a pool (``lost_posts``).
 """
 
 import asyncio
 import atexit
 import concurrent.futures.thread  # noqa: F401  # uvloop needs it, and it cannot be imported once the program exits.
 import contextlib
-import ctypes
-import hashlib
 import logging
 import os
 import signal
 import sys
-import tempfile
 import threading
 import traceback
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from types import FrameType
 from typing import Final, Protocol
 
+from trilogue.actors.runtime.lost_posts import AFTER_OTHER_FINALIZERS, FAILED, fail_after_python, fail_for_pools, pool_mark, say
 from trilogue.actors.runtime.private_files import create_file
 
 logger = logging.getLogger(__name__)
 
-FAILED: Final = 1
 PRUNED_FROM_CLIENTS: Final = 16
-_AFTER_OTHER_FINALIZERS: Final = -100
 _POOLS: Final = ("multiprocessing.pool", "concurrent.futures.process")
 
 
@@ -135,27 +129,16 @@ def _close_all() -> bool:
             client._close_at_exit()
         except BaseException as error:  # Also Ctrl-C, which ends the waiting.
             process.has_failed = True
-            _say(f"this program's posts have failed, or were not sent: {_text_of(error)}")
+            say(f"this program's posts have failed, or were not sent: {_text_of(error)}")
     if process.has_failed and process.pool_mark:
         with contextlib.suppress(OSError):
             create_file(process.pool_mark)
     return process.has_failed
 
 
-def _say(text: str) -> None:
-    with contextlib.suppress(AttributeError, OSError, ValueError):
-        sys.stderr.write(f"trilogue: {text}\n")
-        sys.stderr.flush()
-
-
 def _at_exit() -> None:
     if _close_all():
-        _fail_after_python()
-
-
-def _fail_after_python() -> None:
-    library = ctypes.CDLL(None)
-    library["__cxa_atexit"](library["_exit"], ctypes.c_void_p(FAILED), None)
+        fail_after_python()
 
 
 # ---------------------------------------------------------------------- children of multiprocessing
@@ -166,31 +149,20 @@ def _hook_child(process: _Process) -> None:
 
     if process is not _process:
         return
-    multiprocessing.util.Finalize(None, _at_child_exit, exitpriority=_AFTER_OTHER_FINALIZERS)
+    multiprocessing.util.Finalize(None, _at_child_exit, exitpriority=AFTER_OTHER_FINALIZERS)
     if (parent := multiprocessing.parent_process()) is None:
         return
     if getattr(getattr(multiprocessing.current_process(), "_target", None), "__module__", "") in _POOLS:
-        process.pool_mark = _pool_mark(parent.pid)
+        process.pool_mark = pool_mark(parent.pid)
     if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         with contextlib.suppress(ValueError):  # Only the main thread may set a handler.
             signal.signal(signal.SIGTERM, _on_sigterm)
 
 
-def _pool_mark(parent_pid: int | None) -> str:
-    """Return the file by which a pool's worker reports a failure. Only one program's processes know the key in its name."""
-    import multiprocessing
-
-    digest = hashlib.sha256(multiprocessing.current_process().authkey).hexdigest()[:32]
-    return os.path.join(tempfile.gettempdir(), f"trilogue-lost-posts-{parent_pid}-{digest}")
-
-
-@atexit.register  # At import, so that it runs after the handler that stops the remaining pools.
+@atexit.register
 def _fail_for_pools() -> None:
     if any(name in sys.modules for name in _POOLS):
-        with contextlib.suppress(OSError):
-            os.unlink(_pool_mark(os.getpid()))
-            _say("a worker of this program's process pool has lost posts: see its error above")
-            _fail_after_python()
+        fail_for_pools()
 
 
 def _at_child_exit() -> None:

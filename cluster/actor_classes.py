@@ -182,6 +182,7 @@ class Worker:
         import ray
 
         from trilogue.client import Client
+        from trilogue.client.connection.programs import detach
         from trilogue.cluster.steps.ray_steps import own_ray_work
         from trilogue.durable.workers.worker_thread import WorkerThread
 
@@ -189,6 +190,7 @@ class Worker:
         os.environ["TRILOGUE_NAME"] = name_of_system(namespace)
         for name in ("TRILOGUE_ADDRESS", "TRILOGUE_TOKEN_FILE", "TRILOGUE_TLS_DIR"):
             os.environ.pop(name, None)
+        detach()
         settle_process()
         self._thread = WorkerThread(group, Client(connect_timeout_s=math.inf), place, places, own_ray_work)
         self._moves_because, self._is_stopped = "", False

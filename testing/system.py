@@ -134,9 +134,7 @@ class TestSystem:
                 self._partitions, self._clock, self._workers.errors, self._workers.start_s_max, self._salt
             )
         cleanup.callback(self._backend.close)
-        found = discovery.DiscoveredSystem(self._backend.addresses, self.token, "trilogue.testing")
-        discovery.test_systems.append(found)
-        cleanup.callback(discovery.test_systems.remove, found)
+        cleanup.enter_context(discovery.testing_with(self._backend.addresses, self.token))
         test_replacements.append(self._resources)
         cleanup.callback(test_replacements.pop)
         self._thread = LoopThread("trilogue-test-workers", loop, partial(use_clock, self._clock))

@@ -129,7 +129,7 @@ def _work(data: str, target: str, descriptor: str) -> None:
     with importing_from_source(lambda path: report([os.path.abspath(path), stamp_of(path)])):
         try:
             system = locate(None, Path(data))
-            discovery.own_systems.append(OwnSystem(system.addresses, system.token, system.token_file, system.tls))
+            discovery.add_own(OwnSystem(system.addresses, system.token, system.token_file, system.tls))
             running.append(start_workers(load_group(target), system, 0, {}))
         except Exception as error:
             if isinstance(error, TrilogueError) and error.__cause__ is None:

@@ -1,25 +1,29 @@
 """Finds the system, trying in order: an argument, the environment, the system that this process belongs to, this process's Ray
-cluster, the system of its Ray job (``programs``), the default run file (``projects``), and the Ray cluster at RAY_ADDRESS.
+cluster, the system of its program (``programs``), the default run file (``projects``), and the Ray cluster at RAY_ADDRESS.
 
-Explicit settings always take precedence over discovered ones. Ray is used in this process only if the program has imported it.
+Only an argument takes precedence over a test's system. Ray is used in this process only if the program has imported it.
 """
 
 import asyncio
+import contextlib
 import json
 import os
 import sys
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from trilogue.actors.net import in_memory
 from trilogue.actors.net.request_strategies import first_response
 from trilogue.actors.net.tokens import Trust, read_token
-from trilogue.actors.protocol.errors import NotAuthorized, Unavailable
+from trilogue.actors.protocol.errors import NotAuthorized, Unavailable, UsageError
 from trilogue.actors.protocol.limits import RAY_ANSWER_S, RAY_HEDGE_S
 from trilogue.actors.text_files import read_text
 from trilogue.client import ownership
 from trilogue.client.addresses import split_addresses
-from trilogue.client.connection.programs import programs_run_file, ray_job
+from trilogue.client.connection import programs
+from trilogue.client.connection.programs import Use, programs_records, ray_job
 from trilogue.client.connection.projects import all_run_files, default_run_file, several_systems
 from trilogue.client.connection.projects import run_file as run_file
 from trilogue.client.connection.ray_calls import await_ray
@@ -63,11 +67,56 @@ class OwnSystem(NamedTuple):
 
 
 _known: dict[str, DiscoveredSystem] = {}
-"""The systems that this process has found or launched, by namespace. A forked child keeps them."""
+"""The systems that this process has found or launched, by namespace."""
 test_systems: list[DiscoveredSystem] = []
 """The open systems of `trilogue.testing`. The latest one is used instead of discovery, so tests cannot reach a real system."""
 own_systems: list[OwnSystem] = []
 """The systems that run in this process, or that this Ray worker was started for."""
+
+
+def _begin_child() -> None:
+    """A forked child uses its parent's records instead, which stay current."""
+    for systems in (_known, test_systems, own_systems):
+        systems.clear()
+
+
+os.register_at_fork(after_in_child=_begin_child)
+
+
+def add_own(system: OwnSystem, job: str = "") -> None:
+    """Make this the system of this process, of its descendants, and of the tasks of this Ray job."""
+    own_systems.append(system)
+    programs.record(id(system), Use.OWN, *system, job)
+
+
+def remove_own(system: OwnSystem) -> None:
+    """Undo `add_own`."""
+    own_systems.remove(system)
+    programs.withdraw(id(system))
+
+
+@contextlib.contextmanager
+def testing_with(addresses: list[str], token: str) -> Iterator[None]:
+    """During the block, keep this process and its descendants from finding any other system."""
+    test_systems.append(system := DiscoveredSystem(addresses, token, "trilogue.testing"))
+    programs.record(id(system), Use.TEST, addresses, token, "", "")
+    try:
+        yield
+    finally:
+        test_systems[:] = [one for one in test_systems if one is not system]
+        programs.withdraw(id(system))
+
+
+def ancestors_test_system() -> DiscoveredSystem | None:
+    """Return the system of a test that has started this process. Raises `UsageError` if that is in the test's memory."""
+    if not (records := programs_records()) or (test := records[-1]).use != Use.TEST:
+        return None
+    if test.addresses[0].startswith(in_memory.HOST):
+        raise UsageError(
+            f"this process was started by process {test.pid}, whose TestSystem works only within that process: use threads, "
+            "or TestSystem(real=True), or give this process the address of another system as an argument"
+        )
+    return DiscoveredSystem(test.addresses, test.token, "trilogue.testing")
 
 
 def namespace_of(name: str) -> str:
@@ -85,11 +134,12 @@ def own_namespace() -> str:
     return next(reversed(_known), None) or namespace_of(os.environ.get("TRILOGUE_NAME", ""))
 
 
-def own_system() -> OwnSystem:
-    """Return the system in `own_systems`, which must not be empty. Raises `UsageError` if there are several."""
-    if len({one.token_file or one.token for one in own_systems}) > 1:
-        raise several_systems({os.path.dirname(one.token_file): one.addresses for one in own_systems})
-    return own_systems[-1]
+def own_system() -> OwnSystem | None:
+    """Return the system in `own_systems`, or else that of this process's program. Raises `UsageError` if there are several."""
+    systems = own_systems or [OwnSystem(one.addresses, one.token, one.token_file, one.tls) for one in programs_records()]
+    if len({one.token_file or one.token for one in systems}) > 1:
+        raise several_systems({os.path.dirname(one.token_file) or one.addresses[0]: one.addresses for one in systems})
+    return systems[-1] if systems else None
 
 
 async def find(
@@ -100,7 +150,7 @@ async def find(
     Raises `Unavailable` if no system is found, `NotAuthorized` if the token is missing, and `UsageError` for a malformed
     address or if several systems could be meant.
     """
-    for system in reversed(test_systems):
+    for system in [inherited] if address is None and (inherited := ancestors_test_system()) else reversed(test_systems):
         if address is None or address == ",".join(system.addresses):
             return system._replace(token=token) if isinstance(token, str) else system
     source = "address="
@@ -125,8 +175,10 @@ async def find(
         return DiscoveredSystem(addresses, token, source, tls)
     if not own_systems and len(_known) > 1:
         raise several_systems({namespace: one.addresses for namespace, one in _known.items()})
-    found = own_system().discovered() if own_systems else await from_ray()
-    path = (programs_run_file() or default_run_file(system_id)) if found is None else None
+    found = None if own_systems else await from_ray()
+    if found is None and (own := own_system()) is not None:
+        found = own.discovered()
+    path = default_run_file(system_id) if found is None else None
     run = _read_run_file(path)
     if found is None and run is None:
         found = await asyncio.to_thread(through_ray_address) if "RAY_ADDRESS" in os.environ else None
@@ -179,23 +231,24 @@ def _read_run_file(path: Path | None) -> dict[str, Any] | None:
     return None
 
 
-def remember(found: DiscoveredSystem, namespace: str) -> None:
-    """Cache a system that this process has launched or found."""
-    forget(namespace)
+def remember(found: DiscoveredSystem, namespace: str, token_file: str = "") -> None:
+    """Cache a system that this process has launched or found, and record it for the process's descendants."""
+    known = _known.pop(namespace, None)
+    if known is None or known._replace(source=found.source) != found:
+        programs.record(namespace, Use.THROUGH_RAY, found.addresses, found.token, token_file, found.tls)
     _known[namespace] = found
 
 
 def forget(namespace: str) -> None:
     """Remove a stopped system from the cache."""
     _known.pop(namespace, None)
+    programs.withdraw(namespace)
 
 
 async def from_ray() -> DiscoveredSystem | None:
     """Query the Supervisors for the system's addresses, if this process is connected to their Ray cluster."""
-    if ownership.ray_is_inherited:
-        return next(reversed(_known.values()), None)
     ray = sys.modules.get("ray")
-    if ray is None or not ray.is_initialized():
+    if ray is None or ownership.ray_is_inherited or not ray.is_initialized():
         return None
     namespace = own_namespace()
     absent: set[str] = set()

@@ -11,7 +11,6 @@ from typing import Final
 from trilogue.actors.config import NOBODY
 from trilogue.actors.protocol.errors import InvalidSettings, LaunchError, SettingsDiffer
 from trilogue.client.connection.discovery import run_file
-from trilogue.client.connection.programs import FOLDER_NAME, recorded_program
 from trilogue.cluster import files
 from trilogue.cluster.config.placement import own_directory
 from trilogue.cluster.config.ports import choose_ports, listening, outward_address
@@ -67,9 +66,6 @@ def start(settings: Settings, program: RayRun, timeout_s: float, stack: contextl
         actors = {name: _address_of(thread, deadline) for name, thread in threads.items()}
     known = replace(known, actors=actors, processes=dict.fromkeys(actors, os.getpid()))
     known.write(files.data_run_file(data))
-    if (of_up := files.writable_user_run_file()) is not None:
-        with contextlib.suppress(OSError):  # Only the program's Ray tasks need it, and their error says what to do.
-            stack.enter_context(recorded_program(of_up.with_name(FOLDER_NAME), data))
     _wait_for_partitions(threads[SUPERVISOR], deadline)
     return desired, known
 

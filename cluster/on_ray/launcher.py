@@ -25,11 +25,13 @@ from trilogue.client.connection.discovery import (
     SUPERVISORS,
     DiscoveredSystem,
     OwnSystem,
+    add_own,
     forget,
     namespace_of,
-    own_systems,
     remember,
+    remove_own,
 )
+from trilogue.client.connection.programs import ray_job
 from trilogue.cluster import files
 from trilogue.cluster.config.hosts import is_same_address
 from trilogue.cluster.config.keep_rules import Keep
@@ -86,7 +88,8 @@ class Cluster:
         self._ended = False
         self._pid = ownership.pid
         if in_process is None:
-            remember(DiscoveredSystem(self.addresses, self.token, "launch()", known.tls), desired.record.namespace)
+            found = DiscoveredSystem(self.addresses, self.token, "launch()", known.tls)
+            remember(found, desired.record.namespace, known.token_file)
 
     @property
     def address(self) -> str:
@@ -338,8 +341,8 @@ def _find_or_start_in_process(settings: Settings, timeout_s: float) -> Cluster:
         check_free(settings)
         desired, known = start(settings, RayRun("", boot=boot_mark(), pids={PROGRAM: os.getpid()}), timeout_s, stack)
         stack.callback(end_workers, known)
-        own_systems.append(own := OwnSystem(known.addresses, desired.token, known.token_file, known.tls))
-        stack.callback(own_systems.remove, own)
+        add_own(own := OwnSystem(known.addresses, desired.token, known.token_file, known.tls), ray_job())
+        stack.callback(remove_own, own)
         stack.callback(_in_this_process.pop, (ownership.pid, settings.data))
         cluster = Cluster(desired, known, created=True, owns_ray=False, in_process=stack.pop_all())
         _in_this_process[ownership.pid, settings.data] = cluster

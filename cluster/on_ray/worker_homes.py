@@ -49,7 +49,7 @@ def join_system(known: LocatedSystem) -> bool:
     if not ray_run.address or (ray_run.temp_dir and not ray_run.session_id):  # It has no Ray, or another program's.
         return False
     join(ray_run.address, head_environment(Path(ray_run.token_file)) if ray_run.session_id else None)
-    remember(DiscoveredSystem(known.addresses, known.token, "the run file", known.tls), record.namespace)
+    remember(DiscoveredSystem(known.addresses, known.token, "the run file", known.tls), record.namespace, known.token_file)
     return True
 
 
@@ -88,13 +88,11 @@ def _has_supervisor() -> bool:
 
 
 def _locate_as_client() -> LocatedSystem:
-    if discovery.test_systems:
-        found = discovery.test_systems[-1]
+    if found := discovery.test_systems[-1] if discovery.test_systems else discovery.ancestors_test_system():
         if split_address(found.addresses[0])[0] == in_memory.HOST:
             raise LaunchError("workers on Ray cannot reach a test system: start the app with the test system's own `start`")
         return LocatedSystem(found.addresses, found.token, None)
-    if discovery.own_systems and not os.environ.get("TRILOGUE_ADDRESS"):
-        own = discovery.own_system()
+    if not os.environ.get("TRILOGUE_ADDRESS") and (own := discovery.own_system()) is not None:
         return LocatedSystem(own.addresses, own.discovered().token, None, own.token_file, own.tls)
     return locate(None, None)
 

@@ -101,7 +101,7 @@ def _remote_class(blueprint: Blueprint) -> Any:
             self._preferred = preferred if may_run_anywhere else ()
             self._avoided = avoided
             if system is not None:
-                discovery.own_systems.append(system)
+                discovery.add_own(system)
             unpickler = pickle.Unpickler(io.BytesIO(code))  # noqa: S301
             group, self._classes = unpickler.load(), []
             with contextlib.suppress(Exception):  # The end, or a class that needs a module which this node lacks.

@@ -1,8 +1,8 @@
 """Locates the running system and sends requests to its actors, for commands and `launch`. Works even when Ray is down.
 
-The location comes from the first of these that exists: `--address`, `--data`, `TRILOGUE_ADDRESS`, the run file of `dev` or
-`up` (``connection.projects``), the run file in the default data directory, the Ray cluster at `RAY_ADDRESS`, the
-data directory or the Ray cluster of this user's `trilogue node`.
+The location comes from the first of these that exists: `--address`, `--data`, a test that has started this process,
+`TRILOGUE_ADDRESS`, the run file of `dev` or `up` (``connection.projects``), the run file in the default data directory, the Ray
+cluster at `RAY_ADDRESS`, the data directory or the Ray cluster of this user's `trilogue node`.
 """
 
 import asyncio
@@ -22,7 +22,13 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client import Client
 from trilogue.client.addresses import split_addresses
-from trilogue.client.connection.discovery import SUPERVISORS, DiscoveredSystem, own_namespace, through_ray_address
+from trilogue.client.connection.discovery import (
+    SUPERVISORS,
+    DiscoveredSystem,
+    ancestors_test_system,
+    own_namespace,
+    through_ray_address,
+)
 from trilogue.client.connection.projects import all_run_files
 from trilogue.client.connection.ray_lookup import ask_supervisors
 from trilogue.client.paths import absolute_data_path
@@ -106,6 +112,8 @@ def locate(address: str | None, data: Path | None) -> LocatedSystem:
     token, and `UsageError` for a malformed address or if several systems could be meant."""
     source, named = "--address", address
     if address is None and data is None:
+        if (test := ancestors_test_system()) is not None:
+            return LocatedSystem(test.addresses, test.token, None)
         source, named = "TRILOGUE_ADDRESS", os.environ.get("TRILOGUE_ADDRESS") or None
     if named is not None:
         addresses = split_addresses(named, source)

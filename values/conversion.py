@@ -19,7 +19,16 @@ from pydantic_core import core_schema
 from trilogue.values.libraries.arrays import as_array, is_array, is_numpy
 from trilogue.values.libraries.pandas_scalars import is_pandas_scalar, scalar_from_text
 from trilogue.values.tables.kinds import annotated_table
-from trilogue.values.type_hints.annotations import Variables, is_alias, specialized, variables_of
+from trilogue.values.type_hints.annotations import (
+    Variables,
+    is_alias,
+    specialized,
+    tuple_items,
+    unpacked,
+    value_of,
+    variables_of,
+)
+from trilogue.values.type_hints.for_pydantic import tuple_of
 from trilogue.values.type_hints.hints import (
     ALIAS_DEPTH_MAX,
     CLASSES_CACHED_MAX,
@@ -109,7 +118,7 @@ def _rewritten(source: Any, variables: Variables, has_validators: bool, depth: i
     cls: Any = origin or source
     again = partial(_rewritten, variables=variables, has_validators=has_validators, depth=depth)
     if isinstance(source, TypeVar):
-        return again(variables.get(source, source.__bound__ or Any), variables={})
+        return again(value_of(source, variables), variables={})
     if origin is Annotated:
         metadata = [one for one in metadata_in(arguments[1:]) if not isinstance(one, pydantic.Discriminator)]
         if not (has_validators or any(map(is_custom_metadata, metadata))):
@@ -120,7 +129,7 @@ def _rewritten(source: Any, variables: Variables, has_validators: bool, depth: i
     if is_alias(cls):
         values = variables_of(specialized(source, variables))
         return again(cls.__value__, variables=values, depth=depth + 1) if depth < ALIAS_DEPTH_MAX else Any
-    if origin in (typing.Union, types.UnionType):
+    if origin is typing.Union:
         union: Any = typing.Union
         return union[tuple(map(again, arguments))]
     if isinstance(source, str | typing.ForwardRef):  # Only the module of a recursive alias can resolve it.
@@ -135,6 +144,9 @@ def _rewritten(source: Any, variables: Variables, has_validators: bool, depth: i
         return types.GenericAlias(list, again(arguments[0]) if arguments else Any)
     if (table := annotated_table(cls)) is not None:
         return source if has_validators and has_table_schema(source) else table
+    if cls is tuple and any(map(unpacked, arguments)):
+        items, repeated = tuple_items(arguments, variables)
+        return tuple_of([*map(again, items)], repeated)
     if not (origin and arguments) or is_numpy(cls):
         return source
     return origin[tuple(map(again, arguments)) if len(arguments) > 1 else again(arguments[0])]

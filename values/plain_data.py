@@ -91,7 +91,7 @@ def migrated_plain(data: Any, hint: Hint, *, is_input: bool = False) -> Any:
     if type(data) is dict:
         hints: Any = (members.get(key, ANY if members else option.part(1)) for key in data)
     else:
-        hints = repeat(ANY) if option.is_fixed and len(data) != len(option.parts) else item_hints(option.cls, option, len(data))
+        hints = (option.fixed_parts(len(data)) or repeat(ANY)) if option.is_fixed else item_hints(option.cls, option, len(data))
     old = [*data.values()] if type(data) is dict else data
     new = [migrated_plain(one, part, is_input=is_input) for one, part in zip(old, hints, strict=False)]
     if all(one is other for one, other in zip(old, new, strict=True)):

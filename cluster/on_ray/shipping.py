@@ -10,7 +10,7 @@ import pkgutil
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from types import CodeType, FunctionType, ModuleType
-from typing import Any, Final, ForwardRef, NewType
+from typing import Any, Final, ForwardRef, NewType, NoDefault, TypeVar, TypeVarTuple
 
 import pydantic
 from ray import cloudpickle
@@ -21,6 +21,7 @@ from trilogue.durable.handlers.group import Group
 from trilogue.values.type_hints.annotations import (
     UNRESOLVED,
     annotations_of,
+    default_of,
     is_alias,
     substituted,
     written_bases,
@@ -65,6 +66,10 @@ class _Pickler(_Base):  # type: ignore[misc]
             return new_type, (value.__name__, value.__supertype__)
         elif isinstance(value, ForwardRef):  # It may hold compiled code, and all globals of its module.
             return functools.partial(ForwardRef, module=value.__forward_module__), (value.__forward_arg__,)
+        elif isinstance(value, TypeVarTuple):
+            return TypeVarTuple, (value.__name__,)
+        elif isinstance(value, TypeVar) and (default := default_of(value)) is not NoDefault:  # cloudpickle would drop it.
+            return functools.partial(TypeVar, default=default), (value.__name__, *value.__constraints__)
         elif is_alias(value) and not _is_importable(value):
             return self._reduce_alias(value)
         reduced = super().reducer_override(value)
@@ -131,9 +136,14 @@ def type_alias(name: str, parameters: tuple[Any, ...], held: dict[str, Any]) -> 
     def value(variables: Sequence[Any] = ()) -> Any:
         return substituted(held["value"], dict(zip(parameters, variables, strict=True)))
 
-    own = f"[{', '.join(one.__name__ for one in parameters)}]" if parameters else ""
-    scope = {"__name__": "__main__", "_value": value}
-    exec(f"type {name}{own} = _value({own})", scope)
+    declared, used = [], []
+    for at, one in enumerate(parameters):
+        is_tuple, has_default = isinstance(one, TypeVarTuple), default_of(one) is not NoDefault
+        declared.append("*" * is_tuple + one.__name__ + f" = _given[{at}].__default__" * has_default)
+        used.append(f"tuple[*{one.__name__}]" if is_tuple else one.__name__)
+    own = f"[{', '.join(declared)}]" if declared else ""
+    scope = {"__name__": "__main__", "_value": value, "_given": parameters}
+    exec(f"type {name}{own} = _value([{', '.join(used)}])", scope)
     return scope[name]
 
 

@@ -40,6 +40,7 @@ ALLOWED = {
     "gateway/heavy_work.py": {GC},
     # Type hints, and the classes of values and states
     "values/advice.py": {PRIVATE},
+    "values/type_hints/annotations.py": {CODE},
     "values/type_hints/carried_hints.py": {FRAMES},
     "values/collections/for_libraries.py": {FRAMES, PRIVATE},
     "values/conversion.py": {PRIVATE},

@@ -144,7 +144,7 @@ def with_foreign_types(data: Any, hint: Hint) -> Any:
     if type(data) is dict:
         return {key: _part(one, members.get(key, option.part(1)), f".{key}") for key, one in data.items()}
     if type(data) is list:
-        hints = repeat(ANY) if option.is_fixed and len(data) != len(option.parts) else item_hints(option.cls, option, len(data))
+        hints = (option.fixed_parts(len(data)) or repeat(ANY)) if option.is_fixed else item_hints(option.cls, option, len(data))
         return [_part(one, part, f"[{at}]") for at, (one, part) in enumerate(zip(data, hints, strict=False))]
     return data
 

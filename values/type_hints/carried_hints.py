@@ -6,10 +6,9 @@ a stored `Decimal` is only text. So an actor class carries the hints of all clas
 
 import sys
 import traceback
-import types
 import typing
 from collections.abc import Iterable
-from typing import Any, Union, get_args, get_origin
+from typing import Any, get_args, get_origin
 
 from trilogue.values.type_hints.annotations import (
     annotations_of,
@@ -17,6 +16,7 @@ from trilogue.values.type_hints.annotations import (
     is_importable,
     substituted,
     variables_of,
+    with_arguments,
     written_hints,
 )
 from trilogue.values.type_hints.hints import ALIAS_DEPTH_MAX, Hint
@@ -68,8 +68,4 @@ def _portable(hint: Any, depth: int) -> Any:
     if is_alias(alias := origin or hint):
         value = substituted(alias.__value__, variables_of(hint))
         return _portable(value, depth + 1) if depth < ALIAS_DEPTH_MAX else Any
-    arguments = tuple(_portable(one, depth) for one in get_args(hint))
-    if all(new is old for new, old in zip(arguments, get_args(hint), strict=True)):
-        return hint
-    generic: Any = Union if origin is types.UnionType else origin
-    return generic[arguments if len(arguments) > 1 else arguments[0]]
+    return with_arguments(hint, tuple(_portable(one, depth) for one in get_args(hint)))

@@ -3,7 +3,6 @@
 import dataclasses
 import inspect
 import re
-import types
 import typing
 from collections import Counter, abc, deque
 from collections.abc import Callable, Iterable
@@ -23,14 +22,19 @@ from trilogue.values.libraries.pandas_scalars import is_pandas_scalar
 from trilogue.values.scalars import SCALARS
 from trilogue.values.tables.kinds import annotated_table, kind_of
 from trilogue.values.type_hints.annotations import (
+    IMPLICIT,
     TAGGED,
     Variables,
     annotations_of,
     is_alias,
     is_importable,
     specialized,
+    tuple_items,
+    value_of,
     variables_of,
+    with_defaults,
 )
+from trilogue.values.type_hints.for_pydantic import for_pydantic
 from trilogue.values.value_format import PRIMITIVES, unpack_plain
 
 COLLECTIONS: Final = (dict, list, tuple, set, frozenset, deque)
@@ -44,18 +48,26 @@ ALIAS_DEPTH_MAX: Final = 6
 class Option(NamedTuple):
     """One class that a hint allows.
 
-    `parts` are the class's type arguments. `is_fixed` is true for a tuple of fixed length, which has one type argument per
-    item.
+    `parts` are the class's type arguments. `is_fixed` is true for a tuple that has one type argument per item, except that
+    the one at the index `repeated` stands for any number of items.
     """
 
     cls: type
     parts: tuple[Hint, ...] = ()
     is_fixed: bool = False
     source: Any = None
+    repeated: int | None = None
 
     def part(self, index: int) -> Hint:
         """Return the hint of a type argument, or `ANY` if there is none."""
         return self.parts[index] if index < len(self.parts) else ANY
+
+    def fixed_parts(self, count: int) -> tuple[Hint, ...] | None:
+        """Return the hints of this many items of a tuple that `is_fixed`, or None if it cannot have so many."""
+        parts, at = self.parts, self.repeated
+        if at is not None:
+            parts = (*parts[:at], *[parts[at]] * (count - len(parts) + 1), *parts[at + 1 :])
+        return parts if len(parts) == count else None
 
 
 class Hint:
@@ -74,7 +86,9 @@ class Hint:
         self.literals: list[Any] = []
         self.is_custom = self.is_open = self.is_tagged = False
         self.has_validators = self.takes_input = False
+        self._implicit: list[Option] = []
         self._add(source, self.variables, depth)
+        self.is_tagged |= bool(self._implicit) and all(one in self._implicit or one.cls in PRIMITIVES for one in self.options)
         self.has_validators |= self.is_custom
         self.is_open |= not self.options
         self.by_class = {one.cls: one for one in reversed(self.options)}
@@ -96,10 +110,11 @@ class Hint:
     @cached_property
     def adapter(self) -> pydantic.TypeAdapter[Any]:
         """The pydantic adapter for the hint, which runs the user's validators."""
+        source = for_pydantic(self.source)
         try:
-            return pydantic.TypeAdapter(self.source)
+            return pydantic.TypeAdapter(source)
         except pydantic.PydanticSchemaGenerationError:
-            return lenient_adapter(self.source)
+            return lenient_adapter(source)
 
     def option_for(self, cls: type) -> Option | None:
         """Return the union member (`Option`) that accepts instances of `cls`, or None if there is none."""
@@ -138,10 +153,10 @@ class Hint:
         origin, arguments = get_origin(source), get_args(source)
         cls: Any = type(None) if source is None else origin or source
         if isinstance(source, TypeVar):
-            self._add(variables.get(source, source.__bound__ or Any), {}, depth)
+            self._add(value_of(source, variables), {}, depth)
         elif origin is Annotated:
             self._add_annotated(arguments[0], arguments[1:], variables, depth)
-        elif origin in (typing.Union, types.UnionType) or getattr(origin, "_name", None) in WRAPPERS:
+        elif origin is typing.Union or getattr(origin, "_name", None) in WRAPPERS:
             for one in arguments:
                 self._add(one, variables, depth)
         elif origin is Literal:
@@ -154,7 +169,7 @@ class Hint:
         elif not isinstance(cls, type) or cls in (Any, object) or getattr(cls, "_is_protocol", False):
             self.is_open = True
         elif issubclass(cls, dict) and hasattr(cls, "__total__"):  # a TypedDict
-            self.options.append(Option(dict, source=specialized(source, variables)))
+            self.options.append(Option(dict, source=with_defaults(specialized(source, variables))))
         elif is_numpy(cls):  # The only part of an array is the type of its items.
             items = get_args(arguments[1]) if is_array(cls) and len(arguments) == 2 else ()
             self.options.append(Option(cls, tuple(Hint(one, variables, depth) for one in items), source=source))
@@ -165,10 +180,12 @@ class Hint:
             if has_table_schema(source):
                 self.has_validators = self.takes_input = True
         else:
-            parts = tuple(Hint(one, variables, depth) for one in arguments if one is not ...)
-            source = specialized(source, variables)
+            items, repeated = tuple_items(arguments, variables) if cls is tuple else ([*arguments], None)
+            parts = tuple(Hint(one, variables, depth) for one in items if one is not ...)
+            source = source if issubclass(cls, pydantic.BaseModel) else with_defaults(source)
             note_declared(cls)
-            self.options.append(Option(cls, parts, cls is tuple and bool(parts) and ... not in arguments, source))
+            is_fixed = cls is tuple and len(parts) > (repeated is not None)
+            self.options.append(Option(cls, parts, is_fixed, specialized(source, variables), repeated))
             has_schema = hasattr(cls, "__get_pydantic_core_schema__") and not is_record(cls) and not issubclass(cls, Enum)
             if cls not in DURABLE_CLASSES and (has_schema or not (is_record(cls) or _is_native(cls))):
                 self.is_custom = self.is_open = True
@@ -178,6 +195,7 @@ class Hint:
         self._add(base, variables, depth)
         metadata = metadata_in(metadata)
         self.is_tagged |= TAGGED in metadata
+        self._implicit += self.options[first:] if IMPLICIT in metadata else ()
         classes = [one.cls for one in self.options[first:] if one.cls is not type(None)]
         checked = [cls for cls in classes if cls in PRIMITIVES or cls in SCALARS or cls in COLLECTIONS]
         if constraints := [one for one in metadata if _is_constraint(one)]:

@@ -1,7 +1,6 @@
 """Dataclasses and pydantic models: their fields, and how to build an instance without running its validators."""
 
 import dataclasses
-import sys
 from collections.abc import Callable, Iterator
 from enum import Enum
 from functools import cached_property, lru_cache
@@ -13,7 +12,7 @@ from pydantic.fields import FieldInfo
 
 from trilogue.values.class_changes.classes import attributes_of, set_attributes, slots_of
 from trilogue.values.collections.references import DURABLE_CLASSES
-from trilogue.values.type_hints.annotations import annotations_of, unresolved_in, variables_of
+from trilogue.values.type_hints.annotations import annotations_of, globals_of, refuse_members, unresolved_in, variables_of
 from trilogue.values.type_hints.hints import (
     ANY,
     CLASSES_CACHED_MAX,
@@ -50,9 +49,9 @@ class RecordSchema:
         self.hints: dict[str, Hint] = {}
         self.excluded: list[str] = []
         self._read_fields(variables_of(source))
-        is_in_script = is_declared and not self.is_model and cls.__module__ == "__main__"
-        self.unresolved = unresolved_in(cls) & self.hints.keys() if is_in_script else set()
-        """The fields whose hints may name what the script defines later. They are stored as if they had no hint."""
+        may_resolve = is_declared and "<locals>" not in cls.__qualname__
+        self.unresolved = unresolved_in(cls) & self.hints.keys() if may_resolve else set()
+        """The fields whose hints may name what the module defines later. They are stored as if they had no hint."""
         self._late_hints: dict[str, Hint] = {}
         self._globals_seen = 0
         decorators = getattr(cls, "__pydantic_decorators__", None) if is_declared else None
@@ -81,14 +80,15 @@ class RecordSchema:
     def _read_fields(self, variables: Any) -> None:
         cls = self.cls
         if self.is_model:
-            if self.is_declared and not cls.__pydantic_complete__:
-                cls.model_rebuild(raise_errors=False)
+            sources = self._model_hints() if self.is_declared else {}
             self._fields = dict(cls.model_fields)
-            sources = {name: one.annotation for name, one in self._fields.items()}
         else:
             self._fields = {one.name: one for one in dataclasses.fields(cls)}
             self._fields |= {name: one.default for name, one in self._fields.items() if isinstance(one.default, FieldInfo)}
             sources = annotations_of(cls) if self.is_declared else {}
+        for name, one in getattr(cls, "__pydantic_fields__", {}).items() if self.is_declared else ():
+            for base in cls.__mro__:
+                refuse_members(base, name, one.annotation)
         for name, field in self._fields.items():
             source = sources.get(name, Any)
             if not self.is_declared:
@@ -100,6 +100,10 @@ class RecordSchema:
                 hint = Hint(Annotated[source, *metadata] if metadata else source, variables)
                 holds_values = self.is_model and cls.model_config.get("use_enum_values") and _has_enum(hint)
                 self.hints[name] = Hint(Annotated[source, _EnumValues]) if holds_values else hint
+
+    def _model_hints(self) -> dict[str, Any]:
+        self.cls.model_rebuild(raise_errors=False)
+        return {name: one.annotation for name, one in self.cls.model_fields.items()}
 
     def _initializers(self, validators: list[Any]) -> list[Callable[[Any], Any]]:
         cls = self.cls
@@ -114,8 +118,8 @@ class RecordSchema:
 
     def late_hints(self) -> dict[str, Hint]:
         """Return the hints of the `unresolved` fields as they are now. A Ray worker gets these, and stores values by them."""
-        if self._globals_seen != (count := len(vars(sys.modules["__main__"]))):
-            sources = annotations_of(self.cls)
+        if self._globals_seen != (count := len(globals_of(self.cls.__module__))):
+            sources = self._model_hints() if self.is_model else annotations_of(self.cls)
             self._late_hints = {name: Hint(sources[name], variables_of(self.whole.source)) for name in self.unresolved}
             self._globals_seen = count
         return self._late_hints

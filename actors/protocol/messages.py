@@ -56,7 +56,11 @@ class WithHeaders:
         return msgpack.unpackb(self.packed_headers) if self.packed_headers else {}
 
     def _replace(self, /, **changes: Any) -> Self:
-        return self.of(super()._replace(**changes), self.packed_headers)  # type: ignore[misc]
+        made: Self = super()._replace(**changes)  # type: ignore[misc]
+        vars(made).update(vars(self))
+        return made
+
+    __replace__ = _replace  # For `copy.replace`.
 
     def __repr__(self) -> str:
         return f"{super().__repr__()[:-1]}, headers={self.headers!r})"
@@ -66,11 +70,6 @@ class MessageWithHeaders(WithHeaders, Message):
     """A `Message` that has headers, or an edit's form. Like any tuple, it is compared and hashed by its nine fields."""
 
     edit_form = 0  # A `BodyForm` as a plain number.
-
-    def _replace(self, /, **changes: Any) -> Self:
-        made = super()._replace(**changes)
-        vars(made).update(vars(self))
-        return made
 
     def __repr__(self) -> str:
         return super().__repr__() if self.packed_headers else repr(Message._make(self))

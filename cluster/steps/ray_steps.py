@@ -44,6 +44,7 @@ from trilogue.cluster.steps.late_imports import after_import
 from trilogue.cluster.steps.ray_subtasks import GRACE_S_MIN, Subtasks, shorter_grace_s
 from trilogue.cluster.steps.serve_requests import ReplicaQuestion, ServeRequest
 from trilogue.durable.replay.step_runs import StepRun
+from trilogue.values.type_hints.annotations import signature_of
 
 GRACE_S: Final = 10.0
 WATCH_S_MAX: Final = 600.0
@@ -365,7 +366,7 @@ def _waiting_twin(task: Any) -> Any:
         finally:
             running.clear()
 
-    signature = inspect.signature(function)  # Ray checks each submission against it.
+    signature = signature_of(function)  # Ray checks each submission against it.
     parameters = [
         *signature.parameters.values(),
         inspect.Parameter(_GRACE_KEYWORD, inspect.Parameter.KEYWORD_ONLY, default=None),

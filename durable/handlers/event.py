@@ -1,6 +1,6 @@
 """`Event`: a message or a timer, as a handler receives it."""
 
-from typing import Any, NamedTuple, Self
+from typing import NamedTuple
 
 from trilogue.actors.protocol.messages import WithHeaders
 
@@ -42,8 +42,3 @@ class EventWithHeaders(WithHeaders, Event):
     @property
     def sent_at_us(self) -> int:
         return self.at_us if self.imported_time_us is None else self.imported_time_us
-
-    def _replace(self, /, **changes: Any) -> Self:
-        made = super()._replace(**changes)
-        vars(made).update(vars(self))
-        return made

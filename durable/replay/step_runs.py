@@ -8,7 +8,7 @@ its task that come from outside. The context variables tell these apart, because
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Hashable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, InterpreterPoolExecutor, ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
@@ -132,7 +132,7 @@ def cancel_again(task: asyncio.Task[Any], earlier_cancellations: int) -> None:
 
 def follow_thread(run_in_executor: Callable[..., asyncio.Future[Any]], executor: Any, function: Any, *arguments: Any) -> Any:
     """Stand in for the loop's `run_in_executor`, and so for `asyncio.to_thread`, so that a step knows its leftovers."""
-    is_thread = executor is None or isinstance(executor, ThreadPoolExecutor)
+    is_thread = isinstance(executor, ThreadPoolExecutor | None) and not isinstance(executor, InterpreterPoolExecutor)
     if (run := current_run.get()) is None or not is_thread or function is socket.getaddrinfo:
         return run_in_executor(executor, function, *arguments)
     ended: Future[None] = Future()

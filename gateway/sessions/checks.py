@@ -23,6 +23,7 @@ from trilogue.actors.protocol.provenance import values_of
 from trilogue.actors.protocol.sequencing.mutations import REPLACE, Mutation
 from trilogue.durable.workers.calls.step_threads import ThreadJob
 from trilogue.gateway.responses import JSON, RETRY_SOON, BadRequest, ProblemType, value_of
+from trilogue.values.type_hints.annotations import signature_of
 
 logger = logging.getLogger(__name__)
 
@@ -64,7 +65,7 @@ type Check = Callable[[Draft], bytes | Awaitable[bytes]]
 def check_callable(check: object) -> None:
     """Raise `UsageError` unless `check` can be called with one draft."""
     try:
-        inspect.signature(check).bind(None)  # type: ignore[arg-type]
+        signature_of(check).bind(None)  # type: ignore[arg-type]
     except TypeError:
         raise UsageError("before_write must be a function that takes one Draft, and returns the body to store") from None
     except ValueError:  # It has no known signature.

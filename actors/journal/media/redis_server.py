@@ -80,6 +80,8 @@ class RedisConnection:
         }
         if place.tls:
             options |= {**_authority(place.ca_file), "ssl_cert_reqs": "required", "ssl_check_hostname": True}
+            if place.ca_file:  # Python's strict mode refuses the authority that a plain `openssl req -x509` makes.
+                options["ssl_exclude_verify_flags"] = [ssl.VERIFY_X509_STRICT]
         connection_class = SSLConnection if place.tls else Connection
         self._connection: Any = connection_class(**options)
         self._open = self._has_responded = False
@@ -136,7 +138,8 @@ class RedisConnection:
             yield self._connection
         except (exceptions.RedisError, OSError) as error:
             self.close()
-            problem = _describe_redis_error(error, is_new_tls=self.place.tls and not self._has_responded)
+            is_new_tls = self.place.tls and not self._has_responded
+            problem = _describe_redis_error(error, is_new_tls=is_new_tls, has_ca_file=bool(self.place.ca_file))
             raise RedisConnectionLost(f"{self.place.shown} {self._without_secrets(problem)}") from None
         self._has_responded = True
 
@@ -190,7 +193,7 @@ def _code(error: exceptions.ResponseError) -> str:
     return first if first.isupper() else "ERR"
 
 
-def _describe_redis_error(error: Exception, *, is_new_tls: bool) -> str:
+def _describe_redis_error(error: Exception, *, is_new_tls: bool, has_ca_file: bool) -> str:
     if isinstance(error, exceptions.AuthenticationError | exceptions.NoPermissionError):
         return (
             "denied access: set TRILOGUE_REDIS_PASSWORD (or TRILOGUE_REDIS_PASSWORD_FILE) and, if it has users, "
@@ -202,7 +205,8 @@ def _describe_redis_error(error: Exception, *, is_new_tls: bool) -> str:
         return "does not respond in time: check what keeps it busy, or give the store another server"
     cause, line = error.__context__ or error, _line(error).rstrip(".")
     if isinstance(cause, ssl.SSLCertVerificationError):
-        return f"has a certificate that is not trusted ({line}): name its authority with `?ca_file=FILE`, and use its host name"
+        authority = "check that its authority is in the ca_file" if has_ca_file else "name its authority with `?ca_file=FILE`"
+        return f"has a certificate that is not trusted ({line}): {authority}, and use its host name"
     # With TLS 1.3, a refusal of the client comes after the handshake: as an alert, or only as a closed connection.
     if is_new_tls and isinstance(cause, ssl.SSLError | ConnectionResetError | BrokenPipeError | exceptions.ConnectionError):
         return f"has ended the TLS connection ({line}): name its `tls-port`, and set `tls-auth-clients no`"

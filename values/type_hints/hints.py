@@ -180,8 +180,8 @@ class Hint:
             if has_table_schema(source):
                 self.has_validators = self.takes_input = True
         else:
-            items, repeated = tuple_items(arguments, variables) if cls is tuple else ([*arguments], None)
-            parts = tuple(Hint(one, variables, depth) for one in items if one is not ...)
+            given, repeated = tuple_items(arguments, variables) if cls is tuple else (arguments, None)
+            parts = tuple(Hint(one, variables, depth) for one in given if one is not ...)
             source = source if issubclass(cls, pydantic.BaseModel) else with_defaults(source)
             note_declared(cls)
             is_fixed = cls is tuple and len(parts) > (repeated is not None)

@@ -833,9 +833,10 @@ class Client:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self._close()
-        if isinstance(error, asyncio.CancelledError | GeneratorExit) and self._has_lost_posts:
+        has_lost_posts = self._has_lost_posts
+        if isinstance(error, asyncio.CancelledError | GeneratorExit) and has_lost_posts:
             return  # Nobody sees the notes of these exceptions, so the end of the program reports the loss.
-        if (closing := self._report()) is not None and program_end.passes_on(error, closing):
+        if (closing := self._report()) is not None and program_end.passes_on(error, closing, has_lost_posts=has_lost_posts):
             raise closing
 
     async def close(self) -> None:

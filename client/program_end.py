@@ -106,12 +106,26 @@ async def at_loop_shutdown(work: Callable[[], Awaitable[object]]) -> AsyncGenera
         raise
 
 
-def passes_on(error: BaseException | None, closing: Exception) -> bool:
+class _LostPosts:
+    """Stands for a closed client whose lost posts only a note has reported. The program may catch that note's exception."""
+
+    _is_abandoned = False
+
+    def __init__(self, error: Exception) -> None:
+        self._error = error
+
+    def _close_at_exit(self) -> None:
+        raise self._error
+
+
+def passes_on(error: BaseException | None, closing: Exception, *, has_lost_posts: bool) -> bool:
     """Return whether a `with` block should raise the error from `close`. Otherwise, add it to the block's own `error`."""
     if error is None or (isinstance(error, SystemExit) and error.code in (None, 0)):
         return True
     error.add_note("\n".join([f"and when the client closed: {closing}", *getattr(closing, "__notes__", ())]))
     logger.error("a client closed during %s: %s", type(error).__name__, _text_of(closing))  # A handler may ignore the note.
+    if has_lost_posts and not isinstance(error, SystemExit) and _LostPosts not in map(type, [*_process.clients]):
+        watch(_LostPosts(closing))
     return False
 
 

@@ -123,11 +123,8 @@ async def with_block_async(plan: Plan, posted: asyncio.Event | None = None) -> N
 
 
 def handled_exception(plan: Plan) -> None:
-    try:
+    with contextlib.suppress(LookupError):
         with_block(plan)
-    except LookupError as error:
-        print(*getattr(error, "__notes__", ()), file=sys.stderr)
-        sys.exit(3 if hasattr(error, "__notes__") else 0)
 
 
 def cancelled_task(plan: Plan) -> None:

@@ -16,7 +16,7 @@ from datetime import timedelta
 from functools import partial
 from time import time_ns
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import (
@@ -34,7 +34,7 @@ from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.format.grants import check_grantable, grant_of
 from trilogue.actors.protocol.format.headers import BatchHeaders, Headers
 from trilogue.actors.protocol.format.records import EDIT
-from trilogue.actors.protocol.ids import check_key, check_sender, check_session, check_writable
+from trilogue.actors.protocol.ids import check_key, check_sender, check_session, check_writable, plain_text
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Ack, Edit, Message, SessionInfo
 from trilogue.actors.protocol.name_filter import NameFilter
@@ -205,7 +205,7 @@ class Client:
         if deadline_s is not None:
             deadline_s = check_deadline(deadline_s)
         if key is not None:
-            check_key(key)
+            key = check_key(key)
         content = body if headers is None else with_headers(body, headers)
         if tracer.spans is None:
             queue = self._outbox.enqueue(session, content, sender, future, time_ns() // 1000, key)
@@ -235,7 +235,7 @@ class Client:
         if deadline_s is not None:
             deadline_s = check_deadline(deadline_s)
         if key is not None:
-            check_key(key)
+            key = check_key(key)
         content = body if headers is None else with_headers(body, headers)
         if tracer.spans is None:
             queue = self._outbox.enqueue(session, content, sender, future, time_ns() // 1000, key, True)
@@ -308,6 +308,7 @@ class Client:
         """
         check_write("write")
         self._owner.check_open()
+        session = plain_text(session)
         content = with_headers(self._outbox.check(session, body, sender), headers)
         check_size(len(content), self._limits)
         write = partial(parts_of(self).writes.write_once, session, self._outbox.name(sender), check_count("n", n, 1, SEQ_MAX))
@@ -347,6 +348,7 @@ class Client:
         """
         check_write("send_batch")
         self._owner.check_open()
+        session, key = plain_text(session), plain_text(key)
         name = self._outbox.writer(session, sender)
         return await parts_of(self).batches.send(session, bodies_of(bodies), name, expected_seq, key, headers)
 
@@ -461,7 +463,8 @@ class Client:
         Deleted and internal sessions, and those that the token may not read, are omitted. Raises `InvalidSession`,
         `InvalidRange`, or `Unavailable` if the system does not respond in time.
         """
-        return await list_sessions(parts_of(self).links, NameFilter(pattern, prefix), after, limit)
+        wanted = NameFilter(plain_text(pattern), plain_text(prefix))
+        return await list_sessions(parts_of(self).links, wanted, plain_text(after), limit)
 
     async def history(
         self,
@@ -490,7 +493,7 @@ class Client:
 
         `before` leaves out the messages from that seq on. To page backwards, pass `last=50, before=page[0].seq`.
         """
-        return await parts_of(self).history.history(session, after, limit, last, since, before)
+        return await parts_of(self).history.history(plain_text(session), after, limit, last, since, before)
 
     async def table(self, session: str | Iterable[str], after: int = START, limit: int | None = None) -> "pyarrow.Table":  # noqa: UP037
         """Return up to `limit` messages as a `pyarrow.Table`. `session` is a name, a pattern such as "order-*", or a list.
@@ -505,7 +508,7 @@ class Client:
         """
         from trilogue.client.direct.message_tables import table_of  # Arrow is slow to load.
 
-        return await table_of(parts_of(self).history, parts_of(self).tables, session, after, limit)
+        return await table_of(parts_of(self).history, parts_of(self).tables, plain_text(session), after, limit)
 
     async def heads(self, sessions: Iterable[str]) -> dict[str, int]:
         """Return the last seq of each session, or 0 for an empty session. Raises the same errors as `history`."""
@@ -559,7 +562,7 @@ class Client:
         `HistoryTrimmed` if the next message of a session was trimmed (see `Subscription`), and `InvalidRange` if a restore has
         taken back messages that the cursor has confirmed.
         """
-        return parts_of(self).subscriptions.subscribe(sessions, after, cursor, on_change, since)
+        return parts_of(self).subscriptions.subscribe(_plain_sessions(sessions), after, plain_text(cursor), on_change, since)
 
     def follow(
         self,
@@ -601,7 +604,7 @@ class Client:
         `Unavailable` if a partition does not respond at the start. Once started, a live subscription waits
         through any outage.
         """
-        filters = [check_patterns(pattern)]
+        filters = [[*map(plain_text, check_patterns(pattern))]]
         return PatternSubscription(
             parts_of(self), filters, cursor, live=live, on_trimmed=on_trimmed, changes=changes, share=share, since=since
         )
@@ -615,7 +618,7 @@ class Client:
         Raises the errors of `follow`, and `Unavailable` if a partition does not respond.
         """
         parts = parts_of(self)
-        return await lag_of(parts.links, parts.bulk, [check_patterns(pattern)], SharedCursor.of(cursor))
+        return await lag_of(parts.links, parts.bulk, [[*map(plain_text, check_patterns(pattern))]], SharedCursor.of(cursor))
 
     def sync(self, cursors: Mapping[str, int]) -> MissedMessages:
         """Iterate over the messages after each session's given seq, up to its last message at the time of the call.
@@ -629,7 +632,7 @@ class Client:
         If missed messages were trimmed, `HistoryTrimmed` is raised after all other sessions are delivered. ``error.gone`` maps
         each affected session to its first available seq. To read the rest, call `sync` again with that seq minus one.
         """
-        return parts_of(self).subscriptions.sync(cursors)
+        return parts_of(self).subscriptions.sync(_plain_sessions(cursors))
 
     # ------------------------------------------------------------------ editing
 
@@ -691,7 +694,7 @@ class Client:
         self._owner.check_open()
         if sender is None and self._sender is None:
             sender = rights.name if (rights := self._outbox.rights()) is not None else "operator"
-        parts = parts_of(self)
+        parts, session = parts_of(self), plain_text(session)
         try:
             await check_deletable(parts, check_writable(session))
             async with freeing_values(parts, session):
@@ -714,7 +717,7 @@ class Client:
 
         After `Unavailable` or a crash, the session may be partly forgotten and paused. Repeat the call to finish.
         """
-        check_not_own_session(session)
+        check_not_own_session(session := plain_text(session))
         check_write("forget")
         parts = parts_of(self)
         try:
@@ -728,7 +731,8 @@ class Client:
         Each edit has `seq`, `revision` and `body`, which is None if erased. Raises the same errors as `heads`.
         """
         bulk = parts_of(self).bulk
-        start = check_session(session), check_count("after", after, 0, SEQ_MAX)
+        session = check_session(session)
+        start = session, check_count("after", after, 0, SEQ_MAX)
 
         async def read(stores: PartitionStores) -> list[Edit]:
             return [edit._replace(kind=EDIT) async for edit in bulk.all_edits(stores, start)]
@@ -768,7 +772,7 @@ class Client:
         `session` names one. A client whose token has rights gets only its own joined sessions that it may read, including
         those of actors. Raises `Forbidden`, and the errors of `heads`.
         """
-        return await unread_counts(parts_of(self), self._outbox.name(member), read, session)
+        return await unread_counts(parts_of(self), self._outbox.name(member), read, plain_text(session))
 
     # ------------------------------------------------------------------ grants
 
@@ -1190,6 +1194,12 @@ def _is_given_up(error: BaseException | None) -> bool:
 
 async def _wait_until_cancelled() -> None:
     await asyncio.Event().wait()
+
+
+def _plain_sessions[T](sessions: T) -> T:
+    """Apply `plain_text` to one name, or to the keys of a mapping."""
+    plain = {plain_text(name): at for name, at in sessions.items()} if isinstance(sessions, Mapping) else plain_text(sessions)
+    return cast(T, plain)
 
 
 def _fresh_id() -> str:

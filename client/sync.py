@@ -139,7 +139,7 @@ class SyncClient:
         if deadline_s is not None:
             deadline_s = check_deadline(deadline_s)
         if key is not None:
-            check_key(key)
+            key = check_key(key)
         body = self._client._outbox.check(session, body, sender)
         content = body if headers is None else with_headers(body, headers)
         future: Future[Ack] = PostFuture()

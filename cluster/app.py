@@ -12,6 +12,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, overload
 
 from trilogue.actors.protocol.errors import InvalidRange, UsageError
+from trilogue.actors.protocol.ids import plain_text
 from trilogue.actors.protocol.limits import WORKERS_MAX
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.plain_numbers import plain_number
@@ -68,7 +69,7 @@ class App:
         if not all(isinstance(one, str) for one in names):
             raise UsageError(f'retired={retired!r:.100}: give a list of the names of former classes, such as ["Account"]')
         group = Group(name)
-        group.begin, group.retired = begin, tuple(map(str, names))
+        group.begin, group.retired = begin, tuple(plain_text(one) for one in names if one is not None)
         self.group = lasting_group(group, sys._getframe(1))
 
     @overload
@@ -116,7 +117,7 @@ class App:
         """
 
         def add(cls: type[A]) -> type[A]:
-            add_actor_class(self.group, cls, name, retry, concurrency, lend_permits)
+            add_actor_class(self.group, cls, plain_text(name), retry, concurrency, lend_permits)
             return cls
 
         return add if cls is None else add(cls)
@@ -139,7 +140,7 @@ class App:
             raise UsageError('pass a pattern for the sessions to handle: @app.on("order-*")')
 
         def add(function: Handler) -> Handler:
-            self.group.add(pattern, state, function, retry, concurrency)
+            self.group.add(plain_text(pattern), state, function, retry, concurrency)
             return function
 
         return add

@@ -349,7 +349,8 @@ class TestSystem:
 
     def _operate(self, session: str, what: operator_commands.Order, choice: Choice | None = None) -> bool:
         """Give the order to each app that handles the session, and return whether it has changed anything."""
-        names = [name for name, group in self._groups.items() if group.handler_of(check_session(session)) is not None]
+        session = check_session(session)
+        names = [name for name, group in self._groups.items() if group.handler_of(session) is not None]
         if not names:
             raise UsageError(f'no app of this system handles session {session!r}: pass a name such as "Order/17"')
 

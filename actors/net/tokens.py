@@ -15,11 +15,11 @@ from collections.abc import Collection
 from dataclasses import dataclass, field, fields, replace
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from trilogue.actors.protocol.caller_warnings import warn_caller
 from trilogue.actors.protocol.errors import Forbidden, NotAuthorized, UsageError
-from trilogue.actors.protocol.ids import check_sender
+from trilogue.actors.protocol.ids import check_sender, plain_text
 from trilogue.actors.protocol.limits import GRANT_BYTES_MAX, TOKENS_MAX
 from trilogue.actors.protocol.rights import NEEDS_ALL, Rights
 from trilogue.actors.text_files import read_text
@@ -33,6 +33,9 @@ class Prefix(str):
     """In a list of rights: all names that begin with this text. `Prefix("")` is every name that is not internal."""
 
     __slots__ = ()
+
+    def __new__(cls, text: str = "") -> Self:
+        return super().__new__(cls, plain_text(text))
 
 
 @dataclass(slots=True)
@@ -149,13 +152,14 @@ def rights_in(grant: str) -> Rights | None:
 
 def check_rights[SomeRights: Rights](rights: SomeRights) -> SomeRights:
     """Validate the rights and return them with their patterns as tuples. Raises `UsageError` if they are invalid."""
-    check_sender(rights.name)
+    plain: dict[str, Any] = {"name": check_sender(rights.name)}
     for name in PATTERNS:
         patterns = getattr(rights, name)
         if not isinstance(patterns, list | tuple) or not all(
-            type(one) is Prefix or (type(one) is str and one) for one in patterns
+            isinstance(one, str) and (one or isinstance(one, Prefix)) for one in patterns
         ):
             raise UsageError(f'{name}={patterns!r}: give a list of names and prefixes, such as ["hall", Prefix("room-")]')
+        plain[name] = tuple(one if isinstance(one, Prefix) else plain_text(one) for one in patterns)
     for name in (*BOUNDS, "expires_s"):
         value = getattr(rights, name)
         least = int(name in BOUNDS)
@@ -163,4 +167,4 @@ def check_rights[SomeRights: Rights](rights: SomeRights) -> SomeRights:
             raise UsageError(f"{name}={value!r}: give a whole number, {least} or more")
     if type(rights.watch) is not bool:
         raise UsageError(f"watch={rights.watch!r}: give True or False")
-    return replace(rights, read=(*rights.read,), write=(*rights.write,), trim=(*rights.trim,), senders=(*rights.senders,))
+    return replace(rights, **plain)

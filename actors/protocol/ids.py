@@ -6,7 +6,7 @@
 import hashlib
 import unicodedata
 from collections.abc import Collection
-from typing import Any
+from typing import Any, cast
 
 from trilogue.actors.protocol.errors import InvalidKey, InvalidSender, InvalidSession, UsageError
 
@@ -40,6 +40,15 @@ IMPORTED_IDS = IMPORTED_ID, IMPORTED_TEXT_ID, IMPORTED_WRITTEN_ID, IMPORTED_POST
 MOVED_ID = "30bed".ljust(OUTBOX_ID_HEX_DIGITS, "0")
 MOVED_HANDLER_ID = ("f" * 16).zfill(OUTBOX_ID_HEX_DIGITS)
 """A move stores the messages of clients and of handlers under these ids, which read like theirs. No live sender uses them."""
+
+
+def plain_text[T](value: T) -> T:
+    """Return an instance of a subclass of `str` as the text that it equals. Any other value is left for the caller to check.
+
+    Each name passes here, or through one of the checks below, where a program passes it. `str(value)` would not do: it gives
+    "Role.BOT" for a member of a ``(str, Enum)`` class.
+    """
+    return cast(T, str.__str__(value)) if isinstance(value, str) else value
 
 
 def check_session(session: object) -> str:
@@ -79,7 +88,7 @@ def _checked(text: object, what: str, bytes_max: int, refusal: type[UsageError])
     if not isinstance(text, str):
         advice = "decode it first" if isinstance(text, bytes | bytearray | memoryview) else "pass one text"
         raise refusal(f"{what} must be a str, not {type(text).__name__}: {advice}")
-    if not text:
+    if not (text := plain_text(text)):
         raise refusal(f"{what} is empty: give it at least one character")
     try:
         size = len(text.encode())

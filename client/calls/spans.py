@@ -21,6 +21,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from trilogue.actors.protocol.errors import InvalidHeaders
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, body_in, content_of, pack_headers, unpack_headers
+from trilogue.actors.protocol.ids import plain_text
 from trilogue.actors.protocol.messages import Ack
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, CallMessage, pack_call, unpack_call
 from trilogue.client.calls.outcomes import MESSAGE_CHARACTERS_MAX, Failure, failure_behind, failure_in
@@ -228,7 +229,7 @@ def _attributes(operation: str, kind: str, session: str) -> dict[str, str]:
         "messaging.system": "trilogue",
         "messaging.operation.name": operation,
         "messaging.operation.type": kind,
-        _DESTINATION: session,
+        _DESTINATION: plain_text(session),
     }
 
 

@@ -49,7 +49,7 @@ from trilogue.actors.protocol.format.handler_sessions import (
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, joined, split
 from trilogue.actors.protocol.format.late_calls import LateCalls
 from trilogue.actors.protocol.format.stored_kinds import StoredKind
-from trilogue.actors.protocol.ids import RESERVED, partition_of, sender_id_of
+from trilogue.actors.protocol.ids import RESERVED, partition_of, plain_text, sender_id_of
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.client.commits.failing_steps import failing_steps_of
 from trilogue.client.commits.moves import Moved
@@ -467,7 +467,7 @@ def check_group(group: object) -> str:
     """Return `group` if it is a valid group name, and raise `UsageError` otherwise."""
     if not isinstance(group, str) or not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}", group):
         raise UsageError(f"{group!r} cannot name an app: use up to 64 letters, digits, '-', '_' and '.'")
-    return group
+    return plain_text(group)
 
 
 class GroupSessionNames:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.protocol.errors import InvalidHeaders, InvalidKey, InvalidSender, TrilogueError, UsageError
 from trilogue.actors.protocol.format.headers import BatchHeaders, pack_headers, pack_plain_headers
-from trilogue.actors.protocol.ids import KEY_BYTES_MAX, are_plain, check_key, check_sender
+from trilogue.actors.protocol.ids import KEY_BYTES_MAX, are_plain, check_key, check_sender, plain_text
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client.outbox.outbox import ManyMessages, as_bytes, at_position, check_capacity, check_size
 
@@ -36,7 +36,7 @@ def read_messages(messages: Messages, sender: Senders, keys: Keys, headers: Batc
     """Return the validated messages. The outbox checks the names of their sessions, and those in a list of senders."""
     default, senders = (sender, None) if sender is None or isinstance(sender, str) else (None, sender)
     if default is not None:
-        check_sender(default)
+        default = check_sender(default)
     arrow = sys.modules.get("pyarrow")  # It is slow to load, and a program that has a table has loaded it.
     if arrow is not None and isinstance(messages, arrow.Table | arrow.RecordBatch):
         from trilogue.client.outbox.arrow_input import read_table
@@ -58,8 +58,8 @@ def read_messages(messages: Messages, sender: Senders, keys: Keys, headers: Batc
         _check_sizes(sizes, limits)
     if keys is not None:
         _check_length("keys", keys, len(bodies), InvalidKey)
-        keys = [*keys]
-        sizes = [*map(add, sizes, map(len, keys) if are_plain(keys, KEY_BYTES_MAX) else _each(_key_bytes, keys))]  # type: ignore[arg-type]
+        keys = [*keys] if (is_plain := are_plain(keys, KEY_BYTES_MAX)) else [*map(plain_text, keys)]
+        sizes = [*map(add, sizes, map(len, keys) if is_plain else _each(_key_bytes, keys))]  # type: ignore[arg-type]
     return ManyMessages(sessions, default, senders, bodies, packed, keys, sizes, sum(sizes))
 
 

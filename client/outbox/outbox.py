@@ -38,6 +38,7 @@ from trilogue.actors.protocol.ids import (
     are_plain,
     check_sender,
     check_writable,
+    plain_text,
     sender_id_of,
 )
 from trilogue.actors.protocol.layout import Layout
@@ -388,6 +389,8 @@ class Outbox:
 
     def _name(self, session: str, sender: str) -> Numbering:
         """Return the numbering for names that `_usable_name` has accepted. Create it if needed, and cache it in `_named`."""
+        if type(session) is not str or type(sender) is not str:
+            session, sender = plain_text(session), plain_text(sender)
         if (named := self._named.get(sender)) is None:
             named = self._named[sender] = {}
         elif session in named:

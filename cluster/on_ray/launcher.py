@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from trilogue.actors.net.addresses import join_address
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import InvalidSettings, LaunchError, SettingsDiffer, TrilogueError
+from trilogue.actors.protocol.ids import plain_text
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.runtime.green_threads import require_real_threads
@@ -280,7 +281,7 @@ def launch(
         data=data,
         listen=listen,
         allow_tmpfs=allow_tmpfs,
-        name=name,
+        name=plain_text(name),
         on=on,
         cpus=cpus,
         memory=memory,

@@ -56,7 +56,7 @@ class Limit:
 
 def limit_settings(group: str, name: str, rate: float | None, per: Duration, concurrency: int | None) -> LimitSettings:
     """Check the arguments of `App.limit`."""
-    check_name("limit", name)
+    name = check_name("limit", name)
     if rate is None and concurrency is None:
         raise UsageError(f"the limit {name!r} limits nothing: give rate=, concurrency= or both")
     return LimitSettings(

@@ -56,7 +56,7 @@ def select(group: Group, what: type | str) -> Selection:
     for one in group.handlers:
         if one.pattern == what:
             return Selection(group, one)
-    handler = None if check_session(what).startswith(HIDDEN) else group.handler_of(what)
+    handler = None if (what := check_session(what)).startswith(HIDDEN) else group.handler_of(what)
     if handler is None:
         raise UsageError(f"{group.name} has no handler for {what!r}: its patterns are {group.patterns}")
     return Selection(group, handler, what)

@@ -100,7 +100,7 @@ async def _remove(client: Client, group: str, partitions: list[Partition]) -> in
 async def state(client: Client, group: Group, session: str, after: int, timeout_s: float | None) -> Any:
     """Implement `App.state`."""
     parts = parts_of(client)
-    handler = group.handler_of(check_session(session))
+    handler = group.handler_of(session := check_session(session))
     if handler is None:
         raise UsageError(f"{group.name} has no handler for session {session!r}: its patterns are {group.patterns}")
     try:

@@ -19,6 +19,7 @@ import msgspec
 
 from trilogue.actors.protocol.errors import InvalidHeaders, ProtocolError
 from trilogue.actors.protocol.format.idempotency_keys import digest_of
+from trilogue.actors.protocol.ids import plain_text
 
 HEADERS_MAX: Final = 64
 HEADER_NAME_BYTES_MAX: Final = 255
@@ -31,7 +32,7 @@ CLIENT_HEADER: Final = "trilogue-id"
 _LONG_MAP: Final = b"\xdf"
 _DIGEST_MARK: Final = b"\0"  # No packed map begins with it.
 _TRACE_CONTEXT: Final = frozenset({"traceparent", "tracestate"})
-_pack_checked: Final = msgspec.msgpack.Encoder(enc_hook=str.__str__).encode  # Texts may have a subclass of `str`.
+_pack_checked: Final = msgspec.msgpack.Encoder().encode
 
 Headers = Mapping[str, str]
 type BatchHeaders = Headers | Sequence[Headers | None] | None
@@ -63,17 +64,20 @@ def pack_headers(headers: Headers | None) -> bytes:
         raise InvalidHeaders(f"headers must be a mapping from str to str, not {type(headers).__name__}")
     if len(headers) > HEADERS_MAX:
         raise InvalidHeaders(f"a message has {len(headers)} headers, but may have {HEADERS_MAX} at most")
-    size = 0
+    size, plain = 0, {}
     for name, value in headers.items():
-        name_bytes = len(name) if type(name) is str and name.isascii() else _size_of(name, "a header's name")
+        is_ascii = type(name) is str and name.isascii()
+        name_bytes = len(name) if is_ascii else _size_of(name := plain_text(name), "a header's name")
         if not 0 < name_bytes <= HEADER_NAME_BYTES_MAX:
             raise InvalidHeaders(f"the header name {name!r:.40} has {name_bytes} bytes: use 1 to {HEADER_NAME_BYTES_MAX}")
         size += name_bytes
-        size += len(value) if type(value) is str and value.isascii() else _size_of(value, f"the value of the header {name!r}")
+        is_ascii = type(value) is str and value.isascii()
+        size += len(value) if is_ascii else _size_of(value := plain_text(value), f"the value of the header {name!r}")
+        plain[name] = value
     if size > HEADERS_BYTES_MAX:
         text = f"the headers' names and values have {size} bytes, but may have {HEADERS_BYTES_MAX} at most"
         raise InvalidHeaders(f"{text}: put large values into the body")
-    return _pack_checked(dict(headers)) if headers else b""
+    return _pack_checked(plain) if plain else b""
 
 
 def pack_plain_headers(maps: Sequence[Any]) -> list[bytes] | None:

@@ -134,9 +134,14 @@ def is_refusal(error: BaseException) -> bool:
     return attempts_allowed_by(error) == 1 or is_invalid or _IS_REFUSAL in vars(error)
 
 
-def mark_as_refusal(error: BaseException) -> None:
-    """Let a library's error, which is a verdict and no accident, end a call that has done work."""
-    vars(error)[_IS_REFUSAL] = True
+def mark_as_refusal(error: BaseException, *, is_own: bool) -> None:
+    """Let a library's error, which is no accident, count as a refusal. With `is_own`, it counts as the method's own."""
+    vars(error)[_IS_REFUSAL] = is_own
+
+
+def is_marked_as_own(error: BaseException) -> bool:
+    """Return whether `mark_as_refusal` has made this error the method's own refusal."""
+    return bool(vars(error).get(_IS_REFUSAL))
 
 
 @dataclass(frozen=True, slots=True)

@@ -360,6 +360,26 @@ def has_changed(kind: type, state: Any, committed: State) -> bool:
     return are_equal(first, StateCodec(kind).load(committed))  # Two loads differ if a default is new each time, such as a UUID.
 
 
+def fields_in(state: Any) -> dict[str, Any]:
+    """Return the fields of a state. A state that has none, such as a dict, is its own only field."""
+    from trilogue.values.comparing.equality import fields_of
+
+    fields = fields_of(state, every=True)
+    return {"": state} if fields is None else fields
+
+
+def changed_fields(kind: type, state: Any, committed: State) -> list[str]:
+    """Return the names of the fields in which `state` differs from the committed state from which it was loaded."""
+    from trilogue.values.comparing.equality import are_equal
+
+    fields = fields_in(state)
+    try:
+        first = fields_in(StateCodec(kind).load(committed))
+        return [name for name, one in fields.items() if name not in first or not are_equal(first[name], one)]
+    except Exception:  # A program's `__eq__` may raise anything.
+        return [*fields]
+
+
 def check_state_class(kind: type) -> None:
     """Raise `UsageError` if states of this class cannot be stored, or would lose an attribute."""
     try:

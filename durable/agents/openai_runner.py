@@ -34,6 +34,7 @@ from trilogue.durable.agents.openai_tools import durable_guardrails, durable_too
 from trilogue.durable.agents.run_ids import RunInputs
 from trilogue.durable.agents.runs import AgentRun, Mistake, RunPart, current_part
 from trilogue.durable.handlers.context import Context
+from trilogue.durable.replay.half_done import has_done_work
 from trilogue.durable.retries import mark_as_refusal
 
 _TRIPWIRES: Final = (
@@ -64,13 +65,14 @@ async def run(
         error = mistake.error
     except (Exception, asyncio.CancelledError) as raised:
         error = raised
-        if isinstance(raised, _TRIPWIRES):  # Otherwise a user's prompt could stall the actor.
-            mark_as_refusal(raised)
         if isinstance(raised, ModelBehaviorError) and begun.claim.is_edited:
             text = f"the agent {agent.name!r} cannot continue from its recorded responses: {raised}"
             error = ctx._call.steps().attempt.cannot_continue(f"{text}: keep its former tools and its output type")
     if begun.calls:  # The SDK cancels its tools without waiting for them, but they may compensate.
         await asyncio.wait(begun.calls)
+    if isinstance(error, _TRIPWIRES):  # Otherwise a user's prompt could stall the actor.
+        steps = ctx._call.steps()
+        mark_as_refusal(error, is_own=not has_done_work(steps.attempt.journal, steps.without_effect))
     raise error
 
 

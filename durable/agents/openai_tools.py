@@ -95,7 +95,7 @@ async def _tool_step(part: RunPart, work: Callable[[], Any], is_reported: bool) 
             raised.append(error)
             return {"failure": describe(error)}
 
-    outcome = await part.run.step(part.label, record)
+    outcome = await part.run.step(part.label, record, is_tool=True)
     if "failure" in outcome:
         raise raised.pop() if raised else restore(outcome["failure"])
     return outcome["output"]

@@ -38,9 +38,13 @@ async def result_of(returned: Any) -> Any:
     return await returned if inspect.isawaitable(returned) else returned
 
 
-def step(ctx: Context, name: str, work: Callable[[], Any], retry: RetryPolicy | None = None) -> Awaitable[Any]:
+def step(
+    ctx: Context, name: str, work: Callable[[], Any], retry: RetryPolicy | None = None, *, is_tool: bool = False
+) -> Awaitable[Any]:
     """Run `work` as a step, in the event loop."""
     options = {} if retry is None else {"retry": retry}
+    if not is_tool:
+        ctx._call.steps().without_effect.add(name)
     return ctx.once(name, perform, OwnWork(work), **options)
 
 
@@ -75,10 +79,12 @@ class AgentRun:
         """The run's id. Await `RunClaim.settle` first."""
         return self.claim.ids.take(self.claim)
 
-    async def step(self, label: str, work: Callable[[], Any], retry: RetryPolicy | None = None) -> Any:
+    async def step(
+        self, label: str, work: Callable[[], Any], retry: RetryPolicy | None = None, *, is_tool: bool = False
+    ) -> Any:
         """Run `work` as a step. `label` must be unique within the run."""
         await self.claim.settle()
-        return await step(self.ctx, self.id.step_name(label), work, retry)
+        return await step(self.ctx, self.id.step_name(label), work, retry, is_tool=is_tool)
 
     @property
     def holds_text(self) -> bool:

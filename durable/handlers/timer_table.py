@@ -101,6 +101,10 @@ class TimerTable:
             self._change(name, _Change(None, False))
         return existed
 
+    def has_changes(self, fired: str) -> bool:
+        """Return whether the current event has set a timer, or dropped another than the one that has `fired`."""
+        return any(name != fired or change.timer is not None for name, change in self._changes.items())
+
     @property
     def earliest_us(self) -> int:
         """No timer is due before this time."""

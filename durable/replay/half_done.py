@@ -4,20 +4,30 @@
 2. An error is *compensated* once the method has made a step or a call while it handled that error, or after it had caught the
    failed request that raised it. So is an error that is raised `from` a compensated one, and a group of only such errors.
    The error of a compensation itself is not, although its context is.
+3. A refusal or a compensated error ends a call that has done work, and any other error does not.
+4. If that call also has changes to commit, its end would discard those and keep the work. Then only its *own refusal* ends it:
+   a `TerminalError` that comes neither from a step nor from a child. A step in a `finally` block may have undone nothing.
 """
 
+from collections.abc import Container
 from typing import Final
 
-from trilogue.actors.protocol.errors import UsageError
-from trilogue.client.calls.outcomes import is_error
+from trilogue.actors.protocol.errors import TerminalError, UsageError
+from trilogue.client.calls.outcomes import failure_behind, is_error
 from trilogue.durable.replay.journal import RETURNED, CallJournal
+from trilogue.durable.retries import is_marked_as_own
 
 CAUSES_MAX: Final = 32  # A chain of causes may be a cycle.
+ASKS_OWN_REFUSAL: Final = (
+    "The call has done work, and has changes that its end would discard. "
+    "To end it, catch this error in the method, undo the work, and `raise TerminalError(…) from error`"
+)
 
 
-def has_done_work(journal: CallJournal) -> bool:
+def has_done_work(journal: CallJournal, ignored_steps: Container[str] = ()) -> bool:
     """Return whether a step has finished, or a call has left that has neither failed nor been given up."""
-    has_step = any(one.kind == RETURNED and isinstance(one.subject, str) for one in journal.entries)
+    returned = (one.subject for one in journal.entries if one.kind == RETURNED)
+    has_step = any(isinstance(name, str) and name not in ignored_steps for name in returned)
     return has_step or bool(journal.left) or any(_may_have_effect(journal, index) for index in range(len(journal.calls)))
 
 
@@ -25,6 +35,14 @@ def _may_have_effect(journal: CallJournal, index: int) -> bool:
     if (returned := journal.get(RETURNED, index)) is not None:
         return not is_error(returned.value or b"")
     return not (journal.is_void(index) or journal.has_given_up(index))
+
+
+def is_own_refusal(error: BaseException, of_steps: Container[int]) -> bool:
+    """Return whether the method itself has refused its call. `of_steps` has the ids of the refusals that steps have raised."""
+    if id(error) in of_steps or failure_behind(error) is not None:
+        return False
+    members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+    return isinstance(error, TerminalError) or is_marked_as_own(error) or any(is_own_refusal(one, of_steps) for one in members)
 
 
 class Compensations:

@@ -20,7 +20,7 @@ from contextvars import ContextVar
 from functools import cache, cached_property, partial
 from typing import TYPE_CHECKING, Any, Final
 
-from trilogue.actors.protocol.errors import MessageTooLarge
+from trilogue.actors.protocol.errors import MessageTooLarge, TerminalError
 from trilogue.client.calls.unfinished import UNAWAITED_STEP, OpenExpression
 from trilogue.client.commits.commits import unpack
 from trilogue.durable.replay.asyncio_internals import intercept_cancel
@@ -93,6 +93,8 @@ class Steps:
         self._event = event
         self.listener: RunListener | None = None
         self.runs: set[StepRun] = set()  # Those that have not ended.
+        self.refusals: dict[int, BaseException] = {}  # Those that steps have raised, by their ids (``half_done``).
+        self.without_effect: set[str] = set()  # The steps that only ask an agent's model or guardrail, or keep its history.
         self.attempt = attempt
         self._call = call
         self._uses: dict[str, _Use] = {}
@@ -164,6 +166,7 @@ class Steps:
             if is_new:
                 attempt.step_returned()
         except BaseException as error:
+            self._note_refusals(error)
             if request is not None:
                 attempt.end_request(request, error)
             raise
@@ -172,6 +175,12 @@ class Steps:
             return result
         finally:
             use.is_running = False
+
+    def _note_refusals(self, error: BaseException) -> None:
+        if isinstance(error, TerminalError):
+            self.refusals[id(error)] = error
+        for member in error.exceptions if isinstance(error, BaseExceptionGroup) else ():
+            self._note_refusals(member)
 
     def _use_of(self, name: str, work: partial[Any]) -> _Use:
         """Note a request with this name."""

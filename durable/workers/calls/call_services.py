@@ -2,7 +2,7 @@
 
 import asyncio
 import contextvars
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import nullcontext
 from typing import Any, Final
 
@@ -19,6 +19,7 @@ from trilogue.client.commits.schedule_rules import PastRuns
 from trilogue.client.direct.value_store import ValueStore
 from trilogue.durable.call_machine import RUNNING, CallPhase
 from trilogue.durable.handlers.call_start import NO_START, CallStart
+from trilogue.durable.handlers.context import Context
 from trilogue.durable.handlers.emitting import Emitter
 from trilogue.durable.handlers.running_call import UnreadablePart
 from trilogue.durable.replay.attempt import Attempt, Superseded
@@ -31,7 +32,7 @@ from trilogue.durable.replay.once import Steps
 from trilogue.durable.replay.recorder import Recorder
 from trilogue.durable.replay.step_runs import RetryListener, StepRun
 from trilogue.durable.replay.waits import WaitRunner
-from trilogue.durable.states import constant_new_state
+from trilogue.durable.states import changed_fields, constant_new_state
 from trilogue.durable.workers.awaiting.stop_holds import StopHolds
 from trilogue.durable.workers.calls.event_keys import EventKeys
 from trilogue.durable.workers.calls.event_requests import EventRequests
@@ -52,6 +53,7 @@ class CallServices(EventKeys):
     """Implements `RunningCall`, which documents the public attributes, and the hosts of the replay."""
 
     __slots__ = (
+        "_context",
         "_emitter",
         "_holds",
         "_recorder",
@@ -78,6 +80,7 @@ class CallServices(EventKeys):
         super().__init__(effect, host)
         self._writers = writers
         self._holds = holds
+        self._context: Context | None = None  # Set while the handler runs.
         self._emitter: Emitter | None = None
         self._requests = self._cause_user = self._send_causes = None
         self._is_use_new = self.has_read_step_key = False
@@ -139,6 +142,11 @@ class CallServices(EventKeys):
         """See `RequestsHost`."""
         handler = self.handled.handler
         return Surroundings(handler.function if handler.runner is None else handler.state, self.resources.values())
+
+    def changed_fields(self) -> Collection[str]:
+        """See `RequestsHost`."""
+        assert self._context is not None
+        return changed_fields(self.handled.handler.state, self._context.state, self._done_state or self.start.state)
 
     def whole_start(self) -> CallStart:
         """See `RequestsHost`."""

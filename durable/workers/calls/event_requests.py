@@ -4,7 +4,7 @@ A call has at most one, because it ends after such an event. Most calls have non
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from typing import Any, Protocol
 
@@ -47,6 +47,9 @@ class RequestsHost(AttemptHost, AwaitingHost, FailuresHost, Protocol):
 
     def surroundings(self) -> Surroundings:
         """Return what the handler has from outside its call."""
+
+    def changed_fields(self) -> Collection[str]:
+        """Return the names of the state's fields that the event has changed so far."""
 
     def whole_start(self) -> CallStart:
         """Return `start` with the defaults that are constant."""
@@ -124,6 +127,8 @@ class EventRequests:
     def release(self) -> None:
         """See `Attempt.release`."""
         self.attempt.release()
+        if self.steps is not None:
+            self.steps.refusals.clear()
         if self._stop is not None:
             self._stop.release()
         if self.failing is not None:

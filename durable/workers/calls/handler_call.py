@@ -52,7 +52,7 @@ from trilogue.durable.handlers.tracebacks import traceback_of
 from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.compensation import STOP_MESSAGE
 from trilogue.durable.replay.frames import release_frames
-from trilogue.durable.replay.half_done import has_done_work
+from trilogue.durable.replay.half_done import ASKS_OWN_REFUSAL, has_done_work, is_own_refusal
 from trilogue.durable.replay.journal import Kind
 from trilogue.durable.retries import AWAITS_CODE, CannotCompensate, CannotContinue, attempts_allowed_by, is_expected, is_refusal
 from trilogue.durable.states import StateCodec, constant_new_state, dump_new_state
@@ -114,7 +114,7 @@ class HandlerCall(CallServices):
         handler = self.handled.handler
         now_us, machine = self.host.now_us, self.machine
         function = handler.function
-        context = Context(self)
+        context = self._context = Context(self)
         codec = StateCodec(handler.state, is_strict=True, splits=True)
         spans, span = tracer.spans, None
         may_discard = self.runner is not None and may_have_stale_events(self._effect)
@@ -221,7 +221,7 @@ class HandlerCall(CallServices):
         """Drop what refers back to this call, whose handler has ended, so that it needs no garbage collection."""
         if self._requests is not None:
             self._requests.release()
-        self._requests = self._recorder = self._stalls = self._emitter = None
+        self._requests = self._recorder = self._stalls = self._emitter = self._context = None
         if self.undoings:
             self.undoings.clear()
         if self.scope is not None and (branches := self.scope.branches) is not None:
@@ -321,9 +321,9 @@ class HandlerCall(CallServices):
         """Return whether the handler has raised this error on purpose, or a retry policy ends the call with it."""
         if not isinstance(error, Exception) or self.machine.phase is not RUNNING or self._obstacle(error) is not None:
             return False
-        if not self._is_accident(error):
+        if self._is_deliberate(error) and not self._would_keep_half(error):
             return True
-        if self.runner is None:
+        if self.runner is None or self._has_no_last_attempt():
             return False
         has_own_policy = self.runner.has_own_policy(event := self._stored_event())
         policy = self.runner.retry_of(event, is_stalled=not has_own_policy)
@@ -354,15 +354,34 @@ class HandlerCall(CallServices):
         if self._requests is not None and (overflow := self._requests.attempt.overflow):
             error, attempts_max = MessageTooLarge(overflow).with_traceback(error.__traceback__), 1
         cause = CallError(*_described(error), is_expected(error) or self.is_refused)
-        is_half_done = self._is_accident(error) and self._keeps_work()
-        failed = self.end(traceback_of(error), attempts_max, error=error, cause=self._cause_of(error))
-        if is_refusal(error) and self._requests is not None and self._requests.awaited is not None:
+        reason, is_accident = traceback_of(error), not self._is_deliberate(error)
+        if not is_accident and self._would_keep_half(error):
+            reason, is_accident = f"{reason.removesuffix('.')}. {ASKS_OWN_REFUSAL}", True
+        is_half_done = is_accident and self._keeps_work()
+        failed = self.end(reason, attempts_max, error=error, cause=self._cause_of(error))
+        failed.must_park = is_half_done and attempts_max is not None and self._has_no_last_attempt()
+        if is_refusal(error) and not is_half_done and self._requests is not None and self._requests.awaited is not None:
             failed.acted_on = [*failed.acted_on, *self._requests.awaited.take_collected()] or ()
         return replace(failed, error=error if self.is_answered else None, cause=cause, is_half_done=is_half_done)
 
-    def _is_accident(self, error: BaseException) -> bool:
-        """Return whether the method has neither refused its call with this error, nor compensated for it."""
-        return not (is_refusal(error) or (self._requests is not None and self._requests.attempt.compensations.covers(error)))
+    def _is_deliberate(self, error: BaseException) -> bool:
+        """Return whether this error is a refusal, or the method has compensated for it."""
+        return is_refusal(error) or (self._requests is not None and self._requests.attempt.compensations.covers(error))
+
+    def _would_keep_half(self, error: BaseException) -> bool:
+        """Return whether ending the call would keep its work and discard its changes, without its method's own refusal."""
+        if self.runner is None or (requests := self._requests) is None or not has_done_work(requests.attempt.journal):
+            return False
+        if is_own_refusal(error, () if requests.steps is None else requests.steps.refusals):
+            return False
+        has_set_timers = self.timers.has_changes(self._effect.timer)
+        return bool(self.forgets or has_set_timers or requests.held_sends() or self.changed_fields())
+
+    def _has_no_last_attempt(self) -> bool:
+        """Return whether the call's policy never gives up, so that an error which is not retried must not end it either."""
+        assert self.runner is not None
+        policy = self.runner.retry_of(self._stored_event())
+        return policy.attempts is None and policy.dead_letter is None
 
     def _keeps_work(self) -> bool:
         """Return whether the event is a call that has done work. If so, copy its message, which retention may remove."""

@@ -81,7 +81,7 @@ class CallResult:
     error: BaseException | None = None  # The exception behind `failure`. It is set only if a caller waits for the outcome.
     cause: CallError | None = None  # Describes that exception, even if no caller waits.
     is_outdated: bool = False  # True if the event has not begun, because only other code can read its call.
-    is_half_done: bool = False  # True if the call has done work, and its error is an accident (``half_done``).
+    is_half_done: bool = False  # True if the call has done work, and its error must not end it (``half_done``).
     must_park: bool = False  # True if its last attempt parks the session, although it has a caller or a dead letter.
     is_restart: bool = False  # True if the event must start again, because a failure in its journal was revoked.
     awaited_positions: Collection[int] = ()  # The positions in `sends` of calls that the unfinished event awaits.

@@ -3,11 +3,12 @@
 import asyncio
 import contextlib
 import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from uuid import UUID, uuid4
 
 import pytest
 
-from trilogue import App, CallFailed, CallStalled, Context, RetryPolicy, TerminalError, retried
+from trilogue import App, CallFailed, CallStalled, Context, DurableList, RetryPolicy, TerminalError, retried
 from trilogue.client.agents.openai import run_agent
 from trilogue.client.calls import caller
 from trilogue.cluster.health.groups import problems_of_group
@@ -25,6 +26,8 @@ outages = set()
 def do(what):
     if what in outages:
         raise ConnectionError(f"{what} is down")
+    if what == "declined":
+        raise TerminalError("no")
     done.append(what)
     return what
 
@@ -34,6 +37,8 @@ def do(what):
 class Order:
     receipt: str = ""
     heard: str = ""
+    log: DurableList[str] = field(default_factory=DurableList)
+    number: UUID = field(default_factory=uuid4)
 
     async def pay(self, ctx: Context) -> str:
         if not self.receipt:
@@ -62,6 +67,18 @@ class Order:
 
     async def end(self, ctx: Context, how: str) -> None:
         await ctx.once("charge", do, "charge")
+        await ENDINGS[how](ctx)
+
+    async def change_and_end(self, ctx: Context, change: str, how: str) -> None:
+        CHANGES[change](self, ctx, await ctx.once("charge", do, "charge"))
+        await ENDINGS[how](ctx)
+
+    @retried(RetryPolicy(attempts=None))
+    async def never_give_up(self, ctx: Context) -> None:
+        await self.change_and_end(ctx, "field", "refused_by_step")
+
+    async def change_without_work(self, ctx: Context, how: str) -> None:
+        self.receipt = "none yet"
         await ENDINGS[how](ctx)
 
     def act(self, what: str) -> str:
@@ -114,6 +131,46 @@ async def terminal(ctx):
 
 async def refused_by_child(ctx):
     await ctx.actor(Order, "child").act("refused")
+
+
+async def refused_by_step(ctx):
+    await ctx.once("check", do, "declined")
+
+
+async def refused_in_a_group(ctx):
+    async def check():
+        raise ExceptionGroup("checks", [TerminalError("no")])
+
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(ctx.once("check", check))
+
+
+async def refused_in_own_task(ctx):
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(terminal(ctx))
+
+
+async def refusal_raised_again(ctx):
+    try:
+        await refused_by_step(ctx)
+    except TerminalError:
+        await ctx.sleep("pause", 60)  # The replay gets the recorded error.
+        raise
+
+
+async def refused_after_undoing(ctx):
+    try:
+        await refused_by_child(ctx)
+    except TerminalError as error:
+        await ctx.once("refund", do, "refund")
+        raise TerminalError("undone") from error
+
+
+async def step_in_finally(ctx):
+    try:
+        await ctx.once("mail", do, "mail")
+    finally:
+        await ctx.once("log", do, "log")
 
 
 async def compensated(ctx):
@@ -175,9 +232,19 @@ async def wrong_arguments(ctx):
     await ctx.actor(Order, "child").act(5)
 
 
-ENDS = [terminal, refused_by_child, compensated, compensated_in_tasks, compensated_after_gather, compensated_group]
+OWN = [terminal, refused_in_own_task, refused_after_undoing]
+RELAYED = [refused_by_child, refused_by_step, refused_in_a_group, refusal_raised_again, step_in_finally, compensated]
+ENDS = [*OWN, *RELAYED, compensated_in_tasks, compensated_after_gather, compensated_group]
 PARKS = [failed_compensation, bug_after_fallback, only_waited, wrong_arguments]
 ENDINGS = {one.__name__: one for one in ENDS + PARKS}
+CHANGES = {
+    "field": lambda order, ctx, receipt: setattr(order, "receipt", receipt),
+    "collection": lambda order, ctx, receipt: order.log.append(receipt),
+    "send": lambda order, ctx, receipt: ctx.actor(Order, "ledger").hear.send(receipt),
+    "schedule": lambda order, ctx, receipt: ctx.actor(order).hear.schedule(after=1)(receipt),
+    "grant": lambda order, ctx, receipt: ctx.grant("ann", "lounge"),
+    "forget": lambda order, ctx, receipt: ctx.forget(),
+}
 
 
 @pytest.fixture
@@ -274,9 +341,50 @@ def test_a_child_counts_as_work(system, starts):
 
 @pytest.mark.parametrize("how", [one.__name__ for one in ENDS])
 def test_an_error_on_purpose_ends_the_call(system, how):
+    handle = system.client.actor(Order, "1").end.start(how)
+    system.advance(minutes=2)
     with pytest.raises(CallFailed):
-        system.client.actor(Order, "1").end(how)
+        handle.result()
     assert not system.failures
+
+
+@pytest.mark.parametrize("how", [one.__name__ for one in OWN])
+def test_its_own_refusal_ends_a_call_that_has_changes(system, how):
+    with pytest.raises(CallFailed):
+        system.client.actor(Order, "1").change_and_end("field", how)
+    assert not system.failures
+
+
+@pytest.mark.parametrize(
+    ("change", "how"), [*(("field", one.__name__) for one in RELAYED), *((one, "refused_by_step") for one in [*CHANGES][1:])]
+)
+def test_no_other_error_ends_a_call_that_has_work_and_changes(system, change, how):
+    handle = system.client.actor(Order, "1").change_and_end.start(change, how)
+    system.advance(hours=2)
+    assert (parked(system), done.count("charge")) == (["Order/1"], 1)
+    assert "raise TerminalError(…) from error" in system.failures[0].error
+    with pytest.raises(CallStalled):
+        handle.result()
+
+
+def test_a_call_that_a_refusal_has_stalled_keeps_its_changes_once_the_step_succeeds(system, monkeypatch):
+    handle = system.client.actor(Order, "1").change_and_end.start("field", "refused_by_step")
+    system.settle()
+    monkeypatch.setitem(ENDINGS, "refused_by_step", lambda ctx: ctx.once("check", do, "accepted"))
+    system.retry("Order/1")
+    system.settle()
+    assert (handle.result(), app.state(system.client, "Order/1").receipt, done) == (None, "charge", ["charge", "accepted"])
+
+
+def test_a_policy_without_a_last_attempt_does_not_end_a_call(system):
+    handle = system.client.actor(Order, "1").never_give_up.start()
+    system.settle()
+    assert (handle.done(), parked(system)) == (False, ["Order/1"])
+
+
+def test_a_childs_refusal_ends_a_call_that_has_changes_but_no_work(system):
+    with pytest.raises(TerminalError):
+        system.client.actor(Order, "1").change_without_work("refused_by_child")
 
 
 def test_a_compensation_that_a_crash_interrupts_still_ends_the_call(system):
@@ -378,12 +486,16 @@ def test_only_a_failed_call_with_work_is_reported_when_it_expires(system):
     assert failed_calls(system)[0]["dropped"] == 1
 
 
-def test_a_tripwire_after_a_model_call_ends_the_call(system):
+def test_a_tripwire_ends_a_call_unless_that_has_changes_and_other_work_than_its_models(system):
     agents = pytest.importorskip("agents")
     scripts = pytest.importorskip("agents.testing")
     agents.set_tracing_disabled(True)  # Its exporter would outlive the test, and might upload the trace.
     blocks = agents.output_guardrail(lambda *_: agents.GuardrailFunctionOutput(None, tripwire_triggered=True))
-    agent = agents.Agent("desk", model=scripts.ScriptedModel([[scripts.assistant_message("x")]]), output_guardrails=[blocks])
-    ENDINGS["tripwire"] = lambda ctx: run_agent(ctx, agent, "the code?")
-    with pytest.raises(agents.OutputGuardrailTripwireTriggered):
-        system.client.actor(Order, "1").end("tripwire")
+    model = scripts.ScriptedModel([[scripts.assistant_message("x")]] * 3)
+    ENDINGS["tripwire"] = lambda ctx: run_agent(ctx, agents.Agent("desk", model=model, output_guardrails=[blocks]), "the code?")
+    order = system.client.actor(Order, "1")
+    for method in order.end, order.change_without_work:
+        with pytest.raises(agents.OutputGuardrailTripwireTriggered):
+            method("tripwire")
+    with pytest.raises(CallStalled):
+        order.change_and_end("field", "tripwire")

@@ -43,6 +43,7 @@ from trilogue.values.libraries.library_values import as_declared, plain_form, pl
 from trilogue.values.libraries.pandas_scalars import is_pandas_scalar, scalar_detail, scalar_json
 from trilogue.values.overlay import overlay_of
 from trilogue.values.scalars import SCALARS
+from trilogue.values.secret_marks import is_secret_class, marks_for, places_in
 from trilogue.values.tables.kinds import LIBRARY_PREFIXES, annotated_table, kind_of
 from trilogue.values.type_hints.hints import (
     ANY,
@@ -220,7 +221,7 @@ class Encoder:
         elif hint.is_tagged:
             return self._tagged(value, hint)
         elif hint.is_custom and (output := self._serialized(value, hint)) is not None:
-            return output[0], None
+            return output[0], [None, None, secrets] if (secrets := self._secret_marks(value, hint)) else None
         if cls not in TAGS and cls.__module__[:6] in LIBRARY_PREFIXES and is_always_tagged(cls):
             return self._pandas_scalar(value, hint) if is_pandas_scalar(cls) else self._table(value, hint)
         option = hint.by_class.get(cls) or hint.option_for(cls)
@@ -246,6 +247,8 @@ class Encoder:
                 if (encoded := self._otherwise(value, hint, option, error)) is None:
                     raise
                 return encoded
+        if hint.is_custom and cls in PRIMITIVES and value is not None and any(map(is_secret_class, hint.by_class)):
+            marks = marks_for(True)  # Its reader's validators will make it a secret.
         is_implied = hint.implied.get(type(data)) is cls and not hint.is_custom and not self._memory.tags_all
         if is_implied and not (hint.is_ambiguous and cls in COLLECTIONS):
             return data, None if detail is None and not marks else [None, detail, marks]
@@ -407,6 +410,15 @@ class Encoder:
             self.needs_overlay |= overlay_of(value) != overlay_of(output[1])
         return output
 
+    def _secret_marks(self, value: Any, hint: Hint) -> dict[int, Mark]:
+        """Return the marks of the secrets in what `_serialized` has returned for this value."""
+        if not _may_hold_secrets(hint):
+            return {}
+        if is_secret_class(type(value)):
+            return marks_for(True)
+        omits_unset = self.omits_unset and serialized(value, hint, omits_unset=True) is not None
+        return marks_for(places_in(hint.adapter.dump_python(value, by_alias=False, exclude_unset=omits_unset, round_trip=True)))
+
     def _contents(self, value: Any, cls: type, option: Option) -> tuple[Any, Any, Any]:
         """Return (the value's data, extra type information such as a time zone, the type annotations of its items)."""
         if cls in PRIMITIVES:
@@ -551,7 +563,7 @@ class Encoder:
         outer, self.needs_overlay = self.needs_overlay, False
         output = self._serialized(value, record.whole) if record.has_serializers and not self._splits(value, record) else None
         if output is not None:
-            data = output[0]
+            data, marks = output[0], self._secret_marks(value, record.whole)
         else:
             fields, hints = record.fields_of(value), record.hints
             if record.allows_extra:
@@ -635,6 +647,11 @@ def _untagged(hint: Hint) -> tuple[Hint, bool]:
     untagged = copy.copy(hint)
     untagged.is_tagged = False
     return untagged, any(one.is_custom for one in hints_within(hint, enters_records=True))
+
+
+@lru_cache(CLASSES_CACHED_MAX)
+def _may_hold_secrets(hint: Hint) -> bool:
+    return any(not one.options or any(map(is_secret_class, one.by_class)) for one in hints_within(hint, enters_records=True))
 
 
 @lru_cache(CLASSES_CACHED_MAX)

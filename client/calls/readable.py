@@ -2,7 +2,7 @@
 
 The value codec already stores decimals, dates and UUIDs as text, sets as arrays, and records as maps. Bytes become text if they
 are UTF-8, and otherwise ``{"base64": …}``. A numpy array becomes nested arrays, and a table an array of rows.
-A dict becomes an array of pairs if two of its keys would be equal in JSON.
+A dict becomes an array of pairs if two of its keys would be equal in JSON. Secrets are masked.
 """
 
 import json
@@ -24,6 +24,7 @@ from trilogue.values.class_changes.names import BITS, MEMBER, is_root_model, spe
 from trilogue.values.collections.references import DURABLE_CLASSES, State, unpack_state
 from trilogue.values.libraries.arrays import OBJECTS, as_lists, is_of_objects, load_array, load_objects
 from trilogue.values.libraries.shortening import shortened
+from trilogue.values.secret_marks import MASK, masked, masked_json
 from trilogue.values.value_format import ARRAY, DECLARED, INPUT, MARKED_STARTS, TABLE, Mark, pack_exact, split
 
 WHOLE_ARRAY_BYTES_MAX: Final = 4 << 10
@@ -70,7 +71,7 @@ def call_text(body: bytes) -> str | None:
         return f"{_KINDS[call.kind]}{call.method}(<{ref.size_bytes:,} bytes>) {schedule_text(call)}".rstrip()
     try:
         texts = {
-            name: one if isinstance(one, str) else json.dumps(readable(one, shortens=True), ensure_ascii=False)
+            name: masked_json(one) if isinstance(one, str) else json.dumps(readable(one, shortens=True), ensure_ascii=False)
             for name, one in without_continuation(call).arguments.items()
         }
     except Exception:  # Anyone who may write to the session can store any bytes as an argument.
@@ -92,7 +93,7 @@ def call_json(body: bytes) -> str | None:
     if ref_of_call(call) is None:
         with suppress(Exception):  # Anyone who may write to the session can store any bytes as an argument.
             stored = without_continuation(call).arguments.items()
-            arguments = {name: _decode(one) if isinstance(one, str) else readable(one) for name, one in stored}
+            arguments = {name: _decode(masked_json(one)) if isinstance(one, str) else readable(one) for name, one in stored}
             return _encode(fields | {"arguments": arguments}).encode(errors="backslashreplace").decode()
     return _encode(fields)
 
@@ -140,6 +141,8 @@ def duration_text(seconds: float) -> str:
 
 def _readable(data: Any, mark: Mark, style: _Style) -> Any:
     tag, detail, marks = mark or _NO_MARK
+    if mark and (data := masked(data, mark)) is MASK:
+        return MASK
     kind = type(data)
     if style.names_members and (name := _member_name(detail)):
         return f"{name} ({json.dumps(_readable(data, None, style), ensure_ascii=False)})"

@@ -8,7 +8,7 @@ and the caller takes these steps:
    differ at most in the fields that the catalogue has declared for them (``json_marks``).
 2. If the arguments are equal, the caller sends the original's body with the same key. The SessionActor then recognizes it as a
    duplicate. Because only the SessionActor makes that decision, the call counts once even if the caller's read was outdated.
-3. If the caller cannot read the original, it sends its own body as `without_names` returns it, if that differs.
+3. If the caller cannot read the original, it sends its own body without names and marks of secrets, if that differs.
 """
 
 import asyncio
@@ -22,6 +22,7 @@ from trilogue.client.calls.outcomes import ARE_EQUAL
 from trilogue.client.connection.queries import History
 from trilogue.values.class_changes.names import without_names
 from trilogue.values.json.json_marks import without_marks
+from trilogue.values.secret_marks import unfenced
 
 type Query = Callable[[bytes], Awaitable[bytes]]
 """Sends a body to the actor's worker, without a timeout, and returns the outcome."""
@@ -55,7 +56,9 @@ async def original_body(
         why = "could not be compared with this one in time, and may still run: is a worker running?"
         raise CallTimeout(f"the earlier call to {session!r} with this key {why}") from None
     if (call := whole_call(body)) is not None:
-        arguments = {name: without_names(one) if isinstance(one, bytes) else one for name, one in call.arguments.items()}
+        arguments = {
+            name: without_names(one) if isinstance(one, bytes) else unfenced(one) for name, one in call.arguments.items()
+        }
         if arguments != call.arguments:
             earlier = call._replace(arguments=arguments)
             return detached(earlier) if isinstance(body, DetachedBody) else pack_call(*earlier)
@@ -75,4 +78,4 @@ async def _is_repeat(original: CallMessage, call: CallMessage | None, judge: Met
 
 
 def _unmarked(arguments: Arguments) -> Arguments:
-    return {name: without_marks(one) if isinstance(one, str) else one for name, one in arguments.items()}
+    return {name: unfenced(without_marks(one)) if isinstance(one, str) else one for name, one in arguments.items()}

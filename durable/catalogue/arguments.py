@@ -9,6 +9,7 @@
 4. With `must_be_quick`, the time is linear in the size of the arguments. Where it might not be, `MayBeSlow` is raised.
 5. If a method's arguments have gained fields since it was first published, a worker may still lack them. The declared fields
    are then marked (``json_marks``), so that such a worker refuses them.
+6. A value whose schema is `writeOnly` is marked as a secret (``secret_marks``).
 """
 
 import contextlib
@@ -36,9 +37,11 @@ from trilogue.durable.catalogue.exact_json import (
 from trilogue.durable.catalogue.scalar_checks import check_of_rules
 from trilogue.durable.catalogue.schema_errors import Explainer
 from trilogue.values.json.json_marks import MARK
+from trilogue.values.secret_marks import fenced
 
 ERROR_CHARACTERS_MAX: Final = 400
 EQUAL_HASHES_MAX: Final = 256
+UNION_DEPTH_MAX: Final = 4
 
 
 def encode_json(described: ClassDescription, method: str, text: str | bytes, must_be_quick: bool = False) -> dict[str, str]:
@@ -149,10 +152,19 @@ class _Check:
             return False
         return True
 
-    # ------------------------------------------------------------------ encoding valid values (rules 2, 3 and 5)
+    # ------------------------------------------------------------------ encoding valid values (rules 2, 3, 5 and 6)
 
     def _texts(self, schema: Any, values: Column) -> list[str]:
-        return texts_by_kind(values, partial(self._column_texts, schema))
+        texts = texts_by_kind(values, partial(self._column_texts, schema))
+        return [*map(fenced, texts)] if self._is_secret(schema) else texts
+
+    def _is_secret(self, schema: Any, depth: int = 0) -> bool:
+        """Return whether the schema, a member of its union, or that of its keys is a secret's."""
+        if type(schema) is not dict or depth > UNION_DEPTH_MAX:
+            return False
+        found = self._check.resolved(schema)
+        inner = *found.get("anyOf", ()), *found.get("oneOf", ()), found.get("propertyNames")
+        return "writeOnly" in schema or "writeOnly" in found or any(self._is_secret(one, depth + 1) for one in inner)
 
     def _column_texts(self, schema: Any, kind: type, column: Column) -> list[str]:
         if kind not in (Number, list, dict) or not (schema := self._check.resolved(schema)):

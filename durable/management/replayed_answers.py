@@ -16,6 +16,7 @@ from trilogue.client.calls.continuations import CONTINUED
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
 from trilogue.client.calls.large_values import ValueRef, ref_of_call, ref_of_outcome, with_arguments
 from trilogue.client.calls.outcomes import JSON, VALUE, failure_in
+from trilogue.client.calls.readable import readable
 from trilogue.client.commits.commits import HandlerCommit, pack
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.reading.bulk import SeqRange
@@ -23,7 +24,6 @@ from trilogue.durable.management.equality import are_equal
 from trilogue.durable.management.sent_replies import SentReplies
 from trilogue.durable.management.stored_results import StoredResults
 from trilogue.durable.workers.rules.effects import CallResult, HandledSession, PendingRun
-from trilogue.values.value_format import split
 
 SHOWN_CHARACTERS_MAX: Final = 80
 REPLIES_BYTES_MAX: Final = 64 << 20
@@ -225,6 +225,5 @@ def _shown(method: MethodInterface, outcome: bytes) -> str:
         try:
             text = repr(method.value_of(outcome))
         except Exception:
-            data, _ = split(outcome[1:])
-            text = repr(data)
+            text = repr(readable(outcome[1:], shortens=True))
     return text if len(text) <= SHOWN_CHARACTERS_MAX else f"{text[:SHOWN_CHARACTERS_MAX]}…"

@@ -19,6 +19,7 @@ from trilogue.client.calls.readable import readable
 from trilogue.durable.management.timeline.values import Detached, ShownValue, returned_in
 from trilogue.gateway.responses import JSON, NO_STORE, BadRequest, HttpResponse, json_of, json_response
 from trilogue.values.collections.references import SplitState
+from trilogue.values.secret_marks import masked_json
 
 WHOLE: Final = "whole"
 
@@ -68,12 +69,12 @@ def _json_of(stored: object) -> bytes:
     try:
         if isinstance(stored, str):
             json.loads(stored, parse_int=str, parse_constant=no_constant)
-            return stored.encode()
+            return masked_json(stored).encode()
         if isinstance(stored, bytes | SplitState):
             return json_of(readable(stored, names_members=True))
     except Exception:  # Anyone who may write to a session can store any bytes.
         if isinstance(stored, str | bytes):
-            return json_of(stored if isinstance(stored, str) else {"base64": base64.b64encode(stored).decode()})
+            return json_of(masked_json(stored) if isinstance(stored, str) else {"base64": base64.b64encode(stored).decode()})
     raise BadRequest(422, "this value cannot be decoded")
 
 

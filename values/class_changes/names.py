@@ -8,7 +8,7 @@ the detail of their mark has one of these keys:
     FIELDS   the fields of a named tuple
     HELD     a list of `Held`, for data that has no marks of its own, such as a custom serializer's output (``held_names``)
 
-The key `STAND_IN` (``stand_ins``) is no name, but is removed with the names.
+The keys `STAND_IN` (``stand_ins``) and `PLACES` (``secret_marks``) are no names, but are removed with the names.
 """
 
 import contextlib
@@ -17,6 +17,7 @@ from enum import Enum, Flag
 from functools import lru_cache
 from typing import Any, Final
 
+from trilogue.values.secret_marks import PLACES
 from trilogue.values.value_format import (
     DECLARED,
     INPUT,
@@ -38,7 +39,8 @@ HELD_KEY: Final = -2
 """The key of the mark with `HELD`, among the marks of a class's fields or of a table."""
 MEMBERS_CACHED_MAX: Final = 16_384
 _KEYS: Final = (MEMBER, BITS, FIELDS, HELD)
-_PACKED_KEYS: Final = [*map(pack_exact, (*_KEYS, STAND_IN))]
+_REMOVED_KEYS: Final = frozenset((*_KEYS, STAND_IN, PLACES))
+_PACKED_KEYS: Final = [*map(pack_exact, _REMOVED_KEYS)]
 
 type Names = dict[str, Any]
 type Change = Callable[[Any, Mark, Names, str], tuple[Any, Mark]]
@@ -135,8 +137,9 @@ def _changed(data: Any, mark: Mark, change: Change, path: str) -> tuple[Any, Mar
         data, marks = fields["root"], marks or {}
     elif marks:
         data, marks = _changed_table(data, marks, change, path)
-    if (names := {key: details[key] for key in _KEYS if key in details}) or STAND_IN in details:
-        detail = {key: one for key, one in details.items() if key not in names and key != STAND_IN} or None
+    names = {key: details[key] for key in _KEYS if key in details}
+    if not _REMOVED_KEYS.isdisjoint(details):
+        detail = {key: one for key, one in details.items() if key not in _REMOVED_KEYS} or None
     rest = None if tag is None and detail is None and not marks else [tag, detail, marks]
     return change(data, rest, names, path) if names else (data, rest)
 

@@ -8,6 +8,7 @@ from typing import Any, Final
 from trilogue.values.codec import ValueCodec
 from trilogue.values.comparing.digests import ContentsReader, packed
 from trilogue.values.comparing.previews import preview_of
+from trilogue.values.secret_marks import may_have_secrets
 from trilogue.values.value_format import PRIMITIVES, TABLE, BadValue, Mark, Memory, pack_exact, split
 
 _UNTYPED: Final = ValueCodec(Any)
@@ -18,7 +19,7 @@ _PAIRS: Final = pack_exact("pairs")
 def describe(arguments: Mapping[str, bytes | str]) -> tuple[bytes, str]:
     """Return a digest of the arguments' contents, or b"" if they have only one encoding, and a preview."""
     stored = {name: _split(value) for name, value in arguments.items()}
-    preview = preview_of((name, data) for name, (data, _) in stored.items())
+    preview = preview_of((name, ... if may_have_secrets(mark) else data) for name, (data, mark) in stored.items())
     if not any(_has_order(data) or (mark is not None and _has_layout(mark)) for data, mark in stored.values()):
         return b"", preview
     contents = [(name, _contents_of(*stored[name])) for name in sorted(stored)]

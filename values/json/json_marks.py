@@ -1,8 +1,8 @@
 """Marks the fields in a JSON argument that the catalogue has declared. Pure.
 
 pydantic ignores unknown fields in JSON, and callers rely on that. But an outdated worker must not ignore a field that newer
-code has declared. So the canonical text of an argument has a space before each such key, and no other white space. To every
-other reader, it is the same JSON.
+code has declared. So the canonical text of an argument has a space before each such key, and no other spaces outside of its
+strings. To every other reader, it is the same JSON.
 """
 
 import json

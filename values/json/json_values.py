@@ -11,6 +11,7 @@ from itertools import repeat
 from operator import is_
 from typing import Any, Final
 
+from pydantic import Secret, TypeAdapter
 from pydantic.json_schema import GenerateJsonSchema
 
 from trilogue.values.class_changes.classes import set_attributes
@@ -44,10 +45,16 @@ _SCALAR_TYPES: Final = {
     "datetime64": "string",
 }
 """The JSON type of each of numpy's scalar types."""
+_SECRET_SCHEMA: Final[Any] = TypeAdapter(Secret[int]).core_schema
 
 
 class JsonSchemas(GenerateJsonSchema):
-    """Adds the JSON Schemas of the foreign types."""
+    """Adds the JSON Schemas of the foreign types. An argument of the type `Secret` is `writeOnly`, as a `SecretStr` is."""
+
+    def json_or_python_schema(self, schema: Any) -> dict[str, Any]:
+        generated = super().json_or_python_schema(schema)
+        is_secret = self.mode == "validation" and schema.get("serialization") == _SECRET_SCHEMA["serialization"]
+        return {**generated, "writeOnly": True} if is_secret else generated
 
     def is_instance_schema(self, schema: Any) -> dict[str, Any]:
         cls = schema["cls"]

@@ -22,6 +22,7 @@ from trilogue.values.decoder import Decoder
 from trilogue.values.encoder import Encoder, record_for, serialized
 from trilogue.values.overlay import overlay_of
 from trilogue.values.plain_data import migrated_plain
+from trilogue.values.secret_marks import is_only_secret
 from trilogue.values.type_hints.hints import ANY, CLASSES_CACHED_MAX, Hint, Option, is_record
 from trilogue.values.type_hints.models import RecordSchema, hints_within
 from trilogue.values.value_format import INPUT, UNEXPECTED_FIELD, BadValue, Mark, Memory, Mismatch, Raw
@@ -73,7 +74,7 @@ class ArgumentDecoder(Decoder):
     def decode(self, data: Any, mark: Mark, hint: Hint) -> Any:
         if not (self._defers and hint.is_custom):
             return super().decode(data, mark, hint)
-        if mark is not None:  # The data is the value itself, as in a reply.
+        if mark is not None and not is_only_secret(mark):  # The data is the value itself, as in a reply.
             value = super().decode(data, mark, hint)
             output = serialized(value, hint) if overlay_of(value) is None else None
             return value if output is None else output[0]

@@ -17,6 +17,7 @@ from trilogue.client.calls.large_values import ValueRef, ref_of_call, ref_of_out
 from trilogue.client.calls.outcomes import JSON
 from trilogue.client.calls.readable import may_shorten, readable, schedule_text
 from trilogue.values.collections.references import State
+from trilogue.values.secret_marks import masked_json
 
 DEPTH_MAX: Final = 100
 ARGUMENTS_MAX: Final = 64
@@ -66,7 +67,7 @@ def value_of(stored: Any, bytes_max: float) -> ShownValue:
         is_shortened = is_for_people and isinstance(stored, bytes) and may_shorten(stored)
         if fits or (bytes_max and is_shortened):
             if isinstance(stored, str):
-                value = _parsed_json(stored, is_exact=is_for_people)
+                value = _parsed_json(masked_json(stored), is_exact=is_for_people)
             else:
                 value = readable(stored, shortens=is_for_people, names_members=is_for_people)
             if _is_shallow(value) and (fits or len(json.dumps(value)) <= bytes_max):

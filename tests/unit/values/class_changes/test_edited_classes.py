@@ -436,9 +436,9 @@ def test_a_moved_class_with_several_namesakes_is_refused_until_its_former_module
 
 
 def test_a_caller_cannot_reach_a_class_of_another_package_by_a_former_name(release):
-    release(QUOTE.replace("Quote", "Secret"), "vault")
-    with pytest.raises(UsageError, match=r"vault\.Secret is not accepted here"):
-        ValueCodec().load(stored_quote("shop").replace(b"shop:Quote", b"shp:Secret"), Memory(package="shp"))
+    release(QUOTE.replace("Quote", "Locker"), "vault")
+    with pytest.raises(UsageError, match=r"vault\.Locker is not accepted here"):
+        ValueCodec().load(stored_quote("shop").replace(b"shop:Quote", b"shp:Locker"), Memory(package="shp"))
 
 
 def test_a_moved_exception_is_found_but_no_namesake_in_another_library(release):

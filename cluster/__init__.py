@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from trilogue.data_tools.export.datasets import read_sessions
     from trilogue.data_tools.importing.datasets import write_sessions
     from trilogue.data_tools.importing.job import ImportReport, import_messages
-    from trilogue.durable.handlers.actor_classes import caller_may_signal, internal, read_only, retried
+    from trilogue.durable.handlers.actor_classes import caller_may_signal, internal, read_only, retried, signal_queue
     from trilogue.durable.handlers.context import Context
     from trilogue.durable.handlers.event import Event
     from trilogue.durable.management.deploy_check import CheckReport, ParkingReason
@@ -48,6 +48,7 @@ __all__ = [
     "import_messages",
     "ImportReport",
     "caller_may_signal",
+    "signal_queue",
     "UnfinishedCall",
 ]
 _HOMES = {
@@ -65,6 +66,7 @@ _HOMES = {
     "internal": "durable.handlers.actor_classes",
     "read_only": "durable.handlers.actor_classes",
     "retried": "durable.handlers.actor_classes",
+    "signal_queue": "durable.handlers.actor_classes",
     "CheckReport": "durable.management.deploy_check",
     "ParkingReason": "durable.management.deploy_check",
     "RebuildReport": "durable.management.rebuilding",

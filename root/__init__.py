@@ -21,6 +21,7 @@ __all__ = [
     "retried",
     "internal",
     "caller_may_signal",
+    "signal_queue",
     "DurableList",
     "DurableDict",
     "Client",
@@ -78,6 +79,7 @@ if TYPE_CHECKING:
         read_only,
         read_sessions,
         retried,
+        signal_queue,
         write_sessions,
     )
 else:  # A type checker that saw `__getattr__` would accept every misspelt name.

@@ -82,6 +82,15 @@ class OutgoingCall(NamedTuple):
     continued: bytes | None = None  # Its packed `Continuation`, once it is known to continue a failed call.
 
 
+class OutgoingSignal(NamedTuple):
+    """A signal that a handle sends. `value` is in the value codec."""
+
+    name: str
+    value: bytes
+    key: str | None
+    is_queued: bool  # Whether the called method has a `signal_queue` for the name.
+
+
 CALL_ITEMS_MIN: Final = CallMessage._fields.index("cause")
 _WITH_CAUSE: Final = bytes(_pack([0] * (CALL_ITEMS_MIN + 1))[:1])
 

@@ -33,7 +33,7 @@ from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.sequencing.restricted_calls import marked
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.calls import tracer
-from trilogue.client.calls.call_messages import unpack_call
+from trilogue.client.calls.call_messages import OutgoingSignal, unpack_call
 from trilogue.client.calls.choices import Choice
 from trilogue.client.calls.continuations import resumed_text
 from trilogue.client.calls.early_results import EarlyResults, Listening
@@ -80,9 +80,9 @@ class StoredCalls(Protocol):
         """Implement `CallHandle.cancel`."""
 
     async def signal(
-        self, group: str, session: str, seq: int, name: str, value: bytes, key: str | None, *, is_from_handler: bool = False
+        self, group: str, session: str, seq: int, signal: OutgoingSignal, *, is_from_handler: bool = False
     ) -> bool | None:
-        """Implement `CallHandle.signal`. `value` is in the value codec. None says that a failed call keeps the signal."""
+        """Implement `CallHandle.signal`. None says that a failed call keeps the signal."""
 
     async def resume(self, group: str, session: str, seq: int, choice: Choice | None) -> int:
         """Return the seq for `CallHandle.resume`."""

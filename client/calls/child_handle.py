@@ -3,10 +3,9 @@
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, NamedTuple, Protocol
 
-from trilogue.actors.protocol.ids import check_key
-from trilogue.client.calls.call_messages import OutgoingCall, check_name
+from trilogue.client.calls.call_messages import OutgoingCall, OutgoingSignal
 from trilogue.client.calls.interface import MethodInterface
-from trilogue.client.calls.methods import pack_signal
+from trilogue.client.calls.methods import signal_for
 from trilogue.client.calls.unfinished import NO_AWAIT, Expressions, OpenExpression
 
 
@@ -31,7 +30,7 @@ class HandleRequests(Protocol):
 
     def cancel(self, stored: StoredCall, running: bool) -> Awaitable[bool]: ...
 
-    def signal(self, stored: StoredCall, name: str, value: bytes, key: str | None) -> Awaitable[bool]: ...
+    def signal(self, stored: StoredCall, signal: OutgoingSignal) -> Awaitable[bool]: ...
 
 
 class HandleOwner(Protocol):
@@ -96,13 +95,10 @@ class ChildHandle[R = Any]:
     def signal(self, name: str, value: Any = True, *, key: str | None = None) -> Coroutine[Any, Any, bool]:
         """Store a value for the call's `Context.receive`, like `CallHandle.signal`. It counts once even without a `key`.
 
-        The exception is a repeat after a crash, if the target has received 64 signals from other senders in between.
+        The exception is a repeat after a crash, if a `signal_queue` has received 64 signals from other senders in between.
         """
-        packed = pack_signal(check_name("signal", name), value)
-        key = None if key is None else check_key(key)
-        return when_awaited(
-            self._owner, self._label, "signal", lambda requests: requests.signal(self._stored, name, packed, key)
-        )
+        signal = signal_for(self._method, name, value, key)
+        return when_awaited(self._owner, self._label, "signal", lambda requests: requests.signal(self._stored, signal))
 
     @property
     def _label(self) -> str:

@@ -6,6 +6,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.protocol.errors import Forbidden, InvalidArguments, UsageError
+from trilogue.actors.protocol.globs import matcher
 from trilogue.client.calls.call_messages import Arguments, CallMessage
 from trilogue.client.calls.outcomes import JSON, VALUE, error_of_failure, failure_in, unsent_call
 from trilogue.values.class_changes.names import without_names
@@ -27,6 +28,7 @@ class MethodInterface:
 
     is_internal = False  # If true, restricted callers are refused.
     caller_signals: tuple[str, ...] = ()  # Globs of the signals that a gateway's member may send to its own call.
+    signal_queues: tuple[str, ...] = ()  # Globs of the names under which its calls take any number of signals.
 
     def __init__(self, cls: type, name: str, function: Callable[..., Any], takes_context: bool, is_read_only: bool) -> None:
         """Raises `UsageError` if the method has a parameter that cannot be passed by name."""
@@ -51,6 +53,10 @@ class MethodInterface:
         """
         state = {name: value for name, value in vars(self).items() if name not in _CODECS}
         return {**state, "hints": self.hints}
+
+    def queues(self, name: str) -> bool:
+        """Return whether the method has a `signal_queue` for this name."""
+        return bool(matcher(self.signal_queues)(name))
 
     @cached_property
     def hints(self) -> dict[str, Any]:

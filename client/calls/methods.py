@@ -11,7 +11,16 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.runtime.clocks import wall_us
-from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, CallMessage, check_name, pack_call
+from trilogue.client.calls.call_messages import (
+    CALL,
+    SCHEDULE,
+    SEND,
+    UNSCHEDULE,
+    CallMessage,
+    OutgoingSignal,
+    check_name,
+    pack_call,
+)
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.choices import choice_of
 from trilogue.client.calls.continuations import resumed_text
@@ -44,15 +53,17 @@ def seq_or_none(seq: int) -> int | None:
     return None if seq is _UNCHANGED else check_count("seq", seq, 1, SEQ_MAX)
 
 
-def pack_signal(name: str, value: Any) -> bytes:
-    """Encode a signal's value, or raise `UsageError`."""
+def signal_for(method: MethodInterface, name: str, value: Any, key: str | None) -> OutgoingSignal:
+    """Check and encode a signal for a call of this method. Raises `UsageError`."""
     from trilogue.values.methods.typed_value import TypedValue  # pydantic would slow down the command line.
 
+    check_name("signal", name)
     try:
-        return TypedValue(Any, f"signal {name!r}").dump_untyped(value)
+        packed = TypedValue(Any, f"signal {name!r}").dump_untyped(value)
     except FarTooLarge as error:
         text = f"the signal {name!r} takes {error.size_bytes:,} bytes"
         raise MessageTooLarge(f"{text}: store the value in a session, and signal its seq") from None
+    return OutgoingSignal(name, packed, None if key is None else check_key(key), method.queues(name))
 
 
 class RunInClient(Protocol):
@@ -308,19 +319,19 @@ class CallHandle[R]:
         return await method._caller().stored.cancel(method._group, method._session, self.seq, running)
 
     async def signal(self, name: str, value: Any = True, *, key: str | None = None) -> bool:
-        """Store a value for the call's `Context.receive`, and return True. Return False if the call has ended or is cancelled.
+        """Store a value for the call's `Context.receive`, and return True. No worker is needed.
 
-        The signal is kept until the call receives it or ends. No worker is needed. Signals with the same name and `key` count
-        once, so pass a key if you repeat this call after `Unavailable`.
+        Return False, and store nothing, if the call has ended or is cancelled, if it already has a signal with this name, or
+        if its wait for that name has timed out. Only a `signal_queue` takes several signals with one name. Those with the same
+        `key` count once, so pass one if you may repeat a queue's signal, as after `Unavailable`.
 
         Raises `InvalidArguments` if the call is suspended for this signal, and refuses the value's type within 2 s. Raises
         `MessageTooLarge` above 64 KiB, `Overloaded` if too many signals wait, and otherwise the errors of `cancel`.
         """
         check_write("signal")
-        method, name = self._method, check_name("signal", name)
-        packed = pack_signal(name, value)
-        key = None if key is None else check_key(key)
-        return bool(await method._caller().stored.signal(method._group, method._session, self.seq, name, packed, key))
+        method = self._method
+        signal = signal_for(method._method, name, value, key)
+        return bool(await method._caller().stored.signal(method._group, method._session, self.seq, signal))
 
     async def resume(self, *, anyway: bool = False, afresh: bool = False) -> CallHandle[R]:
         """Continue this call, which has ended with an error or was skipped, and return the handle of the new call.

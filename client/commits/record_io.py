@@ -1,15 +1,15 @@
 """Reads and trims the chunks of record logs (``record_logs``), under the rules of ``state_io``."""
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from trilogue.actors.protocol.errors import Unavailable, UsageError
 from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.client.commits.chunked_log import states_of
 from trilogue.client.commits.commit_codec import commit_of
-from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, HandlerCommit
+from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, HandlerCommit, unpack
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.commits.record_logs import MISSING_TIMERS, RecordReader, unread_log, with_records
 from trilogue.client.commits.state_io import Attempts, once, read_chunks
@@ -63,6 +63,14 @@ async def journal_of(
         return ()
     reader = await read_log(access, names, session, LogKind.JOURNAL, commit.logs.journal)
     return None if reader is None else reader.records
+
+
+def entries_of_kind(commit: HandlerCommit, logged: Sequence[bytes], kind: int) -> Iterator[Sequence[Any]]:
+    """Yield ``[kind, subject, place, value]`` for the entries of one kind, from the log or the commit (``replay.journal``)."""
+    yield from (unpack(one) for one in logged if one[1] == kind)  # The kind follows the array's first byte.
+    match unpack(commit.steps[""]) if "" in commit.steps else ():
+        case [_, _, _, inline, *_]:  # See ``replay.inline_form``.
+            yield from (one for one in inline if one[0] == kind)
 
 
 async def trim_spent(access: PartitionAccess, names: GroupSessionNames, session: str) -> None:

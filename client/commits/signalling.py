@@ -7,6 +7,8 @@
 4. A signal goes to the call's present run (``failures.chains``), and its token is the same for all runs.
 5. A handler's signal to a failed call is kept in a note, because a replay does not send it again. A continuation may have begun
    without that note, so the present run is then looked up again.
+6. A signal is refused if its question already has an answer: a stored signal, or the end of its wait in the journal. Where that
+   cannot be seen yet, as before a continuation has inherited its journal, the signal is stored, and no wait gets it.
 """
 
 import asyncio
@@ -15,7 +17,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.errors import InvalidArguments, MessageTooLarge, Overloaded
+from trilogue.actors.protocol.errors import InvalidArguments, MessageTooLarge, Overloaded, Unavailable
 from trilogue.actors.protocol.limits import MIB, Limits
 from trilogue.client.commits.amending import NumberedCommit, amend_commit
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
@@ -23,7 +25,16 @@ from trilogue.client.commits.failures.chains import PresentRun, present_run
 from trilogue.client.commits.failures.kept import publish
 from trilogue.client.commits.failures.notes import FailureNote, NoteKind
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
-from trilogue.client.commits.signals import SIGNALS_BYTES_MAX, SIGNALS_MAX, CallSignal, token_of
+from trilogue.client.commits.record_io import entries_of_kind, journal_of
+from trilogue.client.commits.signals import (
+    REQUEST_KIND,
+    SIGNALS_BYTES_MAX,
+    SIGNALS_MAX,
+    WOKEN_KIND,
+    CallSignal,
+    asks_once,
+    token_of,
+)
 from trilogue.client.parts import ClientParts
 
 VERDICT_S_MAX: Final = 2.0
@@ -39,6 +50,7 @@ class SignalRequest(NamedTuple):
     name: str
     key: str
     value: bytes | str
+    is_queued: bool  # Whether the method has a `signal_queue` for the name.
     is_restricted: bool = False
     is_from_handler: bool = False
 
@@ -55,9 +67,13 @@ async def signal_call(parts: ClientParts, group: str, session: str, request: Sig
     limits = parts.links.limits
     _check_room(HandlerCommit(0), CallSignal(request.seq, request.name, b"", request.value), limits, request.is_restricted)
 
-    async def change(signal: CallSignal, newest: NumberedCommit) -> HandlerCommit | None:
+    async def change(
+        access: PartitionAccess, names: GroupSessionNames, signal: CallSignal, newest: NumberedCommit
+    ) -> HandlerCommit | None:
         commit = newest.commit
         if _has(commit, signal.token) or signal.seq <= commit.cursor or signal.seq in commit.cancelled:
+            return None
+        if not request.is_queued and await _is_answered(access, names, session, commit, signal):
             return None
         _check_room(commit, signal, limits, request.is_restricted)
         return commit._replace(signals=[*commit.signals, signal])
@@ -70,7 +86,7 @@ async def signal_call(parts: ClientParts, group: str, session: str, request: Sig
                 return None
             await publish(access, names, session, note)
             run = await present_run(access, names, session, request.seq)
-        changing = partial(change, signal := request.for_run(run))
+        changing = partial(change, access, names, signal := request.for_run(run))
         amended = await amend_commit(access, names, session, changing, wakes=False, signals=True, newest=run.newest)
         return amended.commit, signal, has_workers
 
@@ -91,6 +107,23 @@ async def signal_call(parts: ClientParts, group: str, session: str, request: Sig
 
 def _has(commit: HandlerCommit, token: bytes) -> bool:
     return token in commit.taken or any(one.token == token for one in commit.signals)
+
+
+async def _is_answered(
+    access: PartitionAccess, names: GroupSessionNames, session: str, commit: HandlerCommit, signal: CallSignal
+) -> bool:
+    """Return whether the signal's name stands for a question that has its answer, or has timed out."""
+    has_rival = any((one.seq, one.name) == (signal.seq, signal.name) for one in commit.signals)
+    if signal.seq != commit.cursor + 1 or commit.steps_timer:
+        return has_rival
+    if not has_rival and commit.suspension is not None and signal.name in commit.suspension.receives:
+        return False  # The usual signal needs no journal.
+    if (logged := await journal_of(access, names, session, commit)) is None:
+        raise Unavailable(f"a worker has changed the journal of {session!r} concurrently: try again")
+    if not asks_once(next((one[3] for one in entries_of_kind(commit, logged, REQUEST_KIND)), None)):
+        return False
+    wait = [b"signal", signal.name.encode(errors="surrogatepass")]  # See ``matching.waits``.
+    return has_rival or any(one[1].split(b" ", 2)[::2] == wait for one in entries_of_kind(commit, logged, WOKEN_KIND))
 
 
 def _note_for(run: PresentRun, signal: CallSignal, limits: Limits) -> FailureNote | None:

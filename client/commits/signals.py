@@ -6,6 +6,8 @@
 3. The token of a signal that a wait has got or refused joins the commit's *taken* tokens, so that a repeat adds nothing.
 4. A *suspended* call has no task. It runs again at its due time, or once it has a signal that it has not seen.
 5. A call whose suspension is not *verified* may have been woken or cancelled before it. So it runs again once.
+6. A name stands for one *question*: one wait may use it, and one signal answers it. Only the names of a `signal_queue` may be
+   repeated, and all names in a call that an earlier release has begun.
 """
 
 from collections.abc import Collection, Hashable, Mapping, Sequence
@@ -17,6 +19,8 @@ SIGNALS_BYTES_MAX: Final = 128 << 10
 TAKEN_TOKENS_MAX: Final = 64
 LISTED_NAMES_MAX: Final = 32
 TOKEN_BYTES: Final = 8
+REQUEST_KIND: Final = 1  # These two kinds of journal entries show which questions are answered.
+WOKEN_KIND: Final = 17
 STOP: Final = ""
 PASSING_ON: Final = "passing on"
 """What `Taken` has for a stop while its call stores the stops of the calls that it has awaited."""
@@ -79,6 +83,11 @@ class UnverifiedSuspension(Suspension):
 def token_of(call: Hashable, name: str, key: str) -> bytes:
     """Return the token that all repetitions of a signal share. `call` is a seq, or the origin of a chain."""
     return blake2b(repr((call, name, key)).encode(), digest_size=TOKEN_BYTES).digest()
+
+
+def asks_once(origin: Sequence[object] | None) -> bool:
+    """Return whether a call's names stand for questions, given the `RequestOrigin` of its first request, if it has one."""
+    return origin is None or any(mark is True for mark in origin[4:5])  # Earlier releases store None or a checksum there.
 
 
 def stop_of(seq: int) -> CallSignal:

@@ -13,7 +13,7 @@ from trilogue.actors.protocol.errors import CallTimeout, Forbidden, NoResult, Un
 from trilogue.actors.protocol.format.headers import pack_headers
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.restricted_calls import is_restricted
-from trilogue.client.calls.call_messages import SCHEDULE, UNSCHEDULE, CallMessage, unpack_call
+from trilogue.client.calls.call_messages import SCHEDULE, UNSCHEDULE, CallMessage, OutgoingSignal, unpack_call
 from trilogue.client.calls.choices import Choice
 from trilogue.client.calls.interface import MethodInterface
 from trilogue.client.calls.pending_schedules import PendingSchedule, by_due_time, method_of, pending_schedule
@@ -65,11 +65,12 @@ class CommittedCalls:
         return await cancel_call(self._parts, group, session, seq, running=running)
 
     async def signal(
-        self, group: str, session: str, seq: int, name: str, value: bytes, key: str | None, *, is_from_handler: bool = False
+        self, group: str, session: str, seq: int, signal: OutgoingSignal, *, is_from_handler: bool = False
     ) -> bool | None:
         """See `StoredCalls`."""
         self._parts.links.routes.trust.need_all_rights("signal calls")
-        request = SignalRequest(seq, name, secrets.token_hex() if key is None else key, value, is_from_handler=is_from_handler)
+        name, value, key, is_queued = signal
+        request = SignalRequest(seq, name, key or secrets.token_hex(), value, is_queued, is_from_handler=is_from_handler)
         return await signal_call(self._parts, group, session, request)
 
     async def resume(self, group: str, session: str, seq: int, choice: Choice | None) -> int:

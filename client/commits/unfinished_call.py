@@ -4,9 +4,9 @@ from typing import Final
 
 from trilogue.actors.protocol.errors import NoResult
 from trilogue.client.calls.call_messages import SEND, unpack_call
-from trilogue.client.commits.commits import KEPT_MESSAGE, GroupSessionNames, HandlerCommit, unpack
+from trilogue.client.commits.commits import KEPT_MESSAGE, GroupSessionNames, HandlerCommit
 from trilogue.client.commits.partition_io import PartitionAccess
-from trilogue.client.commits.record_io import journal_of
+from trilogue.client.commits.record_io import entries_of_kind, journal_of
 
 PAGE_MESSAGES: Final = 32
 
@@ -29,12 +29,8 @@ async def _kept_body(access: PartitionAccess, names: GroupSessionNames, session:
     """Return the message of a long call, which retention has removed from the session, or b""."""
     if not commit.steps or commit.steps_timer:
         return b""
-    entries = [*map(unpack, await journal_of(access, names, session, commit) or ())]
-    match unpack(commit.steps[""]) if "" in commit.steps else ():
-        case [_, _, _, inline, *_]:  # See ``replay.inline_form``.
-            entries += inline
-    for entry in entries:
+    for entry in entries_of_kind(commit, await journal_of(access, names, session, commit) or (), KEPT_MESSAGE):
         match entry:
-            case [kind, _, _, [_, _, bytes(body), *_], *_] if kind == KEPT_MESSAGE:
+            case [_, _, _, [_, _, bytes(body), *_], *_]:
                 return body
     return b""

@@ -43,7 +43,8 @@ class MethodDescription(NamedTuple):
     """A public method, with the JSON Schemas of its parameters and its result.
 
     `problem` explains why the method cannot be called with JSON, and is "" if it can. `has_new_fields` is true if the fields
-    of its arguments may differ from those of an earlier version. `caller_signals` has the globs of `caller_may_signal`.
+    of its arguments may differ from those of an earlier version. `caller_signals` has the globs of `caller_may_signal`, and
+    `signal_queues` those of `signal_queue`.
     """
 
     doc: str
@@ -55,6 +56,7 @@ class MethodDescription(NamedTuple):
     has_new_fields: bool = False
     is_internal: bool = False
     caller_signals: Sequence[str] = ()
+    signal_queues: Sequence[str] = ()
 
 
 class ClassDescription(NamedTuple):
@@ -110,9 +112,7 @@ class ClassDescription(NamedTuple):
         """Encode the description as it is stored in the catalogue."""
         stored: dict[str, Any] = {"doc": self.doc, "methods": {}, "definitions": self.definitions}
         for name, method in self.methods.items():
-            fields = method._asdict()
-            if not method.caller_signals:
-                del fields["caller_signals"]
+            fields = {field: value for field, value in method._asdict().items() if value != ()}
             stored.setdefault("internal" if fields.pop("is_internal") else "methods", {})[name] = fields
         return zlib.compress(json.dumps(stored).encode())
 

@@ -109,7 +109,8 @@ def _described(method: MethodInterface, schemas: dict[tuple[str, str], Schema], 
 
 
 def _undescribed(method: MethodInterface, doc: str, problem: str) -> MethodDescription:
-    return MethodDescription(doc, method.is_read_only, {}, [], {}, problem, False, method.is_internal, method.caller_signals)
+    signals = method.caller_signals, method.signal_queues
+    return MethodDescription(doc, method.is_read_only, {}, [], {}, problem, False, method.is_internal, *signals)
 
 
 def _doc(text: object) -> str:

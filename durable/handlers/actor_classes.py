@@ -23,6 +23,7 @@ from trilogue.values.type_hints.annotations import signature_of, written_hints
 _READ_ONLY: Final = "__trilogue_read_only__"
 _INTERNAL: Final = "__trilogue_internal__"
 _CALLER_SIGNALS: Final = "__trilogue_caller_signals__"
+_SIGNAL_QUEUES: Final = "__trilogue_signal_queues__"
 _RETRY: Final = "__trilogue_retry__"
 
 
@@ -51,13 +52,26 @@ def caller_may_signal[F: Callable[..., Any]](*names: str) -> Callable[[F], F]:
     The names are shell globs. Any other signal, and any signal to another's call, needs the right to trim the actor's session.
     A method that overrides this one does not inherit the list.
     """
+    return _listing_signals("@caller_may_signal", _CALLER_SIGNALS, names)
+
+
+def signal_queue[F: Callable[..., Any]](*names: str) -> Callable[[F], F]:
+    """Let each call of the method take any number of signals with these names, in order: ``@signal_queue("message")``.
+
+    `Context.receive` may then repeat such a name, and returns its next signal, even a late or a doubled one. So use no queue
+    for approvals. The names are shell globs. A method that overrides this one does not inherit the list.
+    """
+    return _listing_signals("@signal_queue", _SIGNAL_QUEUES, names)
+
+
+def _listing_signals[F: Callable[..., Any]](decorator: str, attribute: str, names: tuple[str, ...]) -> Callable[[F], F]:
     if not names or any(map(callable, names)):
-        raise UsageError('@caller_may_signal needs the names of signals: write @caller_may_signal("answer")')
+        raise UsageError(f'{decorator} needs the names of signals: write {decorator}("message")')
     for name in names:
         check_name("signal", name)
 
     def mark(method: F) -> F:
-        setattr(_function(method, "@caller_may_signal"), _CALLER_SIGNALS, (*names, *getattr(method, _CALLER_SIGNALS, ())))
+        setattr(_function(method, decorator), attribute, (*names, *getattr(method, attribute, ())))
         return method
 
     return mark
@@ -156,6 +170,7 @@ def _method(cls: type, name: str, function: Callable[..., Any]) -> MethodInterfa
     method = MethodInterface(cls, name, function, takes_context, is_read_only)
     # A subclass that overrides an internal method must not publish it by accident.
     method.is_internal = any(hasattr(vars(base).get(name), _INTERNAL) for base in cls.__mro__)
+    method.signal_queues = getattr(function, _SIGNAL_QUEUES, ())
     method.caller_signals = getattr(function, _CALLER_SIGNALS, ())
     if method.caller_signals and (is_read_only or method.is_internal):
         kind = "read-only" if is_read_only else "internal"

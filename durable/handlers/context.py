@@ -308,9 +308,11 @@ class Context:
     def receive(self, name: str, type: Any = Any, /, *, timeout: Duration | None = None) -> Awaitable[Any]: ...
 
     def receive(self, name: str, type: Any = Any, /, *, timeout: Duration | None = None) -> Awaitable[Any]:
-        """Wait durably for this call's next signal with this name (`CallHandle.signal`), and return its value.
+        """Wait durably for this call's signal with this name (`CallHandle.signal`), and return its value.
 
-        Return None if the timeout comes first. A signal that came early is returned at once, and each is returned only once.
+        Return None if the timeout comes first. A signal that came early is returned at once. A call uses a name once, like a
+        step's: a second wait raises `UsageError`, unless the method has a `signal_queue` for the name.
+
         The value is validated like an argument with the hint `type`. If it does not fit, the wait continues. See also `sleep`.
         """
         call, waits = self._call, self._waits("receive")
@@ -318,7 +320,9 @@ class Context:
             raise UsageError("ctx.receive would wait forever: only a call to an actor can get signals, unless it is scheduled")
         delay_us = None if timeout is None else microseconds_in("timeout", timeout, -math.inf)
         package = call.runner.interface.cls.__module__.partition(".")[0]
-        return waits.wait(check_name("signal", name), delay_us, codec_for(type, package))
+        assert call.message is not None
+        is_queued = call.runner.interface.methods[call.message.method].queues(check_name("signal", name))
+        return waits.wait(name, delay_us, codec_for(type, package), asks=not is_queued)
 
     def _waits(self, what: str) -> WaitRunner:
         self._check_async(what)

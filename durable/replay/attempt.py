@@ -547,7 +547,7 @@ class Attempt:
             branch = request.branch
             waited_ms = round(1000 * (request.began_s - branch.resumed_s)) if request.began_s > branch.resumed_s else 0
             may_undo = request.handles_error and request.wait is None
-            origin = _new(RequestOrigin, (branch.id, waited_ms, request.is_inserted, may_undo, None, *request.inputs))
+            origin = _new(RequestOrigin, (branch.id, waited_ms, request.is_inserted, may_undo, True, *request.inputs))
             has_paused = not request.is_nested and request.began_s - self._active_s >= UNRECORDED_PAUSE_S_MAX
             self.recorder.add(JournalEntry(REQUESTED, request.subject, place, origin), is_decisive=has_paused or may_undo)
 

@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.client.commits.chunked_log import packed_in_parts
 from trilogue.client.commits.commits import KEPT_MESSAGE, pack, unpack
+from trilogue.client.commits.signals import REQUEST_KIND, WOKEN_KIND
 
 JOURNAL_BYTES_MAX: Final = 256 << 20
 LARGE_RESULT_BYTES: Final = 1 << 20  # A larger result fits into no commit, and is costly to copy.
@@ -36,7 +37,7 @@ class CallTooLong(MessageTooLarge):
 class Kind(IntEnum):
     """The kinds of entries, and their values."""
 
-    REQUESTED = 1  # A `RequestOrigin`.
+    REQUESTED = REQUEST_KIND  # A `RequestOrigin`.
     RETURNED = 2  # A `StepResult`, or a call's outcome. None if only the called actor has that outcome.
     FAILED = 3  # A step's exception (``step_errors``).
     TIMED_OUT = 4  # The seconds after which a timeout cancelled the request.
@@ -51,7 +52,7 @@ class Kind(IntEnum):
     SHARED_SERIES = 14  # None. Only read. All branches draw from one random series.
     GUESSED = 15  # Only read. A call with other arguments has taken this call's record.
     WAITING = 16  # The due time of a wait, or 0 if it has none.
-    WOKEN = 17  # A wait's `Woken`.
+    WOKEN = WOKEN_KIND  # A wait's `Woken`.
     STOPPED = 18  # The position in the code at which the handler got its stop.
     MESSAGE = KEPT_MESSAGE  # A `KeptMessage`.
     STARTED = 20  # A `CallStart`.
@@ -90,7 +91,7 @@ class RequestOrigin(NamedTuple):
     waited_ms: int
     is_inserted: bool = False  # True if it is new work within the recorded past.
     handles_error: bool = False  # True for a step or a call that began while the method handled an error.
-    unused: int | None = None
+    asks_once: int | None = None  # True, unless an earlier release has made the request (``commits.signals``).
     arguments: int | None = None  # This and the next two are a step's `StoredInputs`.
     digest: bytes | None = None
     preview: str = ""

@@ -1,9 +1,10 @@
 """The sleeps and signals of one attempt (`Context.sleep` and `Context.receive`), which are its *waits*. Rules:
 
-1. A wait is a request. Loops and branches may repeat its name (``matching.waits``).
+1. A wait is a request. Loops and branches may repeat the name of a sleep or of a queue (``matching.waits``), but not that of a
+   question (``commits.signals``), however its first wait has ended: a late answer to that one would count for the next.
 2. Its due time is recorded when it is first made.
 3. The ``call_machine`` decides its outcome when its turn in the line has come, and that is recorded. So a wait that is
-   cancelled first leaves its signal to the next one.
+   cancelled first leaves a queue's signal to the next one.
 4. A signal whose value does not fit the wait's type is refused, and the wait continues. A received value stays as it is.
 5. The attempt can be suspended once each branch is *idle*: it is in a wait, or waits for other branches, and nothing has woken
    or cancelled it, or is on its way to do so. The branches then raise `Superseded`.
@@ -20,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.calls.unfinished import NO_AWAIT, OpenExpression
+from trilogue.client.commits.signals import asks_once
 from trilogue.durable.call_machine import OpenWait
 from trilogue.durable.replay.asyncio_internals import Waiting, fail_join, is_blocked, waiting_of
 from trilogue.durable.replay.attempt import Attempt, Superseded
@@ -61,25 +63,33 @@ class WaitRunner:
         self._held = held
         self._may_hold = False  # Whether the journal shows an earlier wait with a held send.
         self._matcher = WaitMatcher(attempt.journal)
+        self._asked: set[str] = set()
         self._pending: dict[Branch, asyncio.Future[None]] = {}
         self._woken: dict[OpenWait, asyncio.Future[None]] = {}
         attempt.order.has_waits = attempt.branches.loop is not None
 
-    def wait(self, name: str, delay_us: int | None, codec: Parameter | None = None, *, until_us: int = 0) -> Awaitable[Any]:
-        """Sleep, or with a `codec` return the next signal's value. Return None once the delay and `until_us` have passed."""
+    def wait(
+        self, name: str, delay_us: int | None, codec: Parameter | None = None, *, until_us: int = 0, asks: bool = False
+    ) -> Awaitable[Any]:
+        """Sleep, or with a `codec` return the next signal's value. Return None once the delay and `until_us` have passed.
+
+        `asks` says that the name stands for a question, and not for a queue.
+        """
         label = f"the sleep {name!r}" if codec is None else f"the wait for signal {name!r}"
         expression = OpenExpression(self._attempt.branches.expressions, NO_AWAIT, label)
-        waiting = self._run(expression, name, delay_us, codec, until_us)
+        waiting = self._run(expression, name, delay_us, codec, until_us, asks)
         waiting.__name__ = "wait"  # type: ignore[attr-defined]  # The id of its task's branch derives from this.
         waiting.__qualname__ = "ctx.sleep" if codec is None else "ctx.receive"  # type: ignore[attr-defined]
         return expression.awaits(waiting)
 
     async def _run(
-        self, expression: OpenExpression, name: str, delay_us: int | None, codec: Parameter | None, until_us: int
+        self, expression: OpenExpression, name: str, delay_us: int | None, codec: Parameter | None, until_us: int, asks: bool
     ) -> Any:
         attempt, wait, label = self._attempt, OpenWait(name, is_sleep=codec is None), expression.entry.label
         expression.begin()
         with attempt.request() as request:
+            if asks:
+                self._ask(name)
             subject = await self._identify(request, wait)
             if is_recorded := attempt.journal.get(Kind.WAITING, subject) is not None:
                 self._may_hold = self._may_hold or self._held() is not None
@@ -95,6 +105,14 @@ class WaitRunner:
             self._may_hold = self._may_hold or (is_recorded and self._held() is not None)
             self.woken_us = max(self.woken_us, woken.at_us)
             return value
+
+    def _ask(self, name: str) -> None:
+        """Refuse a second wait for the answer to one question."""
+        first = next(iter(self._attempt.journal.requested.values()), None)
+        if name in self._asked and asks_once(None if first is None else first.value):
+            advice = f"give each question its own name, as in f'approve {{number}}', or mark the method @signal_queue({name!r})"
+            raise self._attempt.mistake(f"the signal name {name!r} was already used in this call: {advice}")
+        self._asked.add(name)
 
     def _loaded(self, name: str, woken: Woken, codec: Parameter) -> Any:
         if woken.seen is not None:

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
 from trilogue.actors.protocol.errors import ClientClosed, InvalidArguments, Overloaded, Unavailable, UsageError
+from trilogue.actors.protocol.globs import matcher
 from trilogue.actors.protocol.replication.disk_space import full_disk_in
 from trilogue.client.calls.call_messages import check_name
 from trilogue.client.commits.cancelling import cancel_call, check_call_exists
@@ -87,7 +88,7 @@ class CallRoutes:
             raise BadRequest(400, "running must be true or false")
         if admitted.request.body.strip() not in (b"", b"{}", b"null"):
             raise BadRequest(400, "a cancellation has no body: to spare a running call, add ?running=false")
-        group = await self._authorize(admitted, call, STOP)
+        group, _ = await self._authorize(admitted, call, STOP)
         running = pairs != [("running", "false")]
         return json_response({"cancelled": await cancel_call(self._parts, group, call.session, call.seq, running=running)})
 
@@ -99,29 +100,31 @@ class CallRoutes:
             raise BadRequest(413, f"a signal has {SIGNALS_BYTES_MAX // 2:,} bytes at most: store the value in a session")
         key = idempotency_key_of(request) or secrets.token_hex()
         value = await self._work.run(admitted, CHECK_PARSINGS * parsing_s(request.body), _value_of, request.body)
-        group = await self._authorize(admitted, call, name)
+        group, is_queued = await self._authorize(admitted, call, name)
         key = repr((admitted.rights.name, key))
         is_restricted = not admitted.rights.may("trim")(call.session)
         is_stored = await signal_call(
-            self._parts, group, call.session, SignalRequest(call.seq, name, key, value, is_restricted)
+            self._parts, group, call.session, SignalRequest(call.seq, name, key, value, is_queued, is_restricted)
         )
         return json_response({"stored": is_stored})
 
-    async def _authorize(self, admitted: AdmittedRequest, call: CallAddress, name: str) -> str:
-        """Return the call's group. Raises `BadRequest` unless the member may send this signal, or `STOP`."""
+    async def _authorize(self, admitted: AdmittedRequest, call: CallAddress, name: str) -> tuple[str, bool]:
+        """Return the call's group, and whether it queues this signal. Raises `BadRequest` unless the member may send that."""
         group = await self._group_of(call)
         self._actors.check_name(admitted.rights)
         origin = await origin_of(self._parts, group, call.session, call.seq)
         if origin is None:  # Nothing can be stored any more, and the response only tells how the call has ended.
             await admitted.access.require("read", [call.session])
-            return group
+            return group, False
 
-        async def check(catalogue: Catalogue) -> None:
-            check_may_signal(admitted.rights, call.session, catalogue.described(call.class_name), origin, name)
+        async def check(catalogue: Catalogue) -> bool:
+            check_may_signal(admitted.rights, call.session, described := catalogue.described(call.class_name), origin, name)
+            method = described.methods.get(origin.method)
+            return method is not None and bool(matcher(tuple(method.signal_queues))(name))
 
-        await self._actors.with_catalogue(check)
+        is_queued = await self._actors.with_catalogue(check)
         admitted.access.check_unchanged()
-        return group
+        return group, is_queued
 
     async def _group_of(self, call: CallAddress) -> str:
         """Return the group of a call's class. Raises `BadRequest` if there is no such class or call."""

@@ -157,7 +157,8 @@ class _ClassPaths:
             {**_KEY, "description": "Signals with the same name and key count once."},
         ]
         content = {JSON: {"schema": {"$ref": f"{_SCHEMAS}SignalReceipt"}}}
-        operation = self._on_call("signal", "Send a signal to a stored call.", parameters, "False if it has ended.", content)
+        meaning = "False if the call has ended, or if this name already has its answer or has timed out."
+        operation = self._on_call("signal", "Send a signal to a stored call.", parameters, meaning, content)
         return {**operation, "requestBody": {"required": True, "content": {JSON: {"schema": {}}}}}
 
     def _on_call(self, name: str, doc: str, parameters: list[Any], meaning: str, content: dict[str, Any]) -> dict[str, Any]:

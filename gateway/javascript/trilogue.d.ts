@@ -112,7 +112,8 @@ export interface CallHandle {
   cancel(options?: { running?: boolean }): Promise<boolean>
   /**
    * Stores a JSON value, by default true, for the call's `ctx.receive`: once, and after this handle's earlier signals.
-   * Resolves to false if the call has ended. Rejects with "invalid-arguments" if the waiting call refuses the value.
+   * Resolves to false if the call has ended, or if the name is already answered or has timed out.
+   * Rejects with "invalid-arguments" if the waiting call refuses the value.
    */
   signal(name: string, value?: unknown): Promise<boolean>
 }

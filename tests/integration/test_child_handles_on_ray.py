@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import pytest
 
 from local_system.waiting import eventually
-from trilogue import App, CallFailed, Context, SyncClient
+from trilogue import App, CallFailed, Context, SyncClient, signal_queue
 
 DEADLINE_S = 120.0
 PARENTS = 20
@@ -17,6 +17,7 @@ def release():
     @app.actor
     @dataclass
     class Clerk:
+        @signal_queue("number")
         async def count(self, ctx: Context) -> list[int]:
             numbers = []
             while number := await ctx.receive("number", int):

@@ -787,6 +787,21 @@ def test_a_mistake_in_a_tool_fails_the_call_and_the_model_never_sees_it(system, 
     assert work == ["boss q 0", "m q 0"]
 
 
+def test_two_tool_calls_cannot_wait_for_the_same_signal(system, sdk):
+    @sdk.function_tool
+    @with_context
+    async def pay(ctx: Context, who: str) -> str:
+        return str(await ctx.receive("approval", bool))
+
+    agent = sdk.Agent("one", model=scripted(sdk, "m", ("pay", {"who": "a"}), ("pay", {"who": "b"})), tools=[pay])
+    system.allow_failures()
+    handle = start(system, answer_of(agent))
+    system.advance(1)
+    assert work == ["m q 0"]
+    with pytest.raises(CallFailed, match="the signal name 'approval' was already used"):
+        handle.result()
+
+
 @pytest.mark.parametrize("refused", ["SQLiteSession", "LocalShellTool", "outside `ctx.once`", "Context first"])
 def test_what_a_replay_could_not_repeat_is_refused_before_any_model_call(system, sdk, refused):
     agent = sdk.Agent("one", model=scripted(sdk, "m"))

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
-from trilogue import App, CallFailed, CallTimeout, Context, RetryPolicy, retried
+from trilogue import App, CallFailed, CallTimeout, Context, RetryPolicy, retried, signal_queue
 
 app = App("agency")
 TWICE = RetryPolicy(attempts=2, first_delay_s=900, jitter=0)
@@ -133,6 +133,7 @@ class Desk:
 @dataclass
 class Courier:
     @retried(RetryPolicy(attempts=1))
+    @signal_queue("address")
     async def carry(self, ctx: Context, parcel: uuid.UUID) -> None:
         await do(ctx, "label", parcel)
         bug(ctx, "label")

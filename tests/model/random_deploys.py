@@ -12,7 +12,7 @@ from datetime import timedelta
 from random import Random
 from typing import NamedTuple
 
-from trilogue import App, Context
+from trilogue import App, Context, signal_queue
 
 DAYS = 4
 CALLS = ("awaited", "timed", "started", "one-way")
@@ -174,6 +174,7 @@ async def pay(site, day, amount):
 @app.actor
 @dataclass
 class Plan:
+    @signal_queue("next")
     async def run(self, ctx: Context) -> list[tuple[int, int]]:
         release, receipts = worlds[-1].release(), []
 

@@ -22,7 +22,7 @@ from typing import NamedTuple
 import anyio
 
 from trilogue.client import CallFailed, SyncCallHandle
-from trilogue.cluster import App, Context, RetryPolicy, retried
+from trilogue.cluster import App, Context, RetryPolicy, retried, signal_queue
 
 PADDING = Random(0).randbytes(35_000).hex()  # One such result takes the journal over 64 KiB.
 DURATIONS_S = (0, 0, 1, 1, 2, 3, 5)  # Equal durations make outcomes share a commit.
@@ -278,6 +278,7 @@ class Child:
 @dataclass
 class Subject:
     @retried(RetryPolicy(attempts=3, first_delay_s=1, jitter=0, timeout_s=None))
+    @signal_queue(SIGNAL)
     async def run(self, ctx: Context) -> None:
         world = ctx.resource(outside)
         world.attempts.append(attempt := Attempt(world, ctx))

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import pytest
 
 from sizes import full_size
-from trilogue import App, CallFailed, Context, RetryPolicy, retried
+from trilogue import App, CallFailed, Context, RetryPolicy, retried, signal_queue
 from trilogue.durable.workers.calls.call_tasks import RunningCalls
 from trilogue.durable.workers.calls.suspensions import Suspensions
 from trilogue.testing import TestSystem
@@ -170,6 +170,7 @@ async def join(ctx, part, first, second):
 @dataclass
 class Subject:
     @retried(RetryPolicy(attempts=1))  # Without a timeout, which would count the waits in memory.
+    @signal_queue("*")
     async def run(self, ctx: Context, has_bystander: bool) -> None:
         bystanders = [asyncio.create_task(ctx.sleep("bystander", YEAR_S)) for _ in range(has_bystander)]
         await follow(ctx, world.plan)

@@ -19,7 +19,7 @@ from lone_call import LoneCall
 from sizes import full_size
 from source_patches import patched
 from trilogue.client.commits.signals import CallSignal, stop_of
-from trilogue.cluster import App, Context
+from trilogue.cluster import App, Context, signal_queue
 from trilogue.durable.replay.attempt import Attempt
 
 pytestmark = pytest.mark.part("gate")
@@ -68,6 +68,7 @@ class Other:
 @app.actor
 @dataclass
 class Subject:
+    @signal_queue("go")
     async def run(self, ctx: Context) -> list[str]:
         script = ctx.resource(outside)
         try:

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from decimal import Decimal
 
-from trilogue import retried
+from trilogue import retried, signal_queue
 from trilogue.client import DurableList
 from trilogue.cluster import App, Context, RetryPolicy, TerminalError, read_only
 
@@ -183,6 +183,7 @@ class Sale:
             ctx.emit(f"event {text}")
         await ctx.receive("read")
 
+    @signal_queue("approval")
     async def approve(self, ctx: Context) -> list[bool]:
         return [await ctx.receive("approval", bool) for _ in range(2)]
 

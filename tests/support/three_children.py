@@ -4,7 +4,7 @@ import asyncio
 from collections import Counter
 from dataclasses import dataclass
 
-from trilogue import App, CallFailed, Context
+from trilogue import App, CallFailed, Context, signal_queue
 from trilogue.client import ChildHandle
 
 app = App("tours")
@@ -24,6 +24,7 @@ def counted_effects() -> Counter[str]:
 class Room:
     guests: int = 0
 
+    @signal_queue("answer")
     async def book(self, ctx: Context, needs_answer: bool) -> str:
         try:
             await ctx.once("reserve", effect, f"{ctx.key} reserve", f"reserve {ctx.id}")

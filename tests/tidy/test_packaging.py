@@ -150,6 +150,7 @@ def test_cluster_exports_exactly_the_public_names() -> None:
         "retried",
         "internal",
         "caller_may_signal",
+        "signal_queue",
     }
     assert set(importlib.import_module("trilogue.cluster").__all__) == names
 

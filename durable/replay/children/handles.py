@@ -15,7 +15,7 @@ from hashlib import blake2b
 from typing import Any
 
 from trilogue.actors.protocol.errors import NoResult
-from trilogue.client.calls.call_messages import OutgoingCall
+from trilogue.client.calls.call_messages import OutgoingCall, OutgoingSignal
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.child_handle import StoredCall
 from trilogue.client.calls.outcomes import LARGE, is_error
@@ -89,9 +89,10 @@ class HandleSteps:
             name, lambda: self._host.called.ask(lambda caller: caller.stored.cancel(call.group, call.session, seq, running))
         )
 
-    async def signal(self, stored: StoredCall, name: str, value: bytes, key: str | None) -> bool:
+    async def signal(self, stored: StoredCall, signal: OutgoingSignal) -> bool:
         """See `HandleRequests`."""
         call, earlier = stored.call, len(self._seqs_of(stored)) - 1
+        name, value, key, _ = signal
         first = await self._name_for(f"signal {name!r} to", stored, value, key)
         *former, step = first, *(f"{first} (continuation {number})" for number in range(1, earlier + 1))
         if key is None:  # The actor also remembers a refusal by its key, and a fix may bring another value.
@@ -99,7 +100,7 @@ class HandleSteps:
             key = blake2b(repr((self._key, first, has_failed and value)).encode(errors="replace")).hexdigest()
 
         def stores(caller: Caller) -> Awaitable[bool | None]:
-            return caller.stored.signal(call.group, call.session, stored.seq, name, value, key, is_from_handler=True)
+            return caller.stored.signal(call.group, call.session, stored.seq, signal._replace(key=key), is_from_handler=True)
 
         async def in_turn() -> bool | None:
             async with self._signalling[call.session]:

@@ -9,6 +9,7 @@ import { FormSender } from "./once.js"
 import { VERBATIM, named } from "./parts.js"
 
 const AGAIN = { label: "Send another", verb: "Send another signal", consequence: "This form has just sent one to that call." }
+const NOT_STORED = "Not stored: the call has already ended, or this name is already answered or has timed out."
 const senders = new WeakMap()
 
 const senderOf = form => senders.get(form) ?? senders.set(form, new FormSender(AGAIN)).get(form)
@@ -22,7 +23,7 @@ async function submit(event, sender, actor, seq) {
     if (!await sender.allows(named(signal.value))) return
     notify("waiting for the system", false)
     const { json } = await sender.send(path, body)
-    notify(json.stored ? "The signal is stored." : "The call has already ended.", !json.stored)
+    notify(json.stored ? "The signal is stored." : NOT_STORED, !json.stored)
   } catch (error) {
     if (!(error instanceof Failure || error instanceof SyntaxError)) throw error
     notify(sentence(error.message) + (error.isTransient ? " It is safe to send the signal again: it counts once." : ""), true)

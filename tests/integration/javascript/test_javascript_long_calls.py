@@ -17,7 +17,7 @@ APP = """
 import asyncio
 from dataclasses import dataclass
 from pathlib import Path
-from trilogue import App, Context, RetryPolicy, caller_may_signal, read_only, retried
+from trilogue import App, Context, RetryPolicy, caller_may_signal, read_only, retried, signal_queue
 
 app = App("agents")
 answers = ["wrong", "right\\n"]
@@ -42,6 +42,7 @@ class Agent:
         return is_approved
 
     @caller_may_signal("tool/*")
+    @signal_queue("tool/*")
     async def echo(self, ctx: Context) -> None:
         try:
             while True:

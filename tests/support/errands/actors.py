@@ -18,7 +18,7 @@ from campaigns.processes import respawn_when_killed
 from local_system.bare import PATIENCE_S, TOKEN
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.client import Client
-from trilogue.cluster import App, Context, read_only
+from trilogue.cluster import App, Context, read_only, signal_queue
 from trilogue.durable.workers.worker import HandlerWorker
 
 NOTES = "ERRAND_NOTES"  # The environment variable with the file's path.
@@ -63,6 +63,7 @@ class Courier:
 class Errand:
     finished: int = 0
 
+    @signal_queue("approval")
     async def run(self, ctx: Context, sleep_s: float, timeout_s: float, has_courier: bool) -> list[int | None]:
         """Return the approval, followed by all further signals."""
         try:

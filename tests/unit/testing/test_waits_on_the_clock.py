@@ -7,7 +7,7 @@ import pytest
 
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client import CallFailed, CallTimeout
-from trilogue.cluster import App, Context
+from trilogue.cluster import App, Context, signal_queue
 from trilogue.durable.workers.limits.permits import Permits
 from trilogue.testing import TestSystem, at_every_crash_point
 
@@ -64,6 +64,7 @@ class Sleeper:
     async def delegate(self, ctx: Context) -> int:
         return await ctx.actor(Sleeper, "other").nap(1)
 
+    @signal_queue("go")
     async def trip(self, ctx: Context) -> list[object]:
         try:
             found = await asyncio.gather(ctx.receive("go", int), ctx.actor(Sleeper, "other").nap(1))

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from trilogue import App, Context, TerminalError
+from trilogue import App, Context, TerminalError, signal_queue
 from trilogue.client import InvalidArguments
 from trilogue.client.client import parts_of
 from trilogue.client.commits.partition_io import partition_for
@@ -23,6 +23,7 @@ ENDED, UNFIT = "the call has ended", "its value does not"
 @app.actor
 @dataclass
 class Claim:
+    @signal_queue("approve")
     async def review(self, ctx: Context, ending: str = "") -> int | None:
         amount = await ctx.receive("approve", int, timeout=100)
         await ctx.sleep("rest", 1_000)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import pytest
 
 from trilogue.client import CallFailed
-from trilogue.cluster import App, Context
+from trilogue.cluster import App, Context, signal_queue
 from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.real_clock
@@ -26,6 +26,7 @@ async def request(name: str) -> None:
 @app.actor
 @dataclass
 class Agent:
+    @signal_queue("approval")
     async def tools(self, ctx: Context) -> list[str]:
         async def tool(name):
             await request(name)

@@ -7,7 +7,7 @@ from decimal import Decimal
 
 import pytest
 
-from trilogue import RetryPolicy, retried
+from trilogue import RetryPolicy, retried, signal_queue
 from trilogue.client import InvalidArguments, InvalidRange, MessageTooLarge, Overloaded, UsageError
 from trilogue.cluster import App, Context, read_only
 from trilogue.testing import TestSystem
@@ -53,15 +53,18 @@ class Order:
         self.log.append("paid")
         return await ctx.once("pay", note, f"paid after {(ctx.now - began).days}")
 
+    @signal_queue("number")
     async def collect(self, ctx: Context, timeout_s: float) -> list[int]:
         found = []
         while (number := await ctx.receive("number", int, timeout=timeout_s)) is not None:
             found.append(number)
         return found
 
+    @signal_queue("other")
     async def judge(self, ctx: Context) -> Verdict:
         return await ctx.receive("verdict", Verdict)
 
+    @signal_queue("a", "b")
     async def either(self, ctx: Context) -> list[str]:
         found = []
         while len(found) < 3:

@@ -393,8 +393,8 @@ def check_validation(system, hint):
 def test_other_signals_cannot_block_one_that_the_call_needs(system, method):
     desk = system.client.actor(Desk, "1")
     running, queued = getattr(desk, method).start(), desk.idle.start()
-    for _ in range(2):
-        assert queued.signal("other", "x" * 65_000)
+    for name in "ab":
+        assert queued.signal(name, "x" * 65_000)
     with pytest.raises(Overloaded):
         queued.signal("other", "x" * 65_000)
     try:

@@ -13,7 +13,7 @@ import pytest
 from asgi import AsgiRequest
 from in_process_system import TOKEN, in_system
 from members import Http, holder, keyed_gateway
-from trilogue import App, Client, Context, RetryPolicy, caller_may_signal, internal, read_only, retried
+from trilogue import App, Client, Context, RetryPolicy, caller_may_signal, internal, read_only, retried, signal_queue
 from trilogue.client import UsageError
 from trilogue.cluster.gateway import Gateway
 
@@ -31,6 +31,7 @@ class Order:
 
     @caller_may_signal("answer")
     @caller_may_signal("tool/*")
+    @signal_queue("answer")
     async def ask(self, ctx: Context, names: list[str]) -> list[Any]:
         return [await ctx.receive(name, Any) for name in names]
 
@@ -105,6 +106,19 @@ async def test_only_the_caller_sends_the_listed_signals_and_a_key_counts_once_fo
         assert (await ann("POST", f"{call}/signals/answer", None, idempotency_key="l")).json == {"stored": True}
         overridden = await start(ann, "RushOrder/a/ask", names=["answer"])
         assert (await ann("POST", f"{overridden}/signals/answer", 1)).status == 403
+
+
+@in_system
+async def test_a_second_click_is_not_stored_whoever_makes_it(system):
+    async with shop(system) as (ann, _, boss):
+        call = await start(ann, "Order/1/ask", names=["tool/1", "tool/2"])
+        for name in ("tool%2F2", "tool%2F1"):  # The first comes before its wait.
+            clicks = [(ann, "k"), (ann, "k"), (ann, "l"), (boss, "k")]
+            responses = [
+                await http("POST", f"{call}/signals/{name}", at, idempotency_key=key) for at, (http, key) in enumerate(clicks)
+            ]
+            assert [response.json["stored"] for response in responses] == [True, True, False, False]
+        assert (await ann("GET", call)).json == [0, 0]
 
 
 @in_system

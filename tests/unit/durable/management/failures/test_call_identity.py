@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from trilogue import App, CallFailed, CallTimeout, Context, NoResult, RetryPolicy, TerminalError, retried
+from trilogue import App, CallFailed, CallTimeout, Context, NoResult, RetryPolicy, TerminalError, retried, signal_queue
 from trilogue.durable.workers.failures import failure_keeper
 from trilogue.testing import at_every_crash_point
 
@@ -35,6 +35,7 @@ def serve(what: str) -> None:
 @dataclass
 class Parcel:
     @retried(RetryPolicy(attempts=1))
+    @signal_queue("go")
     async def ship(self, ctx: Context, waits: bool = False) -> list[str]:
         try:
             await ctx.once("hold", serve, f"hold {ctx.id}")
@@ -56,6 +57,7 @@ class Parcel:
         if f"label {ctx.id}" in broken:
             raise TerminalError("declined")
 
+    @signal_queue("vote")
     async def vote(self, ctx: Context) -> list[str]:
         votes = [await ctx.receive("vote", str)]
         await ctx.once("label", serve, f"label {ctx.id}")

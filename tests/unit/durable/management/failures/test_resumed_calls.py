@@ -6,7 +6,7 @@ from datetime import datetime, timedelta
 
 import pytest
 
-from trilogue import App, CallFailed, Context, NoResult, RetryPolicy, TerminalError, retried
+from trilogue import App, CallFailed, Context, NoResult, RetryPolicy, TerminalError, retried, signal_queue
 from trilogue.client import UsageError
 from trilogue.client.sync import with_client
 from trilogue.durable.management.operator_commands import order as give_order
@@ -84,6 +84,7 @@ class Order:
         bug()
         return used
 
+    @signal_queue("vote")
     async def approve(self, ctx: Context) -> list[str]:
         first = await ctx.receive("vote", str)
         bug()

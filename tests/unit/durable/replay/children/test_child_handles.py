@@ -8,7 +8,7 @@ import pytest
 
 import three_children
 from deployed import Shop
-from trilogue import App, CallFailed, Context, InvalidArguments, NoResult, RetryPolicy, retried
+from trilogue import App, CallFailed, Context, InvalidArguments, NoResult, RetryPolicy, retried, signal_queue
 from trilogue.client import InvalidRange, UsageError
 from trilogue.testing import TestSystem, at_every_crash_point
 
@@ -30,6 +30,7 @@ class Child:
     def large(self) -> bytes:
         return b"x" * (3 << 20)
 
+    @signal_queue("number")
     async def collect(self, ctx: Context, count: int) -> list[int]:
         try:
             self.got += [await ctx.receive("number", int) for _ in range(count)]

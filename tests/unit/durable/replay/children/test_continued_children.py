@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from trilogue import App, Context, RetryPolicy, TerminalError, retried
+from trilogue import App, Context, RetryPolicy, TerminalError, retried, signal_queue
 from trilogue.testing import at_every_crash_point
 
 pytestmark = pytest.mark.real_clock
@@ -65,6 +65,7 @@ class Payment(Paying):
             await ctx.once("release", charges.append, "release")
             raise
 
+    @signal_queue("vote")
     async def count_votes(self, ctx: Context) -> list[str]:
         votes = [await ctx.receive("vote", str)]
         if ctx.id in broken:

@@ -109,7 +109,6 @@ class SessionActorStatus(ProcessStatus):
     blocking_calls: dict[str, list[BlockingCall]]  # by group
     waiting_bytes: int
     refuses_messages: str  # names a full replica; the partition still serves reads and deletions
-    stores_list_keys: NotRequired[bool]  # whether an export can get the idempotency keys, which a move needs
     closed: NotRequired[str]  # why a move has closed the partition; it still serves reads
     floor: int
     retention_behind_s: int  # how long the deletion of expired messages is overdue

@@ -58,11 +58,10 @@ from trilogue.cluster.status_types import RayStatus, RunFacts
 GATEWAYS: Final = "gateway/"  # prefix of a gateway's actor name; its machine follows
 WORKERS: Final = "worker/"  # prefix of a worker's actor name
 SUPERVISOR, STANDBY = SUPERVISORS
-RECORD_FORMAT: Final = 6
-DIVIDED_FORMAT: Final = 7
-"""The format once a division has begun. It has the same fields."""
-BACKUP_FORMAT: Final = 8
-"""The format that marks the record in a backup (``restoring``). It too has the same fields."""
+RECORD_FORMAT: Final = 9
+"""Every start writes the record, so raising this number keeps earlier releases from all data in the directory."""
+BACKUP_FORMAT: Final = 10
+"""The format that marks the record in a backup (``restoring``). It has the same fields."""
 RUN_FORMAT: Final = 1
 NO_NAME: Final = "default"
 PROGRAM: Final = "program"
@@ -380,7 +379,7 @@ def overwritten_error(where: str, recorded: str, stores: Mapping[str, str]) -> W
 
 def record_text(record: ClusterRecord, *, in_backup: bool = False) -> str:
     """Return the content of cluster.json."""
-    version = BACKUP_FORMAT if in_backup else DIVIDED_FORMAT if record.divisions else RECORD_FORMAT
+    version = BACKUP_FORMAT if in_backup else RECORD_FORMAT
     return json.dumps({"format": version, **fields_of(record), "written_by": RELEASE}, indent=1) + "\n"
 
 

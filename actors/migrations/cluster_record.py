@@ -3,6 +3,7 @@
 - Formats 2 and 3 keep the locations of the stores in a second file, `places.json`. Format 2 has no `urls`.
 - In both formats, the stores themselves have store format 1. The converted record lists their directories in `unmigrated`.
   Because that list is part of the record, the stores are migrated at startup even if the record is copied to another machine.
+- Formats 6, 7 (after a division) and 8 (in a backup) have the current fields.
 """
 
 import json
@@ -15,6 +16,10 @@ from trilogue.actors.protocol.errors import DirectoryUnusable
 
 type Fields = dict[str, Any]
 PLACES_FILE: Final = "places.json"
+
+
+def _unchanged(fields: Fields, data: Path) -> Fields:
+    return fields
 
 
 def _add_urls(fields: Fields, data: Path) -> Fields:
@@ -50,6 +55,7 @@ def _absorb_places(fields: Fields, data: Path) -> Fields:
 STEPS: Final[tuple[MigrationStep[Callable[[Fields, Path], Fields]], ...]] = (
     MigrationStep(2, 3, _add_urls),
     MigrationStep(3, 6, _absorb_places),
+    *(MigrationStep(source, 9, _unchanged) for source in (6, 7, 8)),
 )
 
 

@@ -30,9 +30,9 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.runtime.clocks import wall_us
 
-VERSION: Final = 16
+VERSION: Final = 17
 """The newest wire protocol version (``protocol.format.wire_messages``) that this release supports."""
-OLDEST: Final = 15
+OLDEST: Final = 17
 """The oldest wire protocol version that this release supports."""
 NONCE_BYTES: Final = 32
 TLS_ONLY: Final = "this port speaks only TLS"

@@ -25,7 +25,7 @@ from trilogue.actors.net.connection import Connection, OnClosed, OnMessage, Prin
 from trilogue.actors.net.expiry import expiring_credentials
 from trilogue.actors.net.tls import own_certificate
 from trilogue.actors.net.tokens import Trust
-from trilogue.actors.protocol.errors import Corrupt, ProtocolError, TrilogueError, UsageError, VersionMismatch
+from trilogue.actors.protocol.errors import Corrupt, ProtocolError, TrilogueError, UsageError
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.rights import Budget, requests_in
@@ -248,8 +248,6 @@ def respond_later(connection: Connection, request: int, work: Callable[[], Any])
             connection.refuse(request, Code.INVALID_RANGE, str(error))
         except Corrupt as error:
             connection.refuse(request, Code.CORRUPT, str(error))
-        except VersionMismatch as error:
-            connection.refuse(request, Code.TOO_OLD, str(error))
         except TrilogueError as error:
             connection.refuse(request, Code.UNAVAILABLE, str(error))
         connection.owes(-1)

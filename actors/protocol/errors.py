@@ -235,7 +235,7 @@ class NotAuthorized(TrilogueError):
 
 
 class VersionMismatch(NotAuthorized):
-    """Two processes share no protocol version, or a process is too old for the requested feature.
+    """Two processes share no protocol version.
 
     The error text says which side to upgrade; a different token does not help.
     """

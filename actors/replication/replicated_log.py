@@ -285,10 +285,6 @@ class ReplicatedLog:
         """The addresses of the connected stores."""
         return [connection.peer for connection in self._links.by_key.values()]
 
-    def stores_older_than(self, version: int) -> list[str]:
-        """Return the stores below this wire version. A store that is down is judged by its last known version."""
-        return self._links.older_than(version)
-
     def propose(self, payload: bytes, count: int) -> None:
         """Make `payload` the next frame and send it to every replica."""
         log = self._log

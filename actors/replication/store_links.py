@@ -47,7 +47,6 @@ class StoreLinks:
         self._addresses: dict[str, str] = {}  # by store name; may be stale
         self._wanted: set[str] = set()
         self._sought: set[str] = set()  # stores with a running `_keep_connected` task
-        self._versions: dict[str, int] = {}  # store name -> the wire version of its latest connection
 
     def connect_to(self, stores: Sequence[str]) -> None:
         """Set the stores to stay connected to. Connections to other stores stay open, but are not reestablished if lost."""
@@ -75,11 +74,6 @@ class StoreLinks:
         if (connection := self.by_key.get(key)) is not None:
             connection.close(reason)
 
-    def older_than(self, version: int) -> list[str]:
-        """Return the stores in use whose wire version was below `version` when they were last connected."""
-        seen = ((name, own) for name, own in self._versions.items() if name in self._wanted or name in self._by_name)
-        return sorted(name for name, own in seen if own < version)
-
     async def _keep_connected(self, store: str) -> None:
         limits = self._config.limits
         loop = asyncio.get_running_loop()
@@ -106,7 +100,6 @@ class StoreLinks:
             self.by_key[key] = self._by_name[store] = connection
             self.keys[connection] = key
             self._members[key] = member
-            self._versions[store] = connection.version
             self._problems.pop(store, None)
             self._on_up(member)
             self._problems[store] = await lost

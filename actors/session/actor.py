@@ -29,7 +29,6 @@ from trilogue.actors.protocol.delivery.named_limits import LimitTable, uses_decl
 from trilogue.actors.protocol.delivery.permits import PermitTable, declaration_of
 from trilogue.actors.protocol.delivery.result_waiters import ResultWaiters
 from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.actors.protocol.format.move_states import CLOSING_SINCE
 from trilogue.actors.protocol.format.records import Sealed
 from trilogue.actors.protocol.format.setbacks import Setbacks
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
@@ -179,7 +178,6 @@ class SessionActor:
             "blocking_calls": blocking_calls_in(services.partition) if services else {},
             "waiting_bytes": services.partition.sequencer.waiting_bytes if services else 0,
             "refuses_messages": log.space.refusal,
-            "stores_list_keys": not log.stores_older_than(CLOSING_SINCE),
             "closed": services.partition.move.refusal if services else "",
             "floor": services.retention.floor if services else 0,
             "retention_behind_s": services.retention.behind_s if services else 0,

@@ -28,7 +28,7 @@ from trilogue.actors.protocol.format.handler_sessions import (
 )
 from trilogue.actors.protocol.format.records import Run, run_of, unpack_runs
 from trilogue.actors.protocol.format.shown_errors import for_restricted
-from trilogue.actors.protocol.format.wire_messages import RETURNED, STALLED_SINCE, HistoryRange, MessageType
+from trilogue.actors.protocol.format.wire_messages import RETURNED, HistoryRange, MessageType
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
 from trilogue.actors.protocol.sequencing.restricted_calls import is_awaited_call
@@ -93,9 +93,8 @@ class CallResults:
     def _send_stalls(self) -> None:
         notices, self.waiters.stalls = self.waiters.stalls, []
         for connection, session, seq, stall in notices:
-            if connection.version >= STALLED_SINCE:
-                shown = stall if stall is None or connection.rights is None else Stall("", stall.type_name, "")
-                connection.send([MessageType.STALLED, session, seq, shown])
+            shown = stall if stall is None or connection.rights is None else Stall("", stall.type_name, "")
+            connection.send([MessageType.STALLED, session, seq, shown])
 
     def await_calls(self, connection: Connection, message: list[Any]) -> None:
         """Serve AWAIT."""

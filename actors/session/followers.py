@@ -26,7 +26,7 @@ from typing import Any
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import respond_later
 from trilogue.actors.protocol.delivery.pattern_index import PatternIndex
-from trilogue.actors.protocol.delivery.pattern_pages import FilterKey, PageBuilder, PageQuery, page_for
+from trilogue.actors.protocol.delivery.pattern_pages import FilterKey, PageBuilder, PageQuery
 from trilogue.actors.protocol.delivery.slotted_runs import SlottedCache
 from trilogue.actors.protocol.errors import InvalidRange, Unavailable
 from trilogue.actors.protocol.format.marks import Mark
@@ -158,7 +158,7 @@ class Followers:
             if known is not None:
                 await self._marks.check(known)
             page = await self._next_page(connection, query) if query.size_bytes else None
-            response: list[Any] = [self._partition.last_frame_with_records, page and page_for(connection.version, page)]
+            response: list[Any] = [self._partition.last_frame_with_records, page]
             if known is not None:
                 response.append(self._marks.newest())
             elif not query.size_bytes:

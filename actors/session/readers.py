@@ -60,7 +60,7 @@ from trilogue.actors.protocol.format.records import (
     message_count,
     run_of,
 )
-from trilogue.actors.protocol.format.wire_messages import BATCHES_SINCE, DELIVER, SIGNAL_BYTES_MAX, Code, MessageType
+from trilogue.actors.protocol.format.wire_messages import DELIVER, SIGNAL_BYTES_MAX, Code, MessageType
 from trilogue.actors.protocol.ids import check_sender
 from trilogue.actors.protocol.limits import LAGGING_PLACES_MAX
 from trilogue.actors.runtime.process import spawn
@@ -360,13 +360,10 @@ class Readers:
 
     async def _found_for(self, batch: ReadSessions) -> SessionBatch:
         """Read the batch. Raises `Unavailable`."""
-        connection, _, sessions, afters, *credit = batch
-        assert isinstance(connection, Connection)
+        _, _, sessions, afters, *credit = batch
         log = self._partition.log
-        if connection.version >= BATCHES_SINCE and not log.stores_older_than(BATCHES_SINCE):
-            with contextlib.suppress(TrilogueError):  # A record that cannot be read must not hold up the other sessions.
-                found = await log.ask(MessageType.CATCH_UP, log.partition, log.committed, sessions, afters, *credit)
-                return SessionBatch(*found)
+        with contextlib.suppress(TrilogueError):  # A record that cannot be read must not hold up the other sessions.
+            return SessionBatch(*await log.ask(MessageType.CATCH_UP, log.partition, log.committed, sessions, afters, *credit))
         heads = await self._partition.heads(sessions[: self._limits.subscribe_sessions_max])
         return SessionBatch(heads, afters[: len(heads)])
 

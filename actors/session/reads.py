@@ -19,7 +19,6 @@ from trilogue.actors.net.server import respond_later
 from trilogue.actors.protocol.errors import InvalidRange, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.records import (
     NO_BODIES,
-    NO_BODIES_SINCE,
     TRIM,
     TrimRecord,
     message_count,
@@ -45,14 +44,11 @@ class Reads:
 
     def history(self, connection: Connection, request: int, arguments: list[Any]) -> None:
         """Serve HISTORY."""
-        match arguments:
-            case [session, after, limit]:
-                size_bytes = self._limits.history_bytes_max
-            case [session, after, limit, size_bytes] if type(size_bytes) is int and size_bytes >= NO_BODIES:
-                if size_bytes == NO_BODIES and self._partition.log.stores_older_than(NO_BODIES_SINCE):
-                    size_bytes = self._limits.history_bytes_max
-            case _:
-                raise UnknownShape
+        if len(arguments) not in (3, 4):
+            raise UnknownShape
+        session, after, limit, size_bytes, *_ = *arguments, self._limits.history_bytes_max
+        if type(size_bytes) is not int or size_bytes < NO_BODIES:
+            raise UnknownShape
         is_seq = type(after) is int and after >= 0
         if (
             is_seq

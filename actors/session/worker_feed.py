@@ -86,8 +86,8 @@ class WorkerFeed:
         self._respond(self._feeds.tick(self._partition.now_ms()))
 
     def _respond(self, responses: list[FeedResponse]) -> None:
-        for connection, request, turn, upto, pages, shares, lowest_version in responses:
-            response: list[object] = [turn, upto, pages, pack_shares(shares), False, lowest_version]
+        for connection, request, turn, upto, pages, shares in responses:
+            response: list[object] = [turn, upto, pages, pack_shares(shares)]
             if self._partition.setbacks != NO_SETBACKS:
                 response.append(self._partition.setbacks)
             connection.reply(request, response)

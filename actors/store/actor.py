@@ -415,7 +415,7 @@ class StoreActor:
             self._report_frame(connection, request, *arguments)
         elif message_type in READS and (reader := self._reader) is not None:
             readable = connection.rights.read if connection.rights is not None else None
-            read = reader.reading(message_type, arguments, readable, connection.version)
+            read = reader.reading(message_type, arguments, readable)
             if connection.principal is not None:
                 partition, upto, *_ = arguments
                 read = partial(self._read_for_principal, read, message_type, partition, upto)

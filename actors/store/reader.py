@@ -47,7 +47,7 @@ from trilogue.actors.index.search import find_times, list_sessions
 from trilogue.actors.journal.control_records import Position
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.net.connection import Connection
-from trilogue.actors.protocol.delivery.pattern_pages import PACKED_PAGES_SINCE, PageBuilder, PageQuery, page_for
+from trilogue.actors.protocol.delivery.pattern_pages import PageBuilder, PageQuery
 from trilogue.actors.protocol.delivery.slotted_runs import SlottedCache
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import find_record
@@ -177,12 +177,10 @@ class StoreReader:
                     return await loop.run_in_executor(self._thread, read)
         return await loop.run_in_executor(self._thread, read)
 
-    def reading(
-        self, message_type: int, arguments: list[Any], readable: Sequence[str] | None = None, version: int = PACKED_PAGES_SINCE
-    ) -> Callable[[], Any]:
+    def reading(self, message_type: int, arguments: list[Any], readable: Sequence[str] | None = None) -> Callable[[], Any]:
         """Return the function that serves a read request. `readable` has the patterns that a restricted token may read.
 
-        `version` is the asker's wire version. Raises `ProtocolError` if the request is malformed.
+        Raises `ProtocolError` if the request is malformed.
         """
         match message_type, arguments:
             case MessageType.FRAMES, [int(partition), int(first), int(last)]:
@@ -234,7 +232,7 @@ class StoreReader:
                 if {*map(type, baseline)} <= {int} and all(0 <= number < SEQ_END for number in baseline):
                     query = PageQuery.of(item).bounded(self._limits.history_bytes_max, readable)
                     scan = partial(self._scan, query, min(last, upto), baseline)
-                    return lambda: page_for(version, self._ask(partition, upto, scan))
+                    return lambda: self._ask(partition, upto, scan)
         return self._finding(message_type, arguments)
 
     def _finding(self, message_type: int, arguments: list[Any]) -> Callable[[], Any]:

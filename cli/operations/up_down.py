@@ -18,9 +18,9 @@ from trilogue.actors.runtime.platforms import check_platform
 from trilogue.cli.operations.project_records import record_up, yield_to_up
 from trilogue.client.connection.projects import systems_of_up
 from trilogue.cluster.config.hosts import is_same_address
-from trilogue.cluster.config.keep_rules import NAMED_RULES_SINCE, check_removed, options_text
+from trilogue.cluster.config.keep_rules import check_removed, options_text
 from trilogue.cluster.config.placement import machine_of
-from trilogue.cluster.config.settings import Settings, changes, check_running, option_text, rules_after, settings_of
+from trilogue.cluster.config.settings import Settings, changes, check_running, option_text, settings_of
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import (
     LAUNCHER,
@@ -66,7 +66,7 @@ from trilogue.cluster.ray_support.former_ray import move_advice
 from trilogue.cluster.running.changes import add_copies, grow, request_supervisor
 from trilogue.cluster.running.local_nodes import forget_witnesses, head_of, node_data
 from trilogue.cluster.running.locate import LocatedSystem, local_run_file, locate, run_file_behind, wait_for
-from trilogue.cluster.running.status import gather_running, is_change_complete, leading, record_in
+from trilogue.cluster.running.status import gather_running, is_change_complete, record_in
 from trilogue.cluster.settings_warnings import SettingsWarning, warn
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Progress, run, shell_command_line
@@ -222,19 +222,15 @@ def _record_addresses_on_machines(run_file: RunFile) -> RunFile:
 
 
 def _request_for(settings: Settings, system: LocatedSystem) -> dict[str, Any]:
-    """Return the settings for a CHANGE request that the leading Supervisor understands."""
+    """Return the settings for a CHANGE request. Raises `InvalidSettings` if a rule to remove does not exist."""
     requested = changes(settings)
     if settings.keep_rules is None and settings.removed_rules is None:
         return requested
     status = wait_for(lambda: _with_supervisor(run(gather_running(system))), DEFAULT_LIMITS.come_back_ms)
-    if not status or (supervisor := leading(status["actors"])) is None or (record := record_in(status)) is None:
+    if not status or (record := record_in(status)) is None:
         raise LaunchError("no Supervisor responds, so the retention rules were not changed: see `trilogue status`")
     check_removed(record.keep_rules, settings.removed_rules or ())
-    rules = rules_after(settings, record)
-    if supervisor["version"] >= NAMED_RULES_SINCE:
-        return requested
-    requested.pop("removed_rules", None)
-    return requested | {"keep_rules": rules, "confirm_keep": True}
+    return requested
 
 
 def _other_rules(settings: Settings, record: ClusterRecord | None) -> str:

@@ -40,7 +40,6 @@ from trilogue.actors.protocol.format.records import EDITS, SESSION, Run, message
 from trilogue.actors.protocol.format.wire_messages import ACKED, RETURNED, SUBMIT, MessageType, error_of, has_moved, is_final
 from trilogue.actors.protocol.layout import Layout, partition_number
 from trilogue.actors.protocol.messages import Message
-from trilogue.actors.protocol.sequencing.sequencer_events import PREDECESSORS_SINCE
 from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.connection.abandoned_reads import READS, AbandonedReads
@@ -336,16 +335,9 @@ class PartitionLink:
             self.leave(connection, why)
             raise Unavailable(why) from None
 
-    async def poll(
-        self, wait_ms: int, message_type: MessageType, *items: Any, urgent: bool = False, last_since: int = 0
-    ) -> Any:
-        """Like `ask`, for a long poll that may take `wait_ms`. Its delay is not taken as a sign that the partition moved.
-
-        The last item is left out if the connection's wire version is below `last_since`.
-        """
+    async def poll(self, wait_ms: int, message_type: MessageType, *items: Any, urgent: bool = False) -> Any:
+        """Like `ask`, for a long poll that may take `wait_ms`. Its delay is not taken as a sign that the partition moved."""
         connection = await self.readable(self._loop.time() + self._limits.answer_s)
-        if connection.version < last_since:
-            items = items[:-1]
         self._polls += 1
         try:
             self._watch()
@@ -597,7 +589,6 @@ class PartitionLink:
             if self._route is None or epoch > self._route.epoch:  # Trust the epoch that the SessionActor itself reports.
                 self._route = Route(epoch, connection.peer)
                 self._routes.note(log, self._route)
-            self.flow.has_predecessors = connection.version >= PREDECESSORS_SINCE
             self.flow.was_restored = bool(self._routes.restores.restore_id)
             self._routes.dialer.answered()
             self._set_trouble("")
@@ -835,15 +826,13 @@ class Links:
         read: Read[Result],
         message_type: MessageType,
         *items: Any,
-        check: Callable[[Connection], None] | None = None,
         deadline: float | None = None,
         layout: Layout | None = None,
     ) -> Result:
         """Retry a request until `read` accepts the response, and return the result of `read`.
 
-        The request goes to the SessionActor of `where`, which is a session or a log. `check` is called with the connection
-        before each attempt, and may raise. Pass `deadline` to keep the deadline of earlier attempts. Pass `layout` if the
-        request is valid only under that layout (rule 7).
+        The request goes to the SessionActor of `where`, which is a session or a log. Pass `deadline` to keep the deadline of
+        earlier attempts. Pass `layout` if the request is valid only under that layout (rule 7).
         """
         deadline = deadline or self.deadline()
 
@@ -851,7 +840,7 @@ class Links:
             return where if isinstance(where, int) else (layout or newest).log_of(where)
 
         def once() -> Awaitable[Result]:
-            if check is None and self._end is None and (newest := self.routes.layout) is not None:
+            if self._end is None and (newest := self.routes.layout) is not None:
                 link = self._links.get(log_in(newest))
                 if link is not None and link.connection is not None and link.is_readable:  # A fast path with fewer awaits.
                     return link.ask(link.connection, read, message_type, *items, deadline=deadline)
@@ -860,8 +849,6 @@ class Links:
         async def when_readable(newest: Layout) -> Result:
             link = self.link(log_in(newest))
             connection = await link.readable(deadline)
-            if check is not None:
-                check(connection)
             return await link.ask(connection, read, message_type, *items, deadline=deadline)
 
         try:

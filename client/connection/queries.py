@@ -22,9 +22,8 @@ from itertools import compress
 from operator import attrgetter, ne
 from typing import Any, Final, NamedTuple
 
-from trilogue.actors.net.connection import Connection
-from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, Unavailable, UsageError, VersionMismatch
-from trilogue.actors.protocol.format.records import NO_BODIES, NO_BODIES_SINCE, Run, messages_in
+from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, Unavailable, UsageError
+from trilogue.actors.protocol.format.records import NO_BODIES, Run, messages_in
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.actors.protocol.layout import Layout
@@ -227,24 +226,10 @@ class History:
 
     async def page_of_senders(self, session: str, after: int, limit: int) -> tuple[list[Run], int]:
         """Like `page`, but only the senders and the erasures are certain to be there. So large bodies cost nothing."""
-
-        def check(connection: Connection) -> None:
-            if connection.version < NO_BODIES_SINCE:
-                raise VersionMismatch(f"{connection.peer} cannot omit bodies")
-
-        try:
-            return await self._page(_runs_after, session, after, limit, NO_BODIES, check=check)
-        except VersionMismatch:
-            return await self.page(session, after, limit)
+        return await self._page(_runs_after, session, after, limit, NO_BODIES)
 
     async def _page[Item](
-        self,
-        decode: Decode[Item],
-        session: str,
-        after: int,
-        limit: int,
-        *size: int,
-        check: Callable[[Connection], None] | None = None,
+        self, decode: Decode[Item], session: str, after: int, limit: int, *size: int
     ) -> tuple[list[Item], int]:
         seen = self.links.heads.of(session)
         page_limit = min(limit, self._messages_max)
@@ -263,7 +248,7 @@ class History:
             return items, head
 
         items, head = await self.links.ask(
-            session, read, MessageType.HISTORY, session, after, page_limit, *size, check=check, layout=self.layout
+            session, read, MessageType.HISTORY, session, after, page_limit, *size, layout=self.layout
         )
         self.links.heads.note(session, head)
         return items, head

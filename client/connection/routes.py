@@ -34,8 +34,8 @@ from trilogue.actors.net.connection import Connection, OnClosed, OnMessage, Refu
 from trilogue.actors.net.dialling import connect
 from trilogue.actors.net.request_strategies import first_response
 from trilogue.actors.net.tokens import Trust
-from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, TrilogueError, Unavailable, VersionMismatch
-from trilogue.actors.protocol.format.wire_messages import SERVED_SINCE, MessageType
+from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, TrilogueError, Unavailable
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.actors.protocol.layout import GENERATIONS_MAX, Layout
 from trilogue.actors.protocol.limits import ADDRESSES_MAX, WHERE_AT_ONCE, Limits
@@ -316,20 +316,13 @@ class Routes:
 
     # ------------------------------------------------------------------ requests
 
-    async def ask(
-        self, address: str, message_type: MessageType, *items: Any, timeout_ms: int | None = None, since: int = 0
-    ) -> Any:
-        """Send a request and return the response. Raises `Refused`, `Unavailable`, `NotAuthorized` or `ProtocolError`.
-
-        `since` is the first wire version that knows all of the items.
-        """
+    async def ask(self, address: str, message_type: MessageType, *items: Any, timeout_ms: int | None = None) -> Any:
+        """Send a request and return the response. Raises `Refused`, `Unavailable`, `NotAuthorized` or `ProtocolError`."""
         self._requests += 1
         try:
             connection = self._kept.get(address)
             if connection is None:
                 connection = await self._tasks.share(f"a connection to {address}", partial(self._connect, address))
-            if connection.version < max(since, SERVED_SINCE.get(message_type, 0)):
-                raise VersionMismatch(f"{connection.peer} is too old for this request: upgrade trilogue there")
             heard = connection.heard
             try:
                 response = await connection.request(message_type, *items, timeout_ms=timeout_ms)

@@ -16,10 +16,8 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from trilogue.actors.net.connection import Connection
-from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError, Unavailable, VersionMismatch
+from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.grants import (
-    ENDINGS_SINCE,
     SENDER,
     Grant,
     GrantTable,
@@ -132,9 +130,8 @@ class Grants:
         """Revoke every grant of the session, and wait until no gateway honours one. The right to trim the session suffices."""
 
         async def end_in(log: int) -> None:
-            with contextlib.suppress(VersionMismatch):  # Deletions must work while machines are upgraded one by one.
-                for holder, seq in await self._links.ask(log, list, MessageType.END_GRANTS, log, session, check=_check_endings):
-                    self.written(holder, seq, 1)
+            for holder, seq in await self._links.ask(log, list, MessageType.END_GRANTS, log, session):
+                self.written(holder, seq, 1)
 
         if not session.startswith(HIDDEN):
             await self._links.across(lambda layout: asyncio.gather(*map(end_in, layout.logs)))
@@ -220,11 +217,6 @@ class _Batch(NamedTuple):
 
     name: str
     sessions: set[str]
-
-
-def _check_endings(connection: Connection) -> None:
-    if connection.version < ENDINGS_SINCE:
-        raise VersionMismatch(f"{connection.peer} is too old to end grants")
 
 
 def _is_check_due(first_seq: int, messages: int) -> bool:

@@ -7,7 +7,7 @@ They bypass the outbox. Rules:
 3. Each call of `Client.write` has a write id, by which the SessionActor tells its retries from other calls. If a call ends
    without a response, this client's next call with the same arguments is its repeat, and gets its id.
 4. A duplicate without a write id may be another caller's, so the stored message is read. The library's own writes compare its
-   body. A call that had to omit its id for an older SessionActor compares its send time.
+   body.
 5. A run is posted for one log. If a division ends that log, the run's outcome is `Divided`.
 """
 
@@ -15,12 +15,10 @@ import asyncio
 import secrets
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
 from time import time_ns
 from typing import Any, Final, NamedTuple
 
-from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import (
     ConflictingRetry,
     Forbidden,
@@ -35,9 +33,8 @@ from trilogue.actors.protocol.format.wire_messages import Code, MessageType, err
 from trilogue.actors.protocol.ids import sender_id_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Ack
-from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID, WRITE_ID_PREFIX, WRITE_IDS_SINCE, RunOutcome
+from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID, WRITE_ID_PREFIX, RunOutcome
 from trilogue.actors.protocol.sequencing.sequencer import MESSAGE_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES
-from trilogue.actors.protocol.sequencing.sequencer_events import SUBMITTED_HEADERS, SUBMITTED_KEYS, SUBMITTED_TIMES, has_keys
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.connection.queries import History
 from trilogue.client.connection.routes import Divided
@@ -50,22 +47,7 @@ type OnOutcome = Callable[[RunOutcome | TrilogueError], object]
 type _Response = tuple[tuple[int, int, int], list[RunOutcome | TrilogueError]]
 
 
-@dataclass(slots=True)
-class _Call:
-    """A call of `Client.write` and its repeats: the run with the write id, and how often that was sent."""
-
-    run: list[Any]
-    attempts: int = 0
-
-    def prepare(self, connection: Connection) -> None:
-        """Note an attempt. Once the run may be stored without its id, the id proves nothing, so it is never put back."""
-        self.attempts += 1
-        if connection.version < WRITE_IDS_SINCE:
-            headers = self.run[SUBMITTED_HEADERS:]
-            self.run[SUBMITTED_KEYS:] = [[None], *headers] if headers else []
-
-
-type _Posted = tuple[list[Any], int, OnOutcome, _Call | None]  # A run, its size in a request, its callback, and its call.
+type _Posted = tuple[list[Any], int, OnOutcome]  # A run, its size in a request, and its callback.
 
 
 class _Write(NamedTuple):
@@ -74,13 +56,7 @@ class _Write(NamedTuple):
     log: int
     runs: list[list[Any]]
     callbacks: list[OnOutcome]
-    calls: list[_Call]
     deadline: float
-
-    def prepare(self, connection: Connection) -> None:
-        """Prepare the runs for an attempt on this connection."""
-        for call in self.calls:
-            call.prepare(connection)
 
 
 class Writes:
@@ -98,7 +74,7 @@ class Writes:
         self._is_closed = False
         self._stored_on = 0, 0, 0  # From the latest response, for its acks: (epoch, number of copies, number of machines).
         self._callers: set[asyncio.Future[Any]] = set()
-        self._unanswered = deque[tuple[tuple[Any, ...], _Call]](maxlen=UNANSWERED_WRITES_MAX)  # With their arguments.
+        self._unanswered = deque[tuple[tuple[Any, ...], list[Any]]](maxlen=UNANSWERED_WRITES_MAX)  # (arguments, run)
 
     async def write_once(self, session: str, sender: str, n: int, content: Content) -> Ack:
         """Implement `Client.write`. The caller has validated the arguments."""
@@ -110,14 +86,14 @@ class Writes:
         wanted = arguments() if self._unanswered else ()
         if earlier := next((entry for entry in self._unanswered if entry[0] == wanted), None):
             self._unanswered.remove(earlier)
-            _, call = earlier
+            _, run = earlier
         else:
             columns = run_columns([content], [WRITE_ID_PREFIX + secrets.token_urlsafe(16)])
-            call = _Call([session, sender_id_of(sender, SHARED_ID), n, [time_ns() // 1000], *columns])
+            run = [session, sender_id_of(sender, SHARED_ID), n, [time_ns() // 1000], *columns]
         try:
-            return await self.write(session, sender, n, content, call=call)
+            return await self.write(session, sender, n, content, run=run)
         except Unavailable, asyncio.CancelledError:
-            self._unanswered.append((wanted or arguments(), call))
+            self._unanswered.append((wanted or arguments(), run))
             raise
 
     async def write(
@@ -128,11 +104,11 @@ class Writes:
         content: Content,
         outbox_id: str = SHARED_ID,
         layout: Layout | None = None,
-        call: _Call | None = None,
+        run: list[Any] | None = None,
     ) -> Ack:
-        """Store one message, or raise as `Client.write` does. Without `call`, a stored equal body counts as a success.
+        """Store one message, or raise as `Client.write` does. `layout` is as for `History`.
 
-        `layout` is as for `History`.
+        `run` is the message with its write id. Without it, a stored equal body counts as a success.
         """
         sender_id = sender_id_of(sender, outbox_id)
         while True:
@@ -140,10 +116,10 @@ class Writes:
             done: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
             self._callers.add(done)
             done.add_done_callback(self._callers.discard)
-            if call is None:
+            if run is None:
                 self.post(log, session, sender_id, n, [content], partial(self._resolve, done))
             else:
-                self._enqueue(log, (call.run, RECORD_OVERHEAD_BYTES + len(content), partial(self._resolve, done), call))
+                self._enqueue(log, (run, RECORD_OVERHEAD_BYTES + len(content), partial(self._resolve, done)))
             written, (epoch, copies, machines) = await done
             if layout is not None or not isinstance(written, Divided):
                 break
@@ -156,8 +132,8 @@ class Writes:
             raise NumberTooHigh(f"{what} would leave a gap: nothing was stored, and {written.number} is next", written.number)
         if written.code not in (Code.OK, Code.CONFLICTING_RETRY):
             raise error_of(written.code, f"{what} was refused: {Code(written.code).name}")
-        may_be_foreign = written.duplicate and outbox_id == SHARED_ID  # Nobody else writes under any other id.
-        if written.code or (may_be_foreign and not await self._is_own(session, written.number, content, call, what, layout)):
+        may_be_foreign = written.duplicate and run is None and outbox_id == SHARED_ID  # Nobody else writes under any other id.
+        if written.code or (may_be_foreign and not await self._is_own(session, written.number, content, what, layout)):
             raise ConflictingRetry(f"{what} is taken: read the session's new messages, and retry with the next free number")
         self._links.heads.note(session, written.number)
         return Ack(session, written.number, sender, sender_id, n, copies, epoch, written.duplicate, machines)
@@ -171,7 +147,7 @@ class Writes:
         else:
             run = [session, sender_id, first_n, times, bodies]
             size_bytes = MESSAGE_OVERHEAD_BYTES + len(bodies[0])
-        self._enqueue(log, (run, RECORD_OVERHEAD_BYTES + size_bytes, notify, None))
+        self._enqueue(log, (run, RECORD_OVERHEAD_BYTES + size_bytes, notify))
 
     def _enqueue(self, log: int, posted: _Posted) -> None:
         self._waiting[log].append(posted)
@@ -189,12 +165,8 @@ class Writes:
         if not done.done():
             done.set_result((outcome, self._stored_on))
 
-    async def _is_own(
-        self, session: str, seq: int, content: Content, call: _Call | None, what: str, layout: Layout | None
-    ) -> bool:
+    async def _is_own(self, session: str, seq: int, content: Content, what: str, layout: Layout | None) -> bool:
         """Return whether the duplicate at `seq` is the caller's own message."""
-        if call is not None and (has_keys(call.run) or call.attempts == 1):
-            return has_keys(call.run)
         self._links.heads.note(session, seq)
         try:
             found = await History(self._links, layout).history(session, seq - 1, 1, None)
@@ -202,9 +174,7 @@ class Writes:
             return False
         except (Unavailable, Forbidden) as error:
             raise Unavailable(f"{what} {UNKNOWN}: {error}") from None
-        if call is None:
-            return [one.body for one in found] == [body_in(content)]
-        return bool([one.sent_at_us for one in found] == call.run[SUBMITTED_TIMES])
+        return [one.body for one in found] == [body_in(content)]
 
     def send(self, log: int) -> bool:
         """Send the log's posted runs now, as far as `writes_at_once_max` allows. Return whether any were sent."""
@@ -215,7 +185,6 @@ class Writes:
             self._in_flight[log] += 1
             link = None if self._links.has_ended(log) else self._links.link(log)
             if link is not None and link.connection is not None and link.is_readable and not self._in_tasks[log]:
-                write.prepare(link.connection)
                 link.ask_now(_read, partial(self._responded, write), MessageType.WRITE, write.runs)
             else:
                 self._ask_in_task(write)
@@ -240,13 +209,10 @@ class Writes:
             self._tasks.spawn(self._ask(write), "trilogue-write")
 
     async def _ask(self, write: _Write) -> None:
-        log, runs, _, calls, deadline = write
+        log, runs, _, deadline = write
         outcomes: list[RunOutcome | TrilogueError]
         try:
-            response = await self._links.ask(
-                log, _read, MessageType.WRITE, runs, check=write.prepare if calls else None, deadline=deadline
-            )
-            self._stored_on, outcomes = response
+            self._stored_on, outcomes = await self._links.ask(log, _read, MessageType.WRITE, runs, deadline=deadline)
         except TrilogueError as error:
             outcomes = [error] * len(runs)
         self._in_tasks[log] -= 1
@@ -258,23 +224,20 @@ class Writes:
             notify(outcome)
         self.send(write.log)
 
-    def _take(self, waiting: deque[_Posted]) -> tuple[list[list[Any]], list[OnOutcome], list[_Call]]:
+    def _take(self, waiting: deque[_Posted]) -> tuple[list[list[Any]], list[OnOutcome]]:
         """Dequeue the runs of the next WRITE, which holds at most one run per session and sender."""
         runs: dict[tuple[str, str], list[Any]] = {}
         callbacks: list[OnOutcome] = []
-        calls: list[_Call] = []
         room = self._limits.submit_bytes_max
         while waiting and room > 0:
-            run, size_bytes, notify, call = waiting[0]
+            run, size_bytes, notify = waiting[0]
             if (sender := (run[0], run[1])) in runs:
                 break
             waiting.popleft()
             runs[sender] = run
             callbacks.append(notify)
-            if call is not None:
-                calls.append(call)
             room -= size_bytes
-        return [*runs.values()], callbacks, calls
+        return [*runs.values()], callbacks
 
 
 def _content_bytes(run: list[Any]) -> int:

@@ -19,10 +19,9 @@ Pure: events are method calls that receive `now`, and `PartitionFlow.take` retur
    with a `Pacer` lets new messages accumulate while its last submission has no response (``submit_pacing``).
    While the client yields to light users, a window that all flows share takes the pacer's place (``bulk_window``). A flow that
    has had no ack for `STALLED_S` stops using up the window of the others.
-5. The SessionActor keeps the order of different senders by the runs' predecessors (``submissions``). Where these cannot ensure
-   it, a message waits until those of other senders before it are settled: if the SessionActor knows no predecessors, and from
-   a given-up number on, because a skip names none. A *careful* queue does the same until its next ack, so that it does not
-   send its whole backlog again for each refusal or timeout.
+5. The SessionActor keeps the order of different senders by the runs' predecessors (``submissions``). A skip names none, so from
+   a given-up number on, a message waits until those of other senders before it are settled. A *careful* queue does the same
+   until its next ack, so that it does not send its whole backlog again for each refusal or timeout.
 
 *Responses*
 6. Each number has one outcome (G5). Outcomes are reported in the queue's order, so an outcome that arrives out of order is
@@ -80,7 +79,7 @@ from trilogue.client.outbox.session_queue import (
     message_in,
     messages_in,
 )
-from trilogue.client.outbox.submissions import add_runs, with_extras, with_short_keyed_runs, without_predecessor
+from trilogue.client.outbox.submissions import add_runs, with_extras, with_short_keyed_runs
 from trilogue.client.outbox.submit_pacing import EXTENDED_MESSAGES_MIN, PIPELINE_MESSAGES_MIN, Pacer
 
 type Submission = tuple[list[list[Any]], list[list[Any]]]
@@ -131,7 +130,6 @@ class PartitionFlow:
         self.is_open = False
         self._is_paused = False
         self.was_restored = False  # True if the system has ever been restored from a backup.
-        self.has_predecessors = True  # Whether the SessionActor knows them. It then also skips conflicting keys.
         self.epoch = 0  # The highest epoch seen.
         self.waiting: deque[SessionQueue] = deque()
         self._urgent: deque[SessionQueue] = deque()  # These queues are also in `waiting`.
@@ -291,7 +289,7 @@ class PartitionFlow:
         runs: list[list[Any]] = []
         given_up: list[list[Any]] = []
         unfinished: dict[SessionQueue, None] = {}
-        is_plain, has_extras = self.has_predecessors, self._outbox.has_extras
+        has_extras = self._outbox.has_extras
         short_max = min(self._limits.keyed_run_messages_max, self._limits.run_messages_max)
         is_urgent_first, self._is_urgent_first = self._is_urgent_first, True
         for queues in (self._urgent, self.waiting) if is_urgent_first else (self.waiting, self._urgent):
@@ -309,7 +307,7 @@ class PartitionFlow:
                 upto = queue.saved
                 if upto <= first or (unfinished and queue in unfinished):
                     continue
-                if queue.refusals or queue.is_careful or queue.held or queue.conflicted or queue.attachments or not is_plain:
+                if queue.refusals or queue.is_careful or queue.held or queue.conflicted or queue.attachments:
                     upto = self._submittable_upto(queue)
                     if upto <= first:
                         continue
@@ -340,7 +338,7 @@ class PartitionFlow:
                     unfinished[queue] = None
         for queue in unfinished:
             self.ready(queue)
-        return runs if is_plain else [*map(without_predecessor, runs)], given_up
+        return runs, given_up
 
     def _submittable_upto(self, queue: SessionQueue) -> int:
         """Return the index below which the queue's next turn may submit messages. All or none of them are given up."""
@@ -358,7 +356,7 @@ class PartitionFlow:
             upto = next((at for at in range(first, upto) if (fields[at * WIDTH + TICKET] in refusals) != is_given_up), upto)
         if is_given_up and all(fields[at * WIDTH + TICKET] in refusals for at in range(first)):
             return upto
-        if is_given_up or queue.is_careful or not self.has_predecessors:  # Predecessors cannot keep the order.
+        if is_given_up or queue.is_careful:  # Predecessors cannot keep the order.
             upto = bisect_right(range(1, upto + 1), False, key=lambda end: not queue.is_one_run(0, end))
         elif refusals and not queue.is_one_run(0, first + 1) and not refusals.keys().isdisjoint(queue.column(TICKET, 0, first)):
             return 0
@@ -418,7 +416,7 @@ class PartitionFlow:
         runs: list[list[Any]] = []
         add_runs(runs, queue.fields, 0, 1, True, self._outbox.has_extras)
         self._mark_sent(queue, 1, queue.fields[SIZE], now)
-        return runs if self.has_predecessors else [*map(without_predecessor, runs)]
+        return runs
 
     def _mark_sent(self, queue: SessionQueue, end: int, size: int, now: float) -> None:
         if not queue.sent:
@@ -623,12 +621,11 @@ class PartitionFlow:
                     queue.conflicted += (numbering,)
                 self._buffer(queue, sender_id, first_n, messages, SubmitOutcome(0, error=ConflictingRetry(text)))
                 buffered[queue] = None
-            elif code in (Code.MESSAGE_TOO_LARGE, Code.CONFLICTING_KEY, Code.CLOSED, Code.TOO_OLD, Code.NOT_A_CALL):
+            elif code in (Code.MESSAGE_TOO_LARGE, Code.CONFLICTING_KEY, Code.CLOSED, Code.NOT_A_CALL):
                 if isinstance(error := error_of(code, text), ConflictingKey):
                     error._original_seq = expected_n
-                    if self.has_predecessors:
-                        self._key_conflicts[numbering, first_n] = error
-                        continue
+                    self._key_conflicts[numbering, first_n] = error
+                    continue
                 tickets = queue.tickets_of(numbering, range(first_n, first_n + messages))
                 queue.is_careful = True
                 self.give_up(queue, [ticket for ticket in tickets if ticket not in queue.refusals], error)

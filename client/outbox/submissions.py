@@ -13,9 +13,7 @@ from typing import Any, Final
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     SUBMITTED_AFTER,
     SUBMITTED_BODIES,
-    SUBMITTED_FIELDS,
     has_keys,
-    optional_items,
 )
 from trilogue.client.outbox.session_queue import BODY, HEADERS, KEY, NUMBERING, SENT_AT, WIDTH, Fields, N
 
@@ -95,13 +93,3 @@ def with_short_keyed_runs(runs: list[list[Any]], messages_max: int) -> Iterator[
 
 def _if_used(column: list[Any]) -> list[Any] | None:
     return column if any(column) else None
-
-
-def without_predecessor(run: list[Any]) -> list[Any]:
-    """Return the run in the form that names no predecessor, and has a list of keys if it has headers."""
-    if len(run) == SUBMITTED_FIELDS:
-        return run
-    keys, headers, _ = optional_items(run)
-    if headers:
-        return [*run[:SUBMITTED_FIELDS], keys or [None] * len(headers), headers]
-    return [*run[:SUBMITTED_FIELDS], keys] if keys else run[:SUBMITTED_FIELDS]

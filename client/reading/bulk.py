@@ -214,11 +214,8 @@ class PartitionStores:
         self._failed: set[str] = set()
         self._holders_lock = asyncio.Lock()
 
-    async def ask[Result](self, read: Read[Result], message_type: MessageType, *items: Any, since: int = 0) -> Result:
-        """Retry a request until `read` accepts the response. Return `read`'s result, or raise `Unavailable` at the deadline.
-
-        `since` is as for `Routes.ask`.
-        """
+    async def ask[Result](self, read: Read[Result], message_type: MessageType, *items: Any) -> Result:
+        """Retry a request until `read` accepts the response. Return `read`'s result, or raise `Unavailable` at the deadline."""
 
         async def once() -> Result:
             named = None
@@ -227,7 +224,7 @@ class PartitionStores:
                 # A FRAMES request carries its own upper bound.
                 upto = () if message_type == MessageType.FRAMES else (named.committed,)
                 request = message_type, self._log, *upto, *items
-                self.serving, response = await self._first_response(named.addresses, *request, since=since)
+                self.serving, response = await self._first_response(named.addresses, *request)
                 try:
                     return read(response)
                 except Unavailable:
@@ -287,7 +284,7 @@ class PartitionStores:
                 self._holders = await self._links.ask(self._log, read, MessageType.HOLDERS, self._log)
             return self._holders
 
-    async def _first_response(self, addresses: list[str], *request: Any, since: int) -> tuple[str, Any]:
+    async def _first_response(self, addresses: list[str], *request: Any) -> tuple[str, Any]:
         """Return the first response and the store's address. Raises `Unavailable` or `Refused` if all stores fail."""
         routes = self._links.routes
         heard: dict[str, int] = {}  # For each store, the counter of received data (`Routes.heard`) when the request was sent.
@@ -299,7 +296,7 @@ class PartitionStores:
                 await asyncio.sleep(self._hedge_s)
             heard[address] = routes.heard(address)
             try:
-                return address, await routes.ask(address, *request, since=since)
+                return address, await routes.ask(address, *request)
             except Unavailable, Refused:
                 self._failed.add(address)
                 del heard[address]

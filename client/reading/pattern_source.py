@@ -15,12 +15,10 @@ from contextlib import aclosing
 from itertools import islice
 from typing import Any, NamedTuple
 
-from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition
 from trilogue.actors.protocol.delivery.pattern_pages import (
     FILTER_CHARACTERS_MAX,
     PATTERNS_MAX,
-    SLOTS_SINCE,
     Filters,
     LogPosition,
     PageQuery,
@@ -28,7 +26,7 @@ from trilogue.actors.protocol.delivery.pattern_pages import (
     is_large,
     unpacked_entries,
 )
-from trilogue.actors.protocol.errors import InvalidSession, ProtocolError, VersionMismatch
+from trilogue.actors.protocol.errors import InvalidSession, ProtocolError
 from trilogue.actors.protocol.format.marks import NO_MARK, Mark
 from trilogue.actors.protocol.format.records import GONE, KIND, Run, run_of
 from trilogue.actors.protocol.format.wire_messages import MessageType
@@ -125,11 +123,6 @@ def _log_time_of(response: Any) -> int:
     return int(now_us)
 
 
-def _check_version(connection: Connection) -> None:
-    if connection.version < SLOTS_SINCE:
-        raise VersionMismatch(f"{connection.peer} is too old for `share`, `since` and `lag_s`: upgrade trilogue there")
-
-
 def _origin_of(response: Any) -> LogOrigin:
     expired, baseline, *_ = response
     return LogOrigin(expired, baseline)
@@ -152,7 +145,7 @@ class PatternSource:
         self._pause_s = self._paused_until_s = 0.0
 
     def within(self, slots: range, pause_s: float) -> PatternSource:
-        """Return a source of only the sessions in these hash slots. Its calls may also raise `VersionMismatch`.
+        """Return a source of only the sessions in these hash slots.
 
         Once new messages have brought it to the log's end, it lets the next ones gather for `pause_s`.
         """
@@ -161,9 +154,9 @@ class PatternSource:
         return source
 
     async def now_us(self) -> int:
-        """Return the partition's log time. Raises `VersionMismatch` if its SessionActor is too old."""
+        """Return the partition's log time."""
         query = PageQuery(LogPosition(), [["*"]], 0)
-        return await self._links.ask(self._log, _log_time_of, MessageType.FOLLOW, query.item, check=_check_version)
+        return await self._links.ask(self._log, _log_time_of, MessageType.FOLLOW, query.item)
 
     async def span(self, start: LogPosition | str, *, changes: bool = False) -> LogSpan:
         """Return the `LogSpan` of a reader that begins at `START`, at `NOW` or at a given position.
@@ -172,8 +165,7 @@ class PatternSource:
         """
         position = start if isinstance(start, LogPosition) else LogPosition()
         query = PageQuery(position, self._filters, 0, ChangePosition() if changes else None)
-        check = _check_version if self._slots is not None else None
-        last = await self._links.ask(self._log, _last_frame_of, MessageType.FOLLOW, query.item, check=check)
+        last = await self._links.ask(self._log, _last_frame_of, MessageType.FOLLOW, query.item)
         if start == START:
             expired, baseline = await self.origin()
             return LogSpan(LogPosition(expired), last, baseline)
@@ -239,9 +231,7 @@ class PatternSource:
             await asyncio.sleep(wait_s)
         link = self._links.link(self._log)
         query = self._query(span.start, span.changes)
-        connection = await link.readable(self._links.deadline())
-        if self._slots is not None:
-            _check_version(connection)
+        await link.readable(self._links.deadline())
         last, page, newest = await link.poll(self._links.limits.feed_wait_ms, MessageType.FOLLOW, query.item, known)
         fed = None if page is None else _page_of(page)
         if self._pause_s and (fed is None or (fed.entries and fed.end.frame >= last)):
@@ -256,8 +246,7 @@ class PatternSource:
     async def _scan(self, query: PageQuery, last: int, baseline: Sequence[int]) -> PackedPage:
         # The stores are looked up for each page, so that the page reflects every edit and trim committed until now.
         stores = self._bulk.stores_of(self._log, self._host)
-        since = SLOTS_SINCE if query.slots is not None else 0
-        return await stores.ask(_page_of, MessageType.SCAN, query.item, last, baseline, since=since)
+        return await stores.ask(_page_of, MessageType.SCAN, query.item, last, baseline)
 
 
 def sources_in(links: Links, bulk: BulkReader, layout: Layout, filters: Filters, size_bytes: int) -> list[PatternSource]:

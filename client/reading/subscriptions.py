@@ -48,7 +48,6 @@ from trilogue.actors.protocol.errors import (
 )
 from trilogue.actors.protocol.format.records import Run, messages_of, part_of
 from trilogue.actors.protocol.format.wire_messages import (
-    SUBSCRIBED_TOTAL_SINCE,
     Code,
     MessageType,
     error_of,
@@ -313,7 +312,7 @@ class PartitionReader:
         for at in range(0, len(sessions), size):
             chunk = sessions[at : at + size]
             read = partial(read_start_seqs, len(chunk))
-            total = [len(sessions)] if not at and len(sessions) > size and connection.version >= SUBSCRIBED_TOTAL_SINCE else []
+            total = [len(sessions)] if not at and len(sessions) > size else []
             begun = await link.ask(connection, read, MessageType.SUBSCRIBE, number, chunk, *credit, *total)
             if self._over:
                 return False

@@ -21,8 +21,6 @@ from trilogue.cluster.terminal import shell_word
 NONE: Final = "none"
 EVERY_RULE: Final = ""
 """Among the removed patterns, this stands for `--keep none`."""
-NAMED_RULES_SINCE: Final = 16
-"""The Supervisor of an earlier wire version replaces all rules with those of a request."""
 LAST_MESSAGES_MAX: Final = 10**12
 EXAMPLES: Final = "'tokens-*=1h', 'order-*=forever', 'log-*=last:100' or 'log-*=1h+last:100'"
 

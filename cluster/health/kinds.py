@@ -100,12 +100,8 @@ _KNOWN_SYSTEMS: Final = (
 
 
 def _without(systems: str, metric: str, condition: str = "") -> str:
-    """Return a query for those of `systems` that have no series of `metric` that meets the condition.
-
-    Series of 0.8.0 have no `system_id`, and its alerts no `job`. They match by name, so that an upgrade raises no alert.
-    """
-    present = " or ".join(f"group by ({labels}) ({metric}{condition})" for labels in ("$system", "job, system", "system"))
-    return f'({systems}) unless on ($system) ({present}) unless on (job, system) ({metric}{{system_id=""}}{condition})'
+    """Return a query for those of `systems` that have no series of `metric` that meets the condition."""
+    return f"({systems}) unless on ($system) ({metric}{condition})"
 
 
 # fmt: off

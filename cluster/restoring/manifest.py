@@ -24,7 +24,8 @@ from trilogue.actors.release import RELEASE
 from trilogue.cluster.config.quantities import KEEP_S_MAX
 from trilogue.cluster.files import BACKUP_FORMAT, ClusterRecord, record_of, record_text, store_name
 
-FORMAT: Final = 2
+FORMAT: Final = 3
+_FORMATS_OF_A_RECORD: Final = 8, BACKUP_FORMAT  # A manifest of format 1 or 2 has a record of format 8 beside it.
 FOLDER: Final = store_name(1)
 RECORD, TOKEN, APPS = "cluster.json", "token", "apps.json"
 FOREVER_S: Final = KEEP_S_MAX
@@ -181,7 +182,7 @@ def backed_up_cluster(content: bytes | None) -> str | None:
     """Return the system that the content of `RECORD` names, or None if that is not the record in a backup."""
     with contextlib.suppress(ValueError, RecursionError):
         match json.loads(content or b""):
-            case {"format": int(version), "cluster": str(cluster)} if version == BACKUP_FORMAT:
+            case {"format": int(version), "cluster": str(cluster)} if version in _FORMATS_OF_A_RECORD:
                 return cluster
     return None
 

@@ -5,7 +5,7 @@ That run has saved a mark for each partition before it read anything. The stores
 
 from typing import Any, Final
 
-from trilogue.actors.protocol.errors import InvalidRange, ProtocolError, VersionMismatch
+from trilogue.actors.protocol.errors import InvalidRange, ProtocolError
 from trilogue.actors.protocol.format.marks import Mark
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout
@@ -32,7 +32,7 @@ async def changed_in(
     try:
         await tables.marks_of(log).find(None, mark)
         names = await _names_after(stores, mark.frame)
-    except InvalidRange, VersionMismatch:
+    except InvalidRange:
         return None
     if names is None:
         return None

@@ -5,38 +5,22 @@ import secrets
 from functools import partial
 from typing import Final
 
-from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.errors import Unavailable, UsageError, VersionMismatch
-from trilogue.actors.protocol.format.move_states import CLOSING_SINCE, NO_MOVE, MoveStage, MoveState
+from trilogue.actors.protocol.errors import Unavailable, UsageError
+from trilogue.actors.protocol.format.move_states import NO_MOVE, MoveStage, MoveState
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout
 from trilogue.client.connection.links import Links
-from trilogue.cluster.running.locate import LocatedSystem
-from trilogue.cluster.running.status import gather
 
 WORKERS_LEAVE_S: Final = 5.0
 """How long a worker that has just ended may still be listed."""
 
 
-async def check_upgraded(system: LocatedSystem) -> None:
-    """Raise `VersionMismatch` if an actor would ignore a move."""
-    actors = (await gather(system))["actors"]
-    if old := sorted(name for name, one in actors.items() if one["version"] < CLOSING_SINCE):
-        raise VersionMismatch(f"a move needs a newer release on every machine: upgrade {', '.join(old)} first")
-
-
 async def move_states(links: Links) -> list[MoveState]:
     """Return each partition's state. They differ only after an interrupted change."""
 
-    async def read(log: int) -> MoveState:
-        try:
-            return await _replace(links, log, NO_MOVE, NO_MOVE)
-        except VersionMismatch:
-            return NO_MOVE
-
     async def read_all(layout: Layout) -> list[MoveState]:
-        return [await read(log) for log in layout.logs]
+        return [await _replace(links, log, NO_MOVE, NO_MOVE) for log in layout.logs]
 
     return await links.across(read_all)
 
@@ -53,19 +37,14 @@ async def set_move(links: Links, before: list[MoveState], wanted: MoveState) -> 
 
 
 async def _replace(links: Links, log: int, before: MoveState, wanted: MoveState) -> MoveState:
-    def check(connection: Connection) -> None:
-        if connection.version < CLOSING_SINCE:
-            raise VersionMismatch(f"{connection.peer} is too old for a move: upgrade trilogue there")
-
-    return await links.ask(log, MoveState.of, MessageType.MOVE_STATE, log, before, wanted, check=check)
+    return await links.ask(log, MoveState.of, MessageType.MOVE_STATE, log, before, wanted)
 
 
-async def close_source(system: LocatedSystem, links: Links) -> str:
+async def close_source(links: Links) -> str:
     """Close a system for the last round, unless it is closed, and return `MoveState.closing`.
 
-    Raises `UsageError` if it has workers or is a target, and `VersionMismatch`.
+    Raises `UsageError` if it has workers or is a target.
     """
-    await check_upgraded(system)
     states = await move_states(links)
     check_is_no_target(states)
 

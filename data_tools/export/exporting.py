@@ -151,7 +151,7 @@ async def export(
             closing = ""
             if is_last:
                 await checked_marks()  # An export that cannot be continued must not close the system.
-                closing = await close_source(system, parts.links)
+                closing = await close_source(parts.links)
             begun = None
             if system.trust.rights is None:
                 begun = await retry_until(_outage_deadline(), partial(begin_round, parts, layout, closing))

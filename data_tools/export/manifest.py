@@ -35,8 +35,7 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.retention_policy import RetentionPolicy
 from trilogue.data_tools.external_files.file_trees import UNFINISHED
 
-FORMAT: Final = 6
-"""Only an export with partial grants gets this format. Any other keeps the previous one, which more releases can read."""
+FORMAT: Final = 7
 MANIFEST: Final = "partition=00000/_trilogue.parquet"
 _NAMES: Final = re.compile(
     rf"partition=[0-9]{{5,}}/({UNFINISHED}[^/]*|(_?part|_grants|_sessions|_states)"
@@ -142,7 +141,6 @@ class Survey:
     left_behind: dict[str, int] = field(default_factory=dict)
     session_files: tuple[str, ...] = ()
     round: Round | None = None
-    has_partial_grants: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,11 +189,7 @@ class ExportManifest:
 
     def as_json(self) -> bytes:
         """Serialize the manifest. The inverse of `of_json`."""
-        fields, number = asdict(self), FORMAT
-        if not (self.survey and self.survey.has_partial_grants):
-            number -= 1
-            (fields["survey"] or {}).pop("has_partial_grants", None)
-        return json.dumps({"trilogue_export": number, **fields}, indent=1).encode()
+        return json.dumps({"trilogue_export": FORMAT, **asdict(self)}, indent=1).encode()
 
     @classmethod
     def of_json(cls, data: bytes, where: str, path: str = MANIFEST) -> ExportManifest:

@@ -19,7 +19,7 @@ import msgpack
 import pyarrow as pa
 from pydantic import TypeAdapter
 
-from trilogue.actors.protocol.errors import ProtocolError, UsageError, VersionMismatch
+from trilogue.actors.protocol.errors import ProtocolError, UsageError
 from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.format.records import NO_PROPERTIES, Properties
 from trilogue.actors.protocol.format.wire_messages import MessageType
@@ -235,10 +235,7 @@ async def _names_with_properties(stores: PartitionStores, count: int) -> AsyncIt
 
     start: str | None = ""
     while start is not None:
-        try:
-            names, start = await stores.ask(read, MessageType.WITH_PROPERTIES, start, count)
-        except VersionMismatch:  # The store's machine is not upgraded yet.
-            names, start = await stores.ask(read, MessageType.KNOWN, start, count)
+        names, start = await stores.ask(read, MessageType.WITH_PROPERTIES, start, count)
         for name in names:
             if not name.startswith(RESERVED):
                 yield name

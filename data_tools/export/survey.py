@@ -4,7 +4,6 @@ import asyncio
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from trilogue.actors.protocol.format.grants import after_in
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import CATALOGUE
 from trilogue.actors.protocol.layout import Layout
@@ -31,11 +30,8 @@ class Surveyed(NamedTuple):
     warnings: list[str]
 
 
-async def begin_round(parts: ClientParts, layout: Layout, closing: str) -> Round | None:
-    """Describe the system as a run begins. Return None if it is too old for a move."""
-    for log in layout.logs:
-        if not (await parts.links.ask(log, dict, MessageType.STATUS)).get("stores_list_keys"):
-            return None
+async def begin_round(parts: ClientParts, layout: Layout, closing: str) -> Round:
+    """Describe the system as a run begins."""
     responses = [await parts.links.ask(log, list, MessageType.SEEK, log, [CATALOGUE], 0, True) for log in layout.logs]
     times_us = [now_us for now_us, _ in responses]
     began_us = min(max(times_us), min(times_us) + CLOCK_SPREAD_US_MAX) + 1
@@ -78,8 +74,5 @@ async def take_survey(
     is_same = members == [*known.values()] and not warnings
     left_behind = {kind: counts[kind] for kind in KINDS if counts[kind]}
     grants = sum(len(one.levels) for one in members)
-    has_partial = any(after_in(grant) for one in members for grant in one.levels.values())
-    survey = Survey(
-        manifest.run, scope, before.files if is_same else (), grants, left_behind, described.paths, begun, has_partial
-    )
+    survey = Survey(manifest.run, scope, before.files if is_same else (), grants, left_behind, described.paths, begun)
     return Surveyed(survey, None if is_same else members, warnings)

@@ -27,7 +27,7 @@ from trilogue.client.client import Client, parts_of
 from trilogue.cluster.running.changes import request_supervisor
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.running.setbacks import note_setback
-from trilogue.data_tools.export.closing import check_upgraded, move_states, set_move
+from trilogue.data_tools.export.closing import move_states, set_move
 from trilogue.data_tools.export.manifest import ExportManifest, Round
 from trilogue.data_tools.export.sessions import ExportedEdit, ExportedSession, crc_of_body
 from trilogue.data_tools.export.target import ExportTarget
@@ -113,7 +113,6 @@ class MoveRound:
     ) -> dict[str, Any]:
         client, manifest, findings, meter = self._client, self._manifest, self._findings, self._meter
         parts = parts_of(client)
-        await check_upgraded(system_of(client))
         found = await patiently(partial(move_states, parts.links))
         await self._check_target(found)
         has_arrived = any(one.stage == MoveStage.ARRIVED for one in found)

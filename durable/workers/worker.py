@@ -508,7 +508,7 @@ class _PartitionWorker:
             if dispatcher.shares and dispatcher.progress.feed_after is None:
                 await self._until(lambda: dispatcher.progress.feed_after is not None, limits.feed_tick_ms)
             above = dispatcher.progress.feed_after
-            ownership, upto, pages, shares, _, _, *setbacks = await retry_forever(partial(self._poll_feed, above))
+            ownership, upto, pages, shares, *setbacks = await retry_forever(partial(self._poll_feed, above))
             if ownership == FeedOwnership.END or self._worker.stopped.is_set():
                 self._worker.stop()
                 return

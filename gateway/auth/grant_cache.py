@@ -18,7 +18,7 @@ from collections.abc import Collection
 from typing import Final, Protocol
 
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
-from trilogue.actors.protocol.format.grants import ENDINGS_SINCE, GrantTable, grants_session
+from trilogue.actors.protocol.format.grants import GrantTable, grants_session
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.runtime.tasks import Tasks, shielded
 from trilogue.client.connection.links import Links
@@ -232,7 +232,7 @@ class GrantCache:
             return await ask_grants(self._links, log, position, [])
         async with asyncio.timeout(POLL_MS / 1000 + POLL_PATIENCE_S):
             request = log, position, wait_ms, list[str](), applied
-            return GrantsResponse._make(await link.poll(wait_ms, MessageType.GRANTS, *request, last_since=ENDINGS_SINCE))
+            return GrantsResponse._make(await link.poll(wait_ms, MessageType.GRANTS, *request))
 
     # ------------------------------------------------------------------ leases and eviction
 

@@ -10,7 +10,7 @@ import socket
 import sqlite3
 import subprocess
 import sys
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from itertools import islice
 from pathlib import Path
 from unittest import mock
@@ -126,9 +126,8 @@ class Scenario:
     def folded_writes(self):
         """Two senders alternate. The records of their trimmed messages are folded once their segment is closed."""
         # Write ids are keys, which would put off the fold for a day. Earlier releases have none, and may lack the module.
-        with mock.patch.object(
-            sys.modules.get("trilogue.client.direct.write_requests", self), "WRITE_IDS_SINCE", 10_000, create=True
-        ):
+        writes = getattr(sys.modules.get("trilogue.client.direct.write_requests"), "Writes", None)
+        with mock.patch.object(writes, "write_once", writes.write) if hasattr(writes, "write_once") else nullcontext():
             for seq in range(1, FOLDED_WRITES + 1):
                 self.client.write("folded", b"entry %d" % seq, sender=("even", "odd")[seq % 2], n=(seq + 1) // 2)
         self.send("folded", b"kept after the fold")

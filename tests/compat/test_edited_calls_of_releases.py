@@ -1,4 +1,4 @@
-"""A call that a release has left waiting continues under accepted edits, and after a rollback to the latest release."""
+"""A call that a release has left waiting continues under accepted edits."""
 
 import json
 import subprocess
@@ -8,7 +8,7 @@ import pytest
 
 import next_version
 import releases
-from left_data import ACCEPTING, left_by, one_store
+from left_data import ACCEPTING, left_by
 from local_system.bare import PATIENCE_S
 
 PROGRAM = """
@@ -78,8 +78,11 @@ def test_each_month_is_paid_once_at_the_price_of_its_time(tmp_path, loop):
 
 
 @pytest.mark.guarantee("G12")
-def test_each_month_is_paid_once_through_a_rollback(tmp_path):
-    with one_store(tmp_path):
-        for month, code in enumerate((None, releases.install(releases.V0_8, tmp_path / "released"), None)):
-            run_month(month, "waits", code)
+def test_each_month_is_paid_once_after_workers_of_two_releases_have_taken_turns(tmp_path):
+    def leave(code_of):
+        for month, release in enumerate((releases.V0_9, releases.V0_8)):
+            run_month(month, "waits", code_of(release))
+
+    with left_by(releases.V0_9, "plan-after-a-rollback", leave, tmp_path):
+        run_month(2, "waits")
         assert json.loads(run_month(3, "waits")) == PAID

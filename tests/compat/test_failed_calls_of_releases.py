@@ -1,8 +1,8 @@
-"""Failed calls and handles outlast a rollback. No step silently gets a new key."""
+"""The failed calls and the handles that earlier releases have left continue. No step silently gets a new key."""
 
 import releases
 from evaluating import EVALUATE_LINES, program, until
-from left_data import left_by, one_store
+from left_data import left_by
 
 PROGRAM = f"""
 import asyncio, json, os, sys
@@ -76,24 +76,27 @@ def signal(side, id, name, awaited=None):
     until(side, f"awaits('Cart/{id}', {awaited!r})" if awaited else f"ending(cart({id!r}).watch.handle(1)) == 'done'")
 
 
-def test_a_failed_child_is_resumed_under_its_key_or_waits_for_a_version_that_knows_it(tmp_path):
-    released = releases.install(releases.V0_8, tmp_path / "released")
-    with one_store(tmp_path), program(PROGRAM, None) as new, program(PROGRAM, released) as old:
-        for id, failing, resuming in (("1", new, old), ("2", old, new)):
-            failing(f"bugs.add('pay'), charges.clear(), {START}")
-            assert failing(f"ending(cart({id!r}).buy.start())") == "KeyError: 'trackng'"
-            failing(STOP)
-            [key] = failing("charges")
-            resuming(f"bugs.clear(), charges.clear(), {START}")
-            seq = resuming(f"cart({id!r}).buy.handle(1).resume().seq")
-            if resuming is old:  # It cannot compute a key that derives from its cause.
-                until(old, f"asyncio.run(commit_of('Order/{id}')).parked is not None")
-                assert old(f"({STOP}, charges)[1]") == []
-                new(f"bugs.clear(), charges.clear(), {START}")
-            assert new(f"ending(cart({id!r}).buy.handle({seq}))") == key
-            new(STOP)
-            assert new("charges") == [f"mail {key}"]
-        assert key == "shop/Order/2/1"
+def test_a_failed_child_is_resumed_under_its_key_also_if_a_release_that_cannot_compute_it_has_parked_it(tmp_path):
+    def leave(code_of):
+        keys = []
+        for id, release in ("1", releases.V0_9), ("2", releases.V0_8):
+            with program(PROGRAM, code_of(release)) as failing:
+                failing(START)
+                assert failing(f"ending(cart({id!r}).buy.start())") == "KeyError: 'trackng'"
+                failing(STOP)
+                keys += failing("charges")
+        with program(PROGRAM, code_of(releases.V0_8)) as old:
+            old(f"bugs.clear(), {START}")
+            seq = old("cart('1').buy.handle(1).resume().seq")
+            until(old, "asyncio.run(commit_of('Order/1')).parked is not None")
+            assert old(f"({STOP}, charges)[1]") == []
+        return keys, seq
+
+    with left_by(releases.V0_9, "failed-children", leave, tmp_path) as (keys, seq), program(PROGRAM, None) as new:
+        new(f"bugs.clear(), {START}")
+        assert new(f"[ending(cart('1').buy.handle({seq})), ending(cart('2').buy.handle(1).resume())]") == keys
+        assert new("charges") == [f"mail {key}" for key in keys]
+    assert keys[1] == "shop/Order/2/1"
 
 
 def test_a_journal_with_a_handle_continues_after_a_release_without_handles_has_advanced_it(tmp_path):

@@ -1,4 +1,4 @@
-"""A small call that is half done survives an upgrade, and a rollback to the latest release."""
+"""A small call that is half done survives an upgrade."""
 
 import json
 import subprocess
@@ -6,7 +6,7 @@ import sys
 
 import next_version
 import releases
-from left_data import ACCEPTING, left_by, one_store
+from left_data import ACCEPTING, left_by
 from local_system.bare import PATIENCE_S
 
 PROGRAM = """
@@ -77,9 +77,12 @@ def test_a_call_of_a_release_without_journals_continues_and_repeats_nothing(tmp_
         assert_done_once(lines + run_stage(1) + run_stage(2))
 
 
-def test_workers_of_both_versions_continue_each_others_call_and_repeat_nothing(tmp_path):
-    with one_store(tmp_path):
-        assert_done_once(run_stage(0) + run_stage(1, releases.install(releases.V0_8, tmp_path / "released")) + run_stage(2))
+def test_a_call_on_which_workers_of_two_releases_have_taken_turns_continues_and_repeats_nothing(tmp_path):
+    def leave(code_of):
+        return run_stage(0, code_of(releases.V0_9)) + run_stage(1, code_of(releases.V0_8))
+
+    with left_by(releases.V0_9, "move-after-a-rollback", leave, tmp_path) as lines:
+        assert_done_once(lines + run_stage(2))
 
 
 def assert_done_once(lines):

@@ -1,10 +1,10 @@
-"""Long calls continue after an upgrade from any release, and through a rollback to the latest one."""
+"""Long calls continue after an upgrade from any release."""
 
 import pytest
 
 import releases
 from evaluating import EVALUATE_LINES, IMPORT_INTERNALS, program, until
-from left_data import left_by, one_store
+from left_data import left_by
 
 pytestmark = [pytest.mark.part("gate"), pytest.mark.case(*releases.MIDDLE, marks=pytest.mark.part("programs"))]
 
@@ -89,10 +89,11 @@ def test_waiting_and_stopped_calls_survive_an_upgrade(release, tmp_path):
 
 
 @pytest.mark.guarantee("G20")
-@pytest.mark.parametrize("release", releases.UPGRADABLE)
-def test_waiting_and_stopped_calls_survive_a_rollback_and_the_next_deploy(release, tmp_path):
-    released = releases.install(release, tmp_path / "code")
-    with one_store(tmp_path), program(PROGRAM, None) as new, program(PROGRAM, released) as old:
-        begin(new)
-        advance(old)
+def test_waiting_and_stopped_calls_survive_after_workers_of_two_releases_have_taken_turns(tmp_path):
+    def leave(code_of):
+        for release, stage in (releases.V0_9, begin), (releases.V0_8, advance):
+            with program(PROGRAM, code_of(release)) as old:
+                stage(old)
+
+    with left_by(releases.V0_9, "jobs-after-a-rollback", leave, tmp_path), program(PROGRAM, None) as new:
         finish(new)

@@ -9,7 +9,7 @@ from public_surface import ROOT, breaks, snapshot
 
 pytestmark = pytest.mark.part("gate")
 
-RELEASE = releases.ALL[-1]
+RELEASE = releases.LATEST
 
 
 def name_in(promise):

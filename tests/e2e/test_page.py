@@ -19,6 +19,7 @@ from local_system.browser import chromium
 from local_system.gateway import LocalGateway, token_of
 from local_system.proxy import BadHttpNetwork
 from local_system.waiting import eventually
+from trilogue.actors.net.handshake import VERSION
 from trilogue.client import Prefix, SyncClient
 from unread import numbers_of
 
@@ -326,6 +327,13 @@ def test_calls_that_are_using_the_database_survive_when_the_browser_clears_it(de
     shows(page, ["before", "mine"], ["stored"])
 
 
+def with_todays_wire(release: str, directory: Path) -> Path:
+    """Install a release for the sake of its page. Its gateway claims a wire version that the system accepts."""
+    handshake = releases.install(release, directory) / "trilogue/actors/net/handshake.py"
+    handshake.write_text(re.sub(r"\nVERSION: Final = \d+", f"\nVERSION: Final = {VERSION}", handshake.read_text()))
+    return directory
+
+
 @pytest.mark.parametrize("old_tab", ["closed", pytest.param("open", marks=pytest.mark.long)])
 def test_unsent_messages_of_the_released_page_are_stored_once_after_an_upgrade(
     new_device: Callable[..., Device], system: BareSystem, room: Room, tmp_path: Path, old_tab: str
@@ -334,10 +342,7 @@ def test_unsent_messages_of_the_released_page_are_stored_once_after_an_upgrade(
     texts = ["ack lost", "never sent", "new"]
     with LocalGateway(system, has_key=True) as gateway:
         gateway.kill()
-        # Only the page of that release matters here, so its gateway claims a wire version that the system accepts.
-        handshake = releases.install(releases.V0_3, tmp_path) / "trilogue/actors/net/handshake.py"
-        handshake.write_text(handshake.read_text().replace("VERSION: Final = 9", "VERSION: Final = 15"))
-        gateway.start(tmp_path)
+        gateway.start(with_todays_wire(releases.V0_3, tmp_path))
         device = new_device(gateway)
         names = [room.name, f"{room.name}/seen"]  # Both releases read exact names alike.
         old = device.tab(token=token_of(device.member, read=names, write=names))
@@ -407,7 +412,7 @@ def test_what_members_without_a_token_left_unsent_is_stored_once_the_owner_opens
 ) -> None:
     with LocalGateway(system) as gateway:
         gateway.kill()
-        gateway.start(releases.install(releases.V0_8, tmp_path))
+        gateway.start(with_todays_wire(releases.V0_8, tmp_path))
         device, tabs = new_device(gateway), {}
         for name in ("ann", "bob"):
             tabs[name] = tab = device.tab()

@@ -100,7 +100,7 @@ def test_a_backup_of_a_divided_system_is_restored_and_grows_again_at_a_launch() 
             [sys.executable, "-c", LAUNCH, system.data], env=system.environment, capture_output=True, text=True
         )
         assert "6 <Cluster" in done.stdout, done.stderr
-        assert json.loads((system.data / "cluster.json").read_text())["format"] == 7
+        assert json.loads((system.data / "cluster.json").read_text())["divisions"]
         system.up()
         with client_of(system) as client:
             assert contents(client) == before

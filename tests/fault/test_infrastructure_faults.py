@@ -12,8 +12,7 @@ from threading import Event, Thread
 
 import pytest
 
-import loaded_code
-import releases
+import next_version
 from local_system.bare import PATIENCE_S, TOKEN, BareSystem
 from local_system.small_disk import small_disk
 from local_system.waiting import eventually
@@ -129,23 +128,20 @@ def test_a_store_whose_redis_server_crashed_is_used_again_once_redis_is_back(new
 
 @pytest.mark.part("gate")
 @pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5")
-@pytest.mark.parametrize("release", releases.UPGRADABLE)
-def test_actors_of_the_previous_release_are_upgraded_one_by_one_under_load(release: str, tmp_path: Path) -> None:
-    """Each release's writer works with stores of both releases."""
-    released = releases.install(release, tmp_path / "released")
-    loaded_code.watch(released)
+def test_actors_are_upgraded_to_the_next_version_one_by_one_under_load(tmp_path: Path) -> None:
+    """Each version's writer works with stores of both versions."""
+    later = next_version.install(tmp_path / "next")
     with BareSystem(tmp_path, stores=3, sessions=2) as system:
-        system.start(*system.stores, WRITER, code=released)
-        system.start("session-1")
+        system.start(*system.stores, WRITER)
+        system.start("session-1", code=later)
 
         def upgrade(store: str, writer: str) -> None:
-            system.restart(store)
+            system.kill(store)
+            system.start(store, code=later)
             load.until_acked()
             until_backfilled(system, *system.stores, writer=writer)
 
         with under_load(system) as load:
-            pids = [system.until(name, state="open")["pid"] for name in (*system.stores, WRITER)]
-            assert {loaded_code.loaded_by(released, pid) for pid in pids} == {loaded_code.installed(released)}
             upgrade("store-1", WRITER)
             epoch = system.until(WRITER, state="open")["epoch"]
             system.restart(WRITER)
@@ -153,4 +149,5 @@ def test_actors_of_the_previous_release_are_upgraded_one_by_one_under_load(relea
             load.until_acked()
             upgrade("store-2", "session-1")
             upgrade("store-3", "session-1")
+        assert {system.until(name, state="open")["version"] for name in system.stores} == {next_version.NEXT}
         assert system.parse_errors() == []

@@ -1,10 +1,7 @@
-"""A running cluster is upgraded machine by machine without affecting its clients."""
+"""A running cluster is upgraded to the next version machine by machine, and from the latest release with a stop."""
 
-import compileall
 import json
-import shutil
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -94,17 +91,10 @@ def until_installed_code_runs(machines: Machines) -> set[str]:
     return set().union(*wanted.values())
 
 
-def replace_drained(machines: Machines, machine: int, install=next_version.install_today) -> None:
+def replace_drained(machines: Machines, machine: int) -> None:
     machines.trilogue(machine, "drain", machines.addresses[machine])
-    install(machines.code(machine))
+    next_version.install(machines.code(machine))
     machines.trilogue(machine, "drain", "--undo", machines.addresses[machine])
-
-
-def upgrade_in_place(machines: Machines, machine: int) -> None:
-    actors = machines.status(1)["actors"].values()
-    pids = [actor["pid"] for actor in actors if host_of(actor) == machines.addresses[machine]]
-    next_version.install_today(machines.code(machine))
-    kill(machines, machine, pids)
 
 
 def kill(machines: Machines, machine: int, pids: list[int]) -> None:
@@ -113,44 +103,36 @@ def kill(machines: Machines, machine: int, pids: list[int]) -> None:
 
 
 @pytest.mark.guarantee("G1", "G2", "G3", "G5")
-@pytest.mark.parametrize("release", releases.UPGRADABLE)
-def test_a_cluster_of_an_earlier_release_is_upgraded_machine_by_machine_under_load(release: str) -> None:
-    """Use both upgrade procedures. The sender keeps the release's code until the end, as do the actors' caller and worker.
-
-    An upgraded client posts real traffic from the first upgraded machine.
-    """
+def test_a_cluster_of_the_latest_release_is_upgraded_with_a_stop() -> None:
+    """The steps are those of the manual. Ray keeps running."""
     with Machines(3) as machines:
         for machine in machines.addresses:
-            loaded_code.watch(releases.install(release, machines.code(machine)))
+            loaded_code.watch(releases.install(releases.LATEST, machines.code(machine)))
             machines.start_ray(machine)
         machines.up(1, "--partitions", "2")
-        sender = Sender(machines, 2)
-        caller = Sender(machines, 2, "steady_caller")
-        running, bridge = [until_installed_code_runs(machines)], None
-        for machine, upgrade in ((3, replace_drained), (1, upgrade_in_place), (2, replace_drained)):
-            upgrade(machines, machine)
-            running.append(until_installed_code_runs(machines))
-            bridge = bridge or Sender(machines, machine, "steady_traffic")
-            print(f"machine {machine}, {upgrade.__name__}: the longest wait for real traffic was {bridge.until_acked():.2f} s")
-            print(f"machine {machine}, {upgrade.__name__}: the longest wait for an ack was {sender.until_acked():.2f} s")
-            print(f"machine {machine}, {upgrade.__name__}: the longest wait for a result was {caller.until_acked():.2f} s")
-        old, new = running[0], running[-1]
-        assert old != new
-        assert running == [old, old | new, old | new, new]
-        calls = caller.check()  # This cannot wait until the end, because `down` stops the worker.
-        assert bridge.check()["wrong"] == []
-
-        machines.trilogue(1, "down")  # The current `up` must also accept the files that the upgrade left on each machine.
-        machines.up(1)
+        old = until_installed_code_runs(machines)
+        sender, caller = Sender(machines, 2), Sender(machines, 2, "steady_caller")
         sender.until_acked()
-        result = sender.check()
-        print(f"{result['messages']} messages were checked")
-        assert result["wrong"] == []
-        print(f"{calls['calls']} calls were checked")
-        assert calls["wrong"] == []
+        caller.until_acked()
+        calls, messages = caller.check(), sender.check()
+        assert calls["wrong"] == messages["wrong"] == []
+        heads = machines.trilogue(1, "sessions", "--json")
+
+        machines.trilogue(1, "down")
+        for machine in machines.addresses:
+            next_version.install_today(machines.code(machine))
+        machines.up(1)
+        assert until_installed_code_runs(machines).isdisjoint(old)
+        assert machines.trilogue(1, "sessions", "--json") == heads
         state = json.loads(machines.trilogue(1, "state", "Counter", "all"))
         assert state == {"count": calls["calls"], "total": calls["total"]}
         machines.trilogue(1, "verify")
+
+        machines.trilogue(1, "down")
+        for machine in machines.addresses:
+            releases.install(releases.LATEST, machines.code(machine))
+            with pytest.raises(AssertionError, match="has format 9"):
+                machines.up(machine)
 
 
 def pids_of(machines: Machines, machine: int, ray_classes: str) -> list[int]:
@@ -179,36 +161,27 @@ def until_workers_and_gateway_run_installed_code(machines: Machines) -> set[str]
     return {code for _, _, code in running}
 
 
-@pytest.mark.case(*releases.UPGRADABLE, marks=pytest.mark.fixed)
+@pytest.mark.fixed
 @pytest.mark.guarantee("G1", "G2", "G3", "G5")
-@pytest.mark.parametrize("release", releases.UPGRADABLE)
-def test_a_system_with_ray_workers_and_a_gateway_is_upgraded_and_rolled_back(release: str, tmp_path: Path) -> None:
-    """Each upgraded machine deploys the apps again, and so does the last one that is rolled back.
-
-    One app is a module, and the other is shipped from a main program.
-    """
-    released = releases.install(release, tmp_path)
-    compileall.compile_dir(released, quiet=1)  # Otherwise each of the processes that start together compiles it.
+def test_a_system_with_ray_workers_and_a_gateway_is_upgraded_machine_by_machine() -> None:
+    """Each upgraded machine deploys the apps again. One app is a module, and the other is shipped from a main program."""
     with Machines(3) as machines:
         for machine in machines.addresses:
-            loaded_code.watch(shutil.copytree(released, machines.code(machine)))
+            next_version.install_today(machines.code(machine))
+            loaded_code.watch(machines.code(machine))
             machines.start_ray(machine)
         app = "--app", "local_system.steady_caller:app", "--workers", str(WORKERS)
         machines.up(1, "--partitions", "1", "--http", str(GATEWAY_PORT), *app)
         deployed = machines.run(1, "-m", "local_system.steady_visitor", "deploy")
         assert deployed.returncode == 0, deployed.stderr
-        visitor, old = Sender(machines, 1, "steady_visitor"), {loaded_code.installed(released)}
+        visitor, old = Sender(machines, 1, "steady_visitor"), {loaded_code.installed(machines.code(1))}
         assert until_workers_and_gateway_run_installed_code(machines) == old
 
-        def install_release(directory: Path) -> None:
-            releases.uninstall(directory)
-            shutil.copytree(released, directory, dirs_exist_ok=True)
-
-        def replace(machine: int, install: Callable[[Path], None], ray_classes: str) -> None:
+        def replace(machine: int, ray_classes: str) -> None:
             if machine == 3:
-                replace_drained(machines, machine, install)
+                replace_drained(machines, machine)
             else:
-                install(machines.code(machine))
+                next_version.install(machines.code(machine))
             kill(machines, machine, pids_of(machines, machine, ray_classes if machine == 3 else f"{ray_classes}|{DRAINED}"))
 
         def deploy(machine: int, *options: str) -> set[str]:
@@ -225,16 +198,10 @@ def test_a_system_with_ray_workers_and_a_gateway_is_upgraded_and_rolled_back(rel
         gateway = "--http", str(GATEWAY_PORT)
         visitor.ask("plans")
         for machine in (3, 1, 2):
-            replace(machine, next_version.install_today, NOT_DRAINED)
+            replace(machine, NOT_DRAINED)
             of_workers = deploy(machine, *(gateway if machine == 1 else ()))
             of_system = advance(machine)
         assert of_workers == of_system == {loaded_code.installed(machines.code(1))} != old
-
-        for machine in (3, 2):
-            replace(machine, install_release, "Gateway")
-            advance(machine)
-        replace(1, install_release, "Gateway")
-        assert deploy(1, *gateway) == advance(1) == old
 
         report = visitor.check()
         print(f"{report['calls']} calls were checked")

@@ -14,6 +14,7 @@ from backed_up.in_process import NO_BARS, bodies_of, contents, fill, flip, resto
 from local_system.waiting import eventually
 from s3_server import PREFIX
 from trilogue.client import Corrupt, DirectoryUnusable, HistoryTrimmed, InvalidSettings, SettingsDiffer
+from trilogue.client.direct.write_requests import Writes
 from trilogue.cluster.restoring import first_start, unpacking
 from trilogue.cluster.restoring.places import Directory
 from trilogue.cluster.running.locate import locate
@@ -77,7 +78,7 @@ def test_a_backup_shrinks_when_the_stores_free_trimmed_messages(trilogue, back_u
 @pytest.mark.long
 def test_a_backup_shrinks_when_the_stores_fold_deleted_messages_and_still_knows_their_seqs(trilogue, back_up, monkeypatch):
     """The folded frames were in several pieces, so the pieces now begin and end inside a span."""
-    monkeypatch.setattr("trilogue.client.direct.write_requests.WRITE_IDS_SINCE", 10_000)  # Ids put off a fold for a day.
+    monkeypatch.setattr(Writes, "write_once", Writes.write)  # Write ids put off a fold for a day.
     with started("data") as client:
         for numbers in (range(1, 400), range(400, 800), range(800, 1200)):
             for n in numbers:

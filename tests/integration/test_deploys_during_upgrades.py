@@ -47,7 +47,7 @@ finally:
 """
 
 
-@pytest.mark.parametrize("release", [releases.V0_8])
+@pytest.mark.parametrize("release", [releases.V0_9])
 def test_workers_start_on_the_upgraded_node(release, tmp_path, tmp_path_factory):
     """Only a release with an earlier wire version is avoided."""
     released = releases.install(release, tmp_path_factory.mktemp("released"))

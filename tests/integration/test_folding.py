@@ -11,7 +11,6 @@ from pathlib import Path
 import pyarrow.dataset
 import pytest
 
-import releases
 from local_system.bare import NEW, PATIENCE_S
 from local_system.folding import (
     FOLDS_SOON,
@@ -271,14 +270,13 @@ def test_the_text_of_a_deleted_session_leaves_all_files_and_its_name_can_be_used
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", ["", releases.V0_8], ids=["current", "0.8.0"])
-def test_a_new_handler_group_gets_each_remaining_message_of_a_folded_log(folded: FoldingSystem, release: str) -> None:
+def test_a_new_handler_group_gets_each_remaining_message_of_a_folded_log(folded: FoldingSystem) -> None:
     trimmed = dict(folded.ledger.heads, **{KEPT: 0})
     folded.ledger.write(1)
-    code = str(releases.install(release, folded.root / "old")) if release else ""
     program = [sys.executable, "-c", HANDLER, *trimmed]
-    environment = {**folded.environment, "PYTHONPATH": code}
-    done = subprocess.run(program, env=environment, cwd=folded.root, capture_output=True, text=True, timeout=2 * PATIENCE_S)
+    done = subprocess.run(
+        program, env=folded.environment, cwd=folded.root, capture_output=True, text=True, timeout=2 * PATIENCE_S
+    )
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout) == {name: [*range(seq + 1, folded.ledger.heads[name] + 1)] for name, seq in trimmed.items()}
 

@@ -23,7 +23,7 @@ from dataclasses import dataclass
 import pytest
 
 import next_version
-import releases
+from evaluating import EVALUATE_LINES, program
 from local_system.bare import TOKEN, BareSystem
 from local_system.scripts import DEADLINE_S
 from local_system.system import LocalSystem
@@ -232,10 +232,6 @@ def test_a_healthy_system_hides_no_alert_of_another_with_its_name(operator):
     for ill in (scrape("other"), {name.replace('job="a"', 'job="copy"'): values for name, values in well.items()}):
         assert "TrilogueSilent" in operator.alerts(well | ending(ill))
         assert "TrilogueBackupOld" in operator.alerts(backed_up(well, 60) | backed_up(ill, 200_000))
-    former = {re.sub(r',system_id="\w+"', "", name): values for name, values in well.items()}
-    assert former.keys().isdisjoint(well)
-    for before, after in ((former, well), (well, former)):  # an upgrade, and a rollback
-        assert operator.alerts(ending(before) | after) <= {*map(alert_of, OF_THIS_MACHINE)}
 
 
 @causes("apps_unexamined", "token_expiring")
@@ -412,10 +408,10 @@ def test_a_handler_that_blocks_its_worker(operator, shop):
 
 
 @contextlib.contextmanager
-def worker_process(operator, source, environment=None):
+def worker_process(operator, source):
     (operator.root / "shop.py").write_text(source)
     command = [sys.executable, "-m", "trilogue.cluster", "handlers", "run", "shop:app", *operator.options]
-    with subprocess.Popen(command, cwd=operator.root, env=environment, stdout=subprocess.PIPE) as worker:
+    with subprocess.Popen(command, cwd=operator.root, stdout=subprocess.PIPE) as worker:
         try:
             assert worker.stdout.readline()
             yield
@@ -432,10 +428,13 @@ def test_two_programs_with_one_name(operator, system):
 
 
 @causes("workers_outdated")
-def test_a_worker_of_an_earlier_release_is_reported(operator, system):
-    code = releases.install(releases.V0_8, operator.root / "old")
-    with worker_process(operator, OLD_APP, next_version.environment(code)):
-        assert operator.hears("workers_outdated", by=EVERYWHERE) == [0, 0, 1]
+def test_a_worker_of_an_earlier_version_is_reported(operator):
+    options = {"data": str(operator.data), "in_process": True, "allow_tmpfs": True}
+    source = f"import json, sys\nfrom trilogue import launch\nwith launch(**{options}):\n{EVALUATE_LINES}"
+    with program(source, next_version.install(operator.root / "next")) as later:
+        assert later("True")
+        with worker_process(operator, OLD_APP):
+            assert operator.hears("workers_outdated", by=EVERYWHERE) == [0, 0, 1]
 
 
 # ---------------------------------------------------------------------- deadlines
@@ -480,12 +479,12 @@ def test_a_disk_with_a_tenth_left(operator, monkeypatch):
 
 
 @contextlib.contextmanager
-def bare_system(operator, monkeypatch, old_code=None):
+def bare_system(operator, monkeypatch, later_code=None):
     (operator.root / "token").write_text(TOKEN)
     monkeypatch.setenv("TRILOGUE_TOKEN_FILE", str(operator.root / "token"))
     with BareSystem(operator.root, stores=3) as bare:
         bare.start("store-1", "store-2", "session-0")
-        bare.start("store-3", code=old_code)
+        bare.start("store-3", code=later_code)
         bare.take("session-0")
         bare.until("session-0", state="open")
         operator.options = ["--address", ",".join(bare.addresses)]
@@ -493,8 +492,8 @@ def bare_system(operator, monkeypatch, old_code=None):
 
 
 @causes("upgrade_unfinished", "clock", "actors_missing", "no_majority", "partition_closed")
-def test_an_old_store_a_wrong_clock_and_lost_stores(operator, monkeypatch):
-    with bare_system(operator, monkeypatch, releases.install(releases.V0_8, operator.root / "old")) as bare:
+def test_an_upgraded_store_a_wrong_clock_and_lost_stores(operator, monkeypatch):
+    with bare_system(operator, monkeypatch, next_version.install(operator.root / "next")) as bare:
         operator.hears("upgrade_unfinished")
         bare.set_clocks(3_600)
         operator.hears("clock")

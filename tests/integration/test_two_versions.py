@@ -80,7 +80,7 @@ def test_processes_of_two_versions_work_together_across_takeovers(tmp_path: Path
     assert system.parse_errors() == [], "no process may send a message that its peer cannot parse"
 
 
-@pytest.mark.parametrize("release", [releases.PREVIOUS, releases.V0_7])
+@pytest.mark.parametrize("release", [releases.PREVIOUS, releases.V0_8])
 def test_a_client_of_an_unsupported_release_is_told_to_upgrade(tmp_path: Path, release: str) -> None:
     program = (
         "import sys; from trilogue.client import SyncClient; SyncClient('a', address=sys.argv[1], token=sys.argv[2]).open()"

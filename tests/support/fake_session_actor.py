@@ -312,11 +312,15 @@ class FakeSessionActor:
                 return [0] * len(sessions)
             case MessageType.STATES, [_, upto, asked]:
                 return [0, upto, [[self._head(session), {}, False, {}, False] for session, _, _ in asked], []]
+            case MessageType.CHANGED_SESSIONS, _:
+                return None  # Any session may have changed.
+            case MessageType.SEEK, _:
+                return [1, []]
             case MessageType.KNOWN | MessageType.WITH_PROPERTIES, [_, _, start, _]:
                 return [sorted(name for name in cluster.sessions if name >= start), None]
             case MessageType.STATUS, _:
                 return {"keep_rules": [], "keep_s": 0, "keep_bytes": 0}
-            case MessageType.EDITS, _:
+            case MessageType.EDITS | MessageType.KEYS, _:
                 return [[], None]
             case MessageType.SESSIONS, [_, _, above]:
                 named = sorted(name for name in cluster.sessions if name > above)

@@ -29,11 +29,11 @@ V0_7 = "04bdfd5"
 V0_8 = "e16404c"
 """The ancestor of version 0.8.0 (6759d466) that wrote its golden files. It has the same source and the same surface."""
 V0_9 = "310e92d"
-"""The commit that wrote the golden files of version 0.9.0."""
+"""The ancestor of version 0.9.0 (`LATEST`) that wrote its golden files. It has the same source and the same surface."""
+LATEST = "845416a9"
+"""The latest release, whose user docs and surface the current code must honour."""
 ALL = (FIRST, PREVIOUS, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9)
 """The releases whose data must open, the oldest first."""
-UPGRADABLE = (V0_8, V0_9)
-"""The releases that can run beside the current code, because it speaks their wire versions."""
 MIDDLE = (*ALL[3:-2], V0_4_GOLDEN, V0_5_WITHOUT_BUNDLES)
 """All but the three oldest and the two newest releases. The gate omits most of their cases, to keep its length."""
 PROGRAMS = {

@@ -86,7 +86,6 @@ class FeedResponse(NamedTuple):
     upto: int
     pages: list[bytes] | None
     shares: int = 0  # Those that the worker owns.
-    lowest_version: int = 0  # Among the connections of the group's workers.
 
 
 class _PackedRuns(NamedTuple):
@@ -141,7 +140,6 @@ class _Follower:
     blocked: int = 0  # the share of the call that blocks it
     blocked_ms: int = 0  # the time at which it last reported that call
     blocking: tuple[str, int] | None = None  # that call's session and the time of its first report, until the next request
-    known_version: int = 0  # what it believes to be the group's lowest version
     ends: bool = False
     preferred_until_ms: int = 0  # rule 7
 
@@ -151,16 +149,11 @@ class _Review(NamedTuple):
 
     until_ms: int
     owners: list[_Follower]
-    lowest_version: int
 
 
 def _vacant(slots: list[WorkerSlot]) -> int:
     """Workers from another program or deploy make up for missing ones."""
     return max(0, max(one.places for one in slots) - len({one.worker for one in slots}))
-
-
-def _lowest_version(followers: Iterable[_Follower]) -> int:
-    return min([one.version for one in followers])
 
 
 def in_feed[Record: Sequence[Any]](runs: Iterable[Record]) -> list[Record]:
@@ -420,7 +413,7 @@ class Feeds:
     @property
     def worker_versions(self) -> dict[str, int]:
         """Return the lowest wire version among each group's workers."""
-        return {group: _lowest_version(followers.values()) for group, followers in self.groups.items()}
+        return {group: min(one.version for one in followers.values()) for group, followers in self.groups.items()}
 
     @property
     def blocking_calls(self) -> list[tuple[WorkerSlot, str, int]]:
@@ -443,7 +436,7 @@ class Feeds:
         for one in followers:
             one.granted = one.assigned & ~blocked | one.blocked
             one.lost |= one.shares & ~one.granted
-        return _Review(now_ms + REVIEW_MS, [one for one in followers if one.granted], _lowest_version(followers))
+        return _Review(now_ms + REVIEW_MS, [one for one in followers if one.granted])
 
     def _answers(self, group: str, now_ms: int, asker: _Follower | None = None) -> list[FeedResponse]:
         review = self._reviews.get(group)
@@ -452,14 +445,13 @@ class Feeds:
             review = self._reviews[group] = self._review(group, followers, now_ms)
         else:
             followers = review.owners if asker is None else [asker]
-        lowest_version = review.lowest_version
         answers: list[FeedResponse] = []
         for one in followers:
             if one.request is None:
                 continue
             shares = 0 if one.ends else one.granted & ~one.lost
             upto, pages = self._above(one, shares) if shares else (0, [])
-            has_update = (shares and (one.above is None or pages != [])) or lowest_version != one.known_version
+            has_update = shares and (one.above is None or pages != [])
             has_skipped = shares and pages == [] and one.asked_above is not None and one.asked_above < self._last_with_runs
             wait_ms = self._limits.feed_wait_ms
             if has_skipped and self._log_bytes - one.asked_at_bytes >= RESCAN_BYTES:
@@ -468,11 +460,10 @@ class Feeds:
                 turn = FeedOwnership.ON if shares else FeedOwnership.END if one.ends else FeedOwnership.OFF
                 # An empty page makes the worker record its progress, so that the group's checkpoint does not fall behind.
                 pages = [_NO_RUNS] if has_skipped else pages
-                answers.append(FeedResponse(one.source, one.request, turn, upto, pages, shares, lowest_version))
+                answers.append(FeedResponse(one.source, one.request, turn, upto, pages, shares))
                 one.request = None
                 one.since_ms = now_ms
                 one.shares, one.lost = shares, 0
-                one.known_version = lowest_version
         return answers
 
     def _assign(self, group: str, followers: list[_Follower], now_ms: int) -> None:

@@ -67,10 +67,6 @@ CHUNK_RUNS_MAX: Final = 256
 NUMBER_END: Final = 1 << 62
 SCATTERED: Final = 0
 """The kind of `ScatteredRuns`. No record has it."""
-PACKED_PAGES_SINCE: Final = 16
-"""The first wire version whose readers take packed runs in any page."""
-SLOTS_SINCE: Final = 16
-"""The first wire version whose servers take `PageQuery.slots`."""
 
 type Filters = Sequence[Sequence[str]]
 """Lists of shell patterns. A session passes if it matches some pattern of every list."""
@@ -178,12 +174,6 @@ def unpacked_entries(entries: Iterable[Sequence[Any]]) -> Iterator[tuple[int, in
         yield from zip(repeat(frame), places or places_of(runs, passed), map(run_of, runs), strict=False)
 
 
-def page_for(version: int, page: list[Any]) -> list[Any]:
-    """Return a page in the form that a reader of this wire version takes."""
-    entries, *rest = page
-    return page if version >= PACKED_PAGES_SINCE else [[*unpacked_entries(entries)], *rest]
-
-
 class PageQuery(NamedTuple):
     """A request for about `size_bytes` of the messages after `position` in the sessions that pass `filters`."""
 
@@ -195,7 +185,7 @@ class PageQuery(NamedTuple):
 
     @property
     def item(self) -> Sequence[Any]:
-        """The array to send. Older servers do not know the last fields, so those are omitted while they are None."""
+        """The array to send. The last fields are omitted while they are None."""
         return self if self.slots is not None else self[:-1] if self.changes is not None else self[:-2]
 
     @classmethod

@@ -31,8 +31,6 @@ MESSAGE_SESSIONS_MAX: Final = 500
 SLACK_ENTRIES: Final = 64
 """A session is compacted when it has this many entries more than twice its live grants."""
 SENDER: Final = "grants"
-ENDINGS_SINCE: Final = 16
-"""The first wire version in which a deletion ends grants."""
 REVOKE: Final = "revoke"
 _REVOCATION: Final = b'{"revoke":'
 

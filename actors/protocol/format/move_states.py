@@ -13,8 +13,6 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError
 
-CLOSING_SINCE: Final = 16
-"""The first wire version with MOVE_STATE, MOVER, COPY and KEYS."""
 _TEXT_CHARACTERS_MAX: Final = 64
 _NUMBERS_MAX: Final = 16
 

@@ -66,7 +66,6 @@ OMITTED = 18
 FORMED = 32
 NO_BODIES: Final = 0
 """As the size of a page, says that the reader needs only senders and erasures. The page may then have empty bodies."""
-NO_BODIES_SINCE: Final = 16
 EDIT_FORMS = {FORMED + form: form for form in BodyForm if form}
 """Maps each kind that tells readers an edit's form to that form. These kinds are never stored."""
 EDITS = {RUN: "", REPLACED: "replaced", ERASED: "erased", **dict.fromkeys(EDIT_FORMS, "replaced")}

@@ -29,7 +29,6 @@ from trilogue.actors.protocol.errors import (
     SessionClosed,
     TrilogueError,
     Unavailable,
-    VersionMismatch,
 )
 
 
@@ -64,13 +63,12 @@ class MessageType(IntEnum):
     # syncs are slow, `pace_us` follows: the interval at which the partition sends frames (``timing.slow_syncs``). Without runs,
     # it only shows that the SessionActor is alive (``session.signs_of_life``)
     ACKED = 13
-    # [epoch, [[session, sender_id, first_n, count, code, text, expected_n] …]]: these runs were not stored. Since version 16,
-    # the SessionActor skips a number that it refuses with CONFLICTING_KEY, and an ACKED with seq 0 follows
+    # [epoch, [[session, sender_id, first_n, count, code, text, expected_n] …]]: these runs were not stored. The
+    # SessionActor skips a number that it refuses with CONFLICTING_KEY, and an ACKED with seq 0 follows
     REFUSED = 14
     # [[subscription …], [Run …]]: committed runs of one session, in seq order, for all these subscriptions of the connection
     DELIVER = 15
-    # [subscription, packed [Run …]]: committed runs of many sessions. Those of one session are adjacent, and in seq order.
-    # Since version 16
+    # [subscription, packed [Run …]]: committed runs of many sessions. Those of one session are adjacent, and in seq order
     DELIVER_BATCH = 197
     # [subscription, code, text]: the subscription has ended. If the code is TRIMMED, two more items follow: the trimmed
     # session, and its first available seq
@@ -88,21 +86,21 @@ class MessageType(IntEnum):
     # ---------------------------------------------------------------- a client to a SessionActor
 
     # [[session, sender_id, first_n, [sent_at_us …], [body …]] …]: store these runs. A run with keys has a sixth item, [key or
-    # None …]. A seventh item may follow: [packed headers …] (``headers``). Since version 16, either may be None, and an eighth
+    # None …]. A seventh item may follow: [packed headers …] (``headers``). Either may be None, and an eighth
     # item may name a predecessor, [sender_id, n]: the run is out of order unless the session has that number. An item may also
     # be a mixed run (``mixed_runs``)
     SUBMIT = 21
     # [[session, sender_id, n] …]: these numbers were abandoned. The log skips them, and each is ACKED with seq 0
     GIVE_UP = 22
     # [id, session, after, limit] -> [[Run …], last_seq], or [first_available, last_seq] if the first message was trimmed. The
-    # request may end with an approximate size limit in bytes, or since version 16 `NO_BODIES`
+    # request may end with an approximate size limit in bytes, or `NO_BODIES`
     HISTORY = 23
     # [id, session, last] -> [[Run …], last_seq]: the newest `last` messages
     NEWEST = 24
     # [id, [session …]] -> [last_seq …]: each session's head
     HEADS = 25
     # [id, subscription, [[session, after or None] …], messages, bytes] -> [after …]: add these sessions to the subscription,
-    # and add `messages` and `bytes` to its credit. The first request creates the subscription. Since version 16, it may end
+    # and add `messages` and `bytes` to its credit. The first request creates the subscription. It may end
     # with the number of sessions in all requests, so that too many are refused at once
     SUBSCRIBE = 26
     # [subscription, messages, bytes]: grant more credit
@@ -121,13 +119,13 @@ class MessageType(IntEnum):
     # ---------------------------------------------------------------- a worker or gateway to a SessionActor
 
     # [id, [run …]] -> [epoch, copies, machines, [[code, first_seq or expected_n, duplicate] …]]: like SUBMIT, but with one
-    # response for all runs (``conditional_writes``). A run has no keys, except for a write id since version 16
+    # response for all runs (``conditional_writes``). A run has no keys, except for a write id
     WRITE = 91
     # [id, above or None, group, worker, place, places, patterns] -> [turn, upto, [packed [Run …] …] or None]: a worker requests
     # the runs that were committed after the frame `above`, and that its packed `patterns` select (``feed_filters``). It gets
     # them only if it owns the partition, which `turn` reports. `place` is the worker's slot among its group's `places` slots
-    # (``feeds``). The response continues with the worker's packed ``shares`` of the partition, an unused False, the lowest wire
-    # version among the group's workers, and the `Setbacks` if there are any
+    # (``feeds``). The response continues with the worker's packed ``shares`` of the partition, and the `Setbacks` if there
+    # are any
     FEED = 92
     # [id, group, alone] -> None: instruct the group's workers to exit, or only the requesting worker if `alone` is true
     DISMISS = 93
@@ -139,11 +137,11 @@ class MessageType(IntEnum):
     # [id, `Placement`] -> `MutationResult`, both as arrays: append imported messages (``placements``)
     PLACE = 130
     # [id, partition, position or None, wait_ms, [session …]] -> [position, [changed session …] or None, waited_ms, [last_seq
-    # …]]: a gateway asks which grants have changed, or for confirmed heads (``grant_changes``). Since version 16, a request may
+    # …]]: a gateway asks which grants have changed, or for confirmed heads (``grant_changes``). A request may
     # end with the last position whose changes the gateway has applied, or None
     GRANTS = 230
     # [id, partition, session] -> [[grants session, seq] …]: revoke the grants that this partition's members have of a session
-    # that is deleted, and wait until no gateway honours them. A restricted token gets an empty list. Since version 16
+    # that is deleted, and wait until no gateway honours them. A restricted token gets an empty list
     END_GRANTS = 231
 
     # ---------------------------------------------------------------- signals, which are not stored
@@ -217,11 +215,11 @@ class MessageType(IntEnum):
 
     # [id, `PageQuery`] -> [the last committed frame with records, page or None]: a pattern reader's long poll to a
     # SessionActor. A page is [[[frame, passed, Run or Gap] …], [frame, passed]]. Each frame and `passed` form a position in the
-    # log: `passed` messages after that frame (``pattern_pages``). A SessionActor may put several packed runs in place of one
-    # Run. Since version 16, so may a store, and both may send `ScatteredRuns`.
+    # log: `passed` messages after that frame (``pattern_pages``). Several packed runs, or `ScatteredRuns`, may take the
+    # place of one Run.
     # If the page is None, the client must query a store. The request may end with a `Mark` to check. The response then
     # ends with the mark of the last committed frame. A query may end with a `ChangePosition`. Its page then ends with one too,
-    # and may have changes (``pattern_changes``). Since version 16, a query may name hash slots, and the response to one of size
+    # and may have changes (``pattern_changes``). A query may name hash slots, and the response to one of size
     # 0 without a mark ends with the log time
     FOLLOW = 118
     # [id, partition, upto, `PageQuery`, last, baseline] -> page: a store builds a page from the frames up to `last`
@@ -246,7 +244,7 @@ class MessageType(IntEnum):
     # in the frames up to `frame`
     HEADS_AT = 173
     # [id, partition, upto, session, sender, after] -> [[seq …], next `after` or None]: a store lists the sender's messages that
-    # are neither erased nor deleted, including trimmed ones. Since version 16
+    # are neither erased nor deleted, including trimmed ones
     SENT_BY = 174
 
     # ---------------------------------------------------------------- a SessionActor to a store: writing
@@ -311,13 +309,13 @@ class MessageType(IntEnum):
     # qualifies if it is older than `before_us`, or if the frames after it total more than `bytes`. The list identifies a
     # retention rule (`Watermarks.upto_of`). The response is never below that rule's watermark.
     OLD = 52
-    # [id, partition, upto, session, after, limit] or [… bytes] -> [Run …] in seq order, or first_available. Since
-    # version 16, bytes may be `NO_BODIES`
+    # [id, partition, upto, session, after, limit] or [… bytes] -> [Run …] in seq order, or first_available.
+    # Bytes may be `NO_BODIES`
     RUNS = 53
     # [id, partition, upto, [[session, after, limit, bytes] …]] -> [the response to RUNS …], for as many items as fit
     PAGES = 141
     # [id, partition, upto, [session …], [after …], messages, bytes] -> `SessionBatch` as an array, for as many sessions as
-    # fit this credit (``fan_out``). Since version 16
+    # fit this credit (``fan_out``)
     CATCH_UP = 198
     # [id, partition, upto, session, sender_id, first_n, last_n] -> [Run, Skip, Alias or TrimmedRun …] sorted by n. The list
     # ends early once the total body size reaches `history_bytes_max`
@@ -408,7 +406,7 @@ class MessageType(IntEnum):
     # response with that state. None stands for all frames (``store.rewrites``)
     REWRITTEN = 244
 
-    # ---------------------------------------------------------------- a move between systems. Since version 16
+    # ---------------------------------------------------------------- a move between systems
 
     # [id, partition, `MoveState`, `MoveState`] -> `MoveState`, all as arrays: a SessionActor replaces the first state by the
     # second, and responds with the one that is in effect. It does not close a partition that has workers (``move_states``)
@@ -461,17 +459,6 @@ DELIVER: Final = int(MessageType.DELIVER)
 RETURNED: Final = int(MessageType.RETURNED)
 
 
-SERVED_SINCE: Final = dict.fromkeys(
-    (MessageType.SENT_BY, MessageType.WITH_PROPERTIES, MessageType.CHANGED_SESSIONS, MessageType.BOUNDS), 16
-)
-"""The first wire version whose stores serve each of these requests."""
-SUBSCRIBED_TOTAL_SINCE: Final = 16
-"""The first wire version whose SUBSCRIBE may announce the sessions of further requests."""
-BATCHES_SINCE: Final = 16
-"""The first wire version with CATCH_UP and DELIVER_BATCH."""
-STALLED_SINCE: Final = 16
-"""The first wire version whose clients take STALLED."""
-
 RELEASE_BASE: Final = (1, 1)
 """The `first` and `prev_crc` of a JOIN by which a store gives up all its frames of a log.
 
@@ -512,7 +499,6 @@ class Code(IntEnum):
     TRIMMED = 29
     FORBIDDEN = 30
     CLOSED = 31
-    TOO_OLD = 32  # The request needs a newer wire version on some process.
     NOT_A_CALL = 33  # Like FORBIDDEN, but the sender's later messages may be allowed
 
     @property
@@ -535,7 +521,6 @@ _ERRORS: Final[dict[int, type[TrilogueError]]] = {
     Code.FORBIDDEN: Forbidden,
     Code.NOT_A_CALL: Forbidden,
     Code.CLOSED: SessionClosed,
-    Code.TOO_OLD: VersionMismatch,
 }
 
 

@@ -27,8 +27,6 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
 SHARED_ID: Final = "0" * OUTBOX_ID_HEX_DIGITS
 """Takes the place of the outbox id in conditional writes, so that all clients with one sender name share a sender_id."""
 WRITE_ID_PREFIX: Final = "\N{PENCIL} "
-WRITE_IDS_SINCE: Final = 16
-"""The first wire version whose SessionActors accept write ids. The stores of every version keep them."""
 
 
 class RunOutcome(NamedTuple):

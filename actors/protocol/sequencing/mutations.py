@@ -141,7 +141,7 @@ class MutationResult(NamedTuple):
     """The response to a mutation, with the session's resulting state.
 
     `seq` is the seq of the first message that the mutation appended, or 0 if it appended none. If the number was
-    used before, it is the seq of the earlier message or batch. Wire version 15 tells that after OTHER_BODY only for a batch.
+    used before, it is the seq of the earlier message or batch.
     """
 
     outcome: int

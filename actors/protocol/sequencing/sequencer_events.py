@@ -217,8 +217,6 @@ SUBMITTED_KEYS: Final = 5
 SUBMITTED_HEADERS: Final = 6
 SUBMITTED_AFTER: Final = 7
 """The positions of a submitted run's items."""
-PREDECESSORS_SINCE: Final = 16
-"""The first wire version in which a run may be mixed, name a predecessor, and have None in place of its keys or headers."""
 
 _BYTES = {bytes}
 _INTS = {int}

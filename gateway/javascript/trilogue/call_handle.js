@@ -86,7 +86,7 @@ export class CallHandle {
   }
 
   /**
-   * Returns whether the call has ended. After a silent stream it polls, unless the gateway is too old for that.
+   * Returns whether the call has ended. After a silent stream it polls.
    * @param {string} path @param {AbortSignal} signal
    */
   async *#events(path, signal) {
@@ -110,8 +110,8 @@ export class CallHandle {
         }
         if (polls && (lastId !== headers["last-event-id"] || Date.now() - beganAt >= EMPTY_POLL_MIN_MS)) continue
       } catch (error) {
-        if (!signal.aborted && isFinal(error) && !polls) throw error
-        polls = error instanceof SilenceError || (polls && !isFinal(error))
+        if (!signal.aborted && isFinal(error)) throw error
+        polls ||= error instanceof SilenceError
       }
       await this.#backOff(failures, signal)
     }

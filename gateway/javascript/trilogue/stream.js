@@ -226,7 +226,6 @@ export class Stream {
       this.#mustOmitSummary = error instanceof ForeignError && LARGE_HEADER_STATUSES.includes(error.foreignStatus)
       if (await this.#suspectsHeader(connection, error, signal)) return true
       if (signal.aborted) return false
-      if (polls && isRefusal(error)) this.#pollUntil = this.#pollingMs = 0  // The gateway may be too old for polls.
       const hasTimedOut = isSilent || (error instanceof ForeignError && error.foreignStatus === 504)
       const mayBeBuffered = hasTimedOut && !polls && !this.#isLive
       if (!(mayBeBuffered && this.#pollingMs)) this.#fail(error)

@@ -12,7 +12,6 @@ import { newId } from "./ids.js"
 const ASK_EVERY_MS = 2000
 const ANSWER_MAX_MS = 3000
 const FIRST_ANSWER_MAX_MS = 200
-const VERSION = 2  // A tab that hears a message without it holds IndexedDB's lock, up to release 0.8.
 const THROTTLED_AFTER_MS = 5000
 
 /**
@@ -78,7 +77,7 @@ export class Tabs {
   /** Tells the other tabs of a sign-out, also after `close`. */
   forget() {
     const channel = this.#channel ?? (this.#channelName === undefined ? undefined : new BroadcastChannel(this.#channelName))
-    channel?.postMessage({ kind: "notices", notices: [{ type: "forget" }], version: VERSION })
+    channel?.postMessage({ kind: "notices", notices: [{ type: "forget" }] })
     if (channel !== this.#channel) channel?.close()
   }
 
@@ -169,6 +168,6 @@ export class Tabs {
 
   /** @param {TabMessage} message */
   #post(message) {
-    this.#channel?.postMessage({ ...message, version: VERSION })
+    this.#channel?.postMessage(message)
   }
 }

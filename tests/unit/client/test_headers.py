@@ -12,12 +12,11 @@ import pyarrow.parquet as pq
 import pytest
 
 from in_process_system import TOKEN, System, in_system
-from trilogue.actors.net.handshake import Handshake
 from trilogue.actors.protocol.format.compacted_frame import compact_frame
 from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.messages import MessageWithHeaders
 from trilogue.cli.commands.sessions import _headers_of, print_json, print_line
-from trilogue.client import DEFAULT_LIMITS, Client, InvalidHeaders, MessageTooLarge, UsageError, VersionMismatch
+from trilogue.client import DEFAULT_LIMITS, Client, InvalidHeaders, MessageTooLarge, UsageError
 from trilogue.data_tools.export.comparison import compare
 from trilogue.data_tools.export.exporting import ExportSelection, export
 
@@ -121,27 +120,6 @@ async def test_headers_survive_a_restart_in_the_outbox_file(system: System, tmp_
     async with Client("alice", outbox=path, address=system.known.addresses[0], token=TOKEN) as client:
         await client.flush()
     assert headers_in(await system.client.history("s")) == SENT
-
-
-@pytest.fixture
-def older_store(monkeypatch: pytest.MonkeyPatch) -> None:
-    original = Handshake.__init__
-
-    def older(self: Handshake, trust: Any, info: Any, *more: Any, **options: Any) -> None:
-        original(self, trust, info, *more, **options, **({"newest": 5} if info and info["role"] == "store" else {}))
-
-    monkeypatch.setattr(Handshake, "__init__", older)
-
-
-async def check_that_only_messages_with_headers_are_refused(client: Client) -> None:
-    outcomes = await asyncio.gather(
-        *(client.post("s", b"%d" % k, headers=one) for k, one in enumerate(SENT)), return_exceptions=True
-    )
-    assert [isinstance(one, VersionMismatch) for one in outcomes] == [bool(one) for one in SENT]
-    for call in (client.send("s", b"x", headers={"a": "b"}), client.write("s", b"x", n=1, headers={"a": "b"})):
-        with pytest.raises(VersionMismatch, match="upgraded on all machines"):
-            await call
-    assert [message.body for message in await client.history("s")] == [b"1", b"3", b"4"]
 
 
 @in_system

@@ -2,7 +2,6 @@
 
 import asyncio
 import random
-from collections import defaultdict
 from dataclasses import dataclass, field
 from datetime import timedelta
 
@@ -138,13 +137,6 @@ async def test_removing_a_group_leaves_only_what_belongs_to_no_group(system):
     await operator_commands.remove(system.client, "all")
     left = [name for name in await internal_sessions(system) if "all" in name.replace(":", "/").replace("~", "/").split("/")]
     assert {name.rpartition("~")[0] for name in left} == {"$trilogue/checkpoints/all"}, "these say that it is removed"
-
-
-def test_kinds_with_one_prefix_are_divided_and_expired_alike_because_earlier_releases_know_only_that():
-    treatments = defaultdict(set)
-    for kind in STORED_KINDS:
-        treatments[kind.prefix.split("/")[1]].add((kind.scope, kind.lifetime))
-    assert [prefix for prefix, some in treatments.items() if len(some) > 1] == []
 
 
 def test_whatever_describes_one_session_is_forgotten_with_it():

@@ -85,7 +85,7 @@ def rows_in(table):
 
 
 async def assert_complete(known, folder):
-    assert stored_manifest(folder)["trilogue_export"] == 5
+    assert stored_manifest(folder)["trilogue_export"] == 7
     assert not (folder / "_trilogue").exists()
     assert rows_in(dataset.dataset(folder).to_table()) == ALL_ROWS
     report = await compare(known, str(folder), NoBars())

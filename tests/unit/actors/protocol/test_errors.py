@@ -85,5 +85,5 @@ def test_an_error_code_is_marked_final_exactly_if_a_retry_can_never_succeed() ->
         "FORBIDDEN",
         "CLOSED",
         "CONFLICTING_RETRY", "INVALID_SESSION", "INVALID_SENDER", "INVALID_RANGE", "MESSAGE_TOO_LARGE", "MALFORMED",
-        "CORRUPT", "PROOF_OF_LOSS", "CONFLICTING_KEY", "TRIMMED", "TOO_OLD", "NOT_A_CALL",
+        "CORRUPT", "PROOF_OF_LOSS", "CONFLICTING_KEY", "TRIMMED", "NOT_A_CALL",
     }  # fmt: skip

@@ -1,7 +1,6 @@
 """`Client.write` is conditional: of all clients that write the same number under one sender name, one succeeds."""
 
 import asyncio
-import itertools
 from typing import Any
 
 import pytest
@@ -20,14 +19,10 @@ from trilogue.client import (
 from trilogue.client.direct import write_requests
 
 
-@pytest.fixture(params=[True, False], ids=["write ids", "an older SessionActor"])
-def has_ids(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
-    """With ids, the clocks of all callers show the same time, so that nothing else tells them apart."""
-    clock = itertools.count(1_700_000_000 * 10**9, 0 if request.param else 1_000)
-    monkeypatch.setattr(write_requests, "time_ns", clock.__next__)
-    if not request.param:
-        monkeypatch.setattr(write_requests, "WRITE_IDS_SINCE", 10_000)
-    return bool(request.param)
+@pytest.fixture
+def equal_clocks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The clocks of all callers show the same time, so that only the write ids tell them apart."""
+    monkeypatch.setattr(write_requests, "time_ns", lambda: 1_700_000_000 * 10**9)
 
 
 @pytest.fixture
@@ -79,7 +74,7 @@ async def test_a_number_that_is_too_high_is_refused_with_the_expected_number(sys
 
 @in_system
 @pytest.mark.guarantee("G5")
-async def test_of_equal_writes_under_one_number_one_succeeds(system: System, has_ids: bool) -> None:
+async def test_of_equal_writes_under_one_number_one_succeeds(system: System, equal_clocks: None) -> None:
     async with system.new_client() as other:
         writes = [client.write("s", b"sold", n=1) for client in [system.client, other] * 3]
         outcomes = await asyncio.gather(*writes, return_exceptions=True)
@@ -94,7 +89,7 @@ async def test_of_equal_writes_under_one_number_one_succeeds(system: System, has
 @pytest.mark.parametrize("headers", [None, {"buyer": "ann"}])
 @in_system
 async def test_after_lost_responses_only_the_call_that_was_stored_succeeds(
-    system: System, has_ids: bool, lost: list[Any], headers: dict[str, str] | None
+    system: System, equal_clocks: None, lost: list[Any], headers: dict[str, str] | None
 ) -> None:
     async with system.new_client() as other:
         lost += [None] * 2

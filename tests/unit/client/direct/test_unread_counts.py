@@ -3,16 +3,14 @@
 import pytest
 
 from in_process_system import System, in_system
-from trilogue.actors.session import reads
 from trilogue.client import Prefix
 from trilogue.client.connection import queries
 
 PICTURE = bytes(400_000)
 
 
-@pytest.mark.parametrize("older", [None, queries, reads], ids=["today", "an older SessionActor", "an older store"])
 @in_system
-async def test_large_bodies_change_no_count(system: System, older: object) -> None:
+async def test_large_bodies_change_no_count(system: System) -> None:
     client = system.client
     for sender, body in [("bob", b"hi")] * 5 + [("bob", PICTURE), ("ann", PICTURE)] * 15:
         await client.send("room", body, sender=sender)
@@ -30,10 +28,8 @@ async def test_large_bodies_change_no_count(system: System, older: object) -> No
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(queries, "_runs_after", measuring)
-        if older is not None:
-            patch.setattr(older, "NO_BODIES_SINCE", 10_000)
         assert await client.unread_counts("ann", read=[Prefix("")]) == {"room": (3 + 14 + 3, False)}
-    assert (sum(received_bytes) < 2 * len(PICTURE)) == (older is None)
+    assert sum(received_bytes) < 2 * len(PICTURE)
     assert [one.body for one in await client.history("room", last=4)] == [b"a", b"", b"b", b"c"]
     await client.trim("room", before=38)
     assert await client.unread_counts("ann", read=[Prefix("")]) == {"room": (2, False)}

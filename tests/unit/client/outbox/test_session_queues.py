@@ -98,7 +98,6 @@ class MemoryMachine(RuleBasedStateMachine):
         self.server = Server()
         self.posted: dict[tuple[str, str], list[tuple[bytes, Caller]]] = {queue: [] for queue in QUEUES}
         self.order: list[bytes] = []  # The bodies, as they were posted.
-        self.knows_predecessors = True
         self.bodies = itertools.count()
         self.submitted: set[bytes] = set()
         self.may_end: set[bytes] = set()  # Bodies that had a deadline or were cancelled.
@@ -194,7 +193,6 @@ class MemoryMachine(RuleBasedStateMachine):
         while (taken := self.flow.take(self.now)) is not None:
             runs, given_up = taken
             if runs:
-                assert self.knows_predecessors or {len(run) for run in runs} == {5}
                 assert all(len(run[4] if run[4:] else run[1][0]) <= SMALL.run_messages_max for run in runs)
                 for run in single_runs(runs):
                     self.note_submitted(run)
@@ -222,12 +220,6 @@ class MemoryMachine(RuleBasedStateMachine):
 
     def open(self) -> None:
         self.flow.opened(self.now, self.server.epoch)
-        self.flow.has_predecessors = self.knows_predecessors
-
-    @rule()
-    def upgrade_or_roll_back(self) -> None:
-        self.knows_predecessors = not self.knows_predecessors
-        self.lose_the_connection(crash=True)
 
     @precondition(lambda self: self.to_server)
     @rule(lose=st.integers(0, 9))

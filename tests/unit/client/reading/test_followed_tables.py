@@ -7,7 +7,6 @@ from collections import defaultdict
 import pytest
 
 from in_process_system import TOKEN, in_system
-from trilogue.actors.net import handshake
 from trilogue.actors.net.tokens import token_with_patterns
 from trilogue.client import Client, HistoryTrimmed, Limits, Rights
 from trilogue.client.reading import pattern_source
@@ -94,13 +93,8 @@ async def read(client, pattern, cursor, count, rng):
 
 @pytest.mark.parametrize("seed", range(6))
 @in_system
-async def test_any_mix_of_tables_batches_and_resumptions_returns_each_message_once_in_its_current_form(
-    system, seed, request, pages
-):
-    """The messages come from the feed, from a store, and after a takeover. Some seeds talk the previous wire version."""
-    if is_old := seed % 3 == 2:
-        patch = request.getfixturevalue("monkeypatch")
-        patch.setattr(handshake.Handshake.__init__, "__defaults__", (handshake.OLDEST, handshake.OLDEST, ""))
+async def test_any_mix_of_tables_batches_and_resumptions_returns_each_message_once_in_its_current_form(system, seed, pages):
+    """The messages come from the feed, from a store, and after a takeover."""
     rng, traffic = random.Random(seed), Traffic(system.client, seed)
     limits = Limits(credit_bytes_max=64 * 1024) if seed % 2 else Limits()
 
@@ -124,7 +118,8 @@ async def test_any_mix_of_tables_batches_and_resumptions_returns_each_message_on
     await system.take_over()
     await check()
     items = [item for entries, *_ in pages for *_, item in entries]
-    assert any(type(item) is bytes for item in items) == any(type(item) is list and item[0] == 0 for item in items) != is_old
+    assert any(type(item) is bytes for item in items)
+    assert any(type(item) is list and item[0] == 0 for item in items)
 
 
 @in_system

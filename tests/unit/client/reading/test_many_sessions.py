@@ -100,16 +100,13 @@ async def test_batches_that_are_cut_short_lose_nothing(system):
         await check_every_kind_of_session(system, "on disk")
 
 
-@pytest.mark.parametrize("obstacle", ["an old release", "a damaged record"])
 @in_system
-async def test_pages_serve_a_batch_that_no_store_can(system, obstacle):
+async def test_pages_serve_a_batch_that_no_store_can(system):
     def damaged(*_):
         raise Corrupt("a record fails its CRC")
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(store_reader, "catch_up", damaged if obstacle == "a damaged record" else None)
-        if obstacle == "an old release":
-            patch.setattr(readers, "BATCHES_SINCE", 1000)
+        patch.setattr(store_reader, "catch_up", damaged)
         await check_every_kind_of_session(system, "in memory")
 
 

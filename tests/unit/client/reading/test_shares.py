@@ -10,7 +10,7 @@ import pytest
 from in_process_system import in_system
 from trilogue import HistoryTrimmed, InvalidRange, reshare
 from trilogue.actors.protocol.delivery import pattern_pages
-from trilogue.client import UsageError, VersionMismatch
+from trilogue.client import UsageError
 from trilogue.client.reading import pattern_source
 from trilogue.client.reading.cursors import cursor_text, encoded, parse_cursor
 
@@ -235,15 +235,3 @@ def test_resharing_without_reading_does_not_lengthen_a_cursor():
     for shares in (7, 256, 3, 100, 4):
         cursors = reshare(cursors, shares)
     assert cursors == FOUR
-
-
-@in_system
-async def test_a_server_of_an_earlier_release_is_named(system):
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(pattern_source, "SLOTS_SINCE", 1000)
-        await fill(system.client)
-        with pytest.raises(VersionMismatch, match="too old"):
-            await read(system.client, None, (0, 4), {})
-        patch.setattr(pattern_source, "_check_version", lambda _: None)  # Only the stores are old.
-        with pytest.raises(VersionMismatch, match="too old"):
-            await read(system.client, None, (0, 4), {})

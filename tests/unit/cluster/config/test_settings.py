@@ -340,7 +340,7 @@ def test_partitions_grow_only_by_a_whole_factor(tmp_path: Path, wanted: int, adv
         running(settings_of(data=tmp_path, partitions=wanted), record)
 
 
-@pytest.mark.parametrize("content", ["", "[]", "5", "{}", '{"format": 3}', '{"format": 5}', '{"format": 9, "more": 1}'])
+@pytest.mark.parametrize("content", ["", "[]", "5", "{}", '{"format": 3}', '{"format": 5}', '{"format": 99, "more": 1}'])
 def test_unusable_cluster_file_is_left_unchanged(tmp_path: Path, content: str) -> None:
     path = tmp_path / "cluster.json"
     path.write_text(content)

@@ -1,7 +1,6 @@
 """A move by export and import carries the grants, and reports what it leaves behind."""
 
 import asyncio
-import json
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,8 +18,6 @@ from trilogue.cluster import App, Context
 from trilogue.data_tools.export import grants
 from trilogue.data_tools.export.comparison import compare
 from trilogue.data_tools.export.left_behind import KINDS, kind_of
-from trilogue.data_tools.export.manifest import MANIFEST
-from trilogue.data_tools.export.target import ExportTarget
 from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.real_clock
@@ -72,15 +69,10 @@ def test_the_last_round_gives_the_grants_once(old, new, tmp_path, monkeypatch) -
 
 
 def test_a_grant_that_hides_the_past_still_does_after_a_move(old, new, tmp_path) -> None:
-    def stored_format() -> int:
-        return json.loads(ExportTarget.open(str(tmp_path)).read(MANIFEST))["trilogue_export"]
-
     export_to(old, tmp_path)
-    assert stored_format() == 5
     old.client.grant("bob", "tea", after=1)
     assert [one["kind"] for one in asyncio.run(compare(located(old), str(tmp_path), mock.Mock()))["problems"]] == ["revoked"]
     export_to(old, tmp_path)
-    assert stored_format() == 6
     load(new, tmp_path, source_stopped=True)
     assert new.client.grants("bob") == {"news": "read", "tea": {"level": "write", "after": 1}}
 

@@ -24,7 +24,7 @@ class Group:
 
     def __init__(self, *names):
         self.feeds, self.now_ms, self.frame = Feeds(0, DEFAULT_LIMITS), 0, 0
-        self.shares, self.runs, self.lowest, self.stalled = {}, {}, {}, set()
+        self.shares, self.runs, self.stalled = {}, {}, set()
         for name in names:
             self.ask(name)
 
@@ -34,7 +34,7 @@ class Group:
 
     def take(self, responses):
         for fed in responses:
-            self.shares[fed.source], self.lowest[fed.source] = fed.shares, fed.lowest_version
+            self.shares[fed.source] = fed.shares
             self.runs.setdefault(fed.source, []).extend(run for page in fed.pages for run in msgpack.unpackb(page))
         for fed in responses:
             if fed.source not in self.stalled:

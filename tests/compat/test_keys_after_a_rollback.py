@@ -1,10 +1,10 @@
-"""Waiting calls keep their keys and draws while workers of release 0.8.0 and of this code take turns."""
+"""Waiting calls keep their keys and draws after workers of the releases 0.9.0 and 0.8.0 have taken turns."""
 
 import pytest
 
 import releases
 from evaluating import EVALUATE_LINES, IMPORT_INTERNALS, program, until
-from left_data import one_store
+from left_data import left_by
 
 PROGRAM = IMPORT_INTERNALS
 PROGRAM += """
@@ -42,26 +42,27 @@ with SyncClient(connect_timeout_s=300) as client:
 PROGRAM += EVALUATE_LINES
 
 
+def leave(code_of):
+    with program(PROGRAM, code_of(releases.V0_9)) as later:
+        later("(workers := app.start())")
+        later("order('top').place.start(0), order('p').delegate('used', 0), order('p').delegate('unused', 1)")
+        for key in "top", "used", "unused":
+            until(later, f"is_at({key!r}, 'go 0')")
+        later("workers.stop()")
+    with program(PROGRAM, code_of(releases.V0_8)) as old:
+        old("(workers := app.start())")
+        old("order('p').delegate('old', 0), go('top', 0), go('used', 0), go('unused', 0)")
+        for key, state in ("top", "go 1"), ("used", "parked"), ("unused", "go 1"), ("old", "go 0"):
+            until(old, f"is_at({key!r}, {state!r})")
+        old("workers.stop()")
+
+
 @pytest.mark.guarantee("G12")
-def test_no_call_sees_two_keys_through_a_rollback_and_the_next_upgrade(tmp_path):
-    released = releases.install(releases.V0_8, tmp_path / "released")
-    with one_store(tmp_path):
-        with program(PROGRAM, None) as new:
-            new("(workers := app.start())")
-            new("order('top').place.start(0), order('p').delegate('used', 0), order('p').delegate('unused', 1)")
-            for key in "top", "used", "unused":
-                until(new, f"is_at({key!r}, 'go 0')")
-            new("workers.stop()")
-        with program(PROGRAM, released) as old:
-            old("(workers := app.start())")
-            old("order('p').delegate('old', 0), go('top', 0), go('used', 0), go('unused', 0)")
-            for key, state in ("top", "go 1"), ("used", "parked"), ("unused", "go 1"), ("old", "go 0"):
-                until(old, f"is_at({key!r}, {state!r})")
-            old("workers.stop()")
-        with program(PROGRAM, None) as new:
-            new("(workers := app.start())")
-            new("go('old', 0), [go(key, stage) for key in ('top', 'used', 'unused', 'old') for stage in (1, 2)]")
-            keys = {key: new(f"order({key!r}).place.result(1)") for key in ("top", "used", "unused", "old")}
+def test_no_call_sees_two_keys_after_a_rollback_and_the_next_upgrade(tmp_path):
+    with left_by(releases.V0_9, "keys-after-a-rollback", leave, tmp_path), program(PROGRAM, None) as new:
+        new("(workers := app.start())")
+        new("go('old', 0), [go(key, stage) for key in ('top', 'used', 'unused', 'old') for stage in (1, 2)]")
+        keys = {key: new(f"order({key!r}).place.result(1)") for key in ("top", "used", "unused", "old")}
     used = keys.pop("used")
     assert used == [used[0]] * 4
     assert used[0].startswith("shop/Order/used/c")

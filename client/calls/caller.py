@@ -62,7 +62,6 @@ BURST_PAUSE_S_MAX: Final = 5.0
 """Rule 6 postpones timeouts by `BURST_PAUSE_FACTOR` times as long as the last burst has taken, up to this duration."""
 AWAIT_CALLS_MAX: Final = 2_000
 """The maximum number of calls in one AWAIT message."""
-CAUSES_VERSION: Final = 16  # Under an earlier wire version, a SessionActor does not see that a call with a cause is awaited.
 QUERY_MS_MAX: Final = 86_400_000
 ADVICE: Final = "is a worker running, or is the actor blocked? See `trilogue handlers status`"
 
@@ -270,7 +269,7 @@ class Caller:
         if self._links.routes.layout is None or self._outbox.rights() is not None:
             return None
         connection = self._links.link_of(session).connection
-        if connection is None or connection.version < CAUSES_VERSION:
+        if connection is None:
             return None
         self._early = self._early or EarlyResults()
         self._declare(group, session)

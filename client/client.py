@@ -45,6 +45,7 @@ from trilogue.client import program_end, tracing
 from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import ActorId
 from trilogue.client.calls.references import ActorRef, new_reference
+from trilogue.client.calls.unfinished import ClientExpressions
 from trilogue.client.commits.forgetting import check_not_own_session, forget
 from trilogue.client.commits.stored_calls import CommittedCalls
 from trilogue.client.commits.unfinished_work import check_deletable
@@ -160,6 +161,7 @@ class Client:
         self._loop_watch: AsyncGenerator[None] | None = None
         # What closing has left for `close` to report: its error, and the futures of the posts without an outcome.
         self._end_error: TrilogueError | None = None
+        self._expressions = ClientExpressions()
         self._left: list[AnyFuture] = []
 
     # ------------------------------------------------------------------ sending
@@ -444,7 +446,7 @@ class Client:
         An actor exists from its first call, and a reference costs nothing. Raises `UsageError` if `cls` is not decorated with
         `App.actor`, and `InvalidSession` for an invalid id.
         """
-        return new_reference(lambda: parts_of(self).caller, cls, id)
+        return new_reference(lambda: parts_of(self).caller, self._expressions, cls, id)
 
     # ------------------------------------------------------------------ reading
 
@@ -847,8 +849,10 @@ class Client:
         """Wait up to `close_timeout_s` for outstanding acks, then close the client. Idempotent.
 
         Raises the failures that nobody has retrieved, as `flush` does. Unacked messages stay in the outbox file; without a
-        file, this raises `Unsent`. If the call is cancelled, the client closes without waiting, and the next call of `close`
-        raises those errors. In a forked child `close` does nothing, because the parent owns the client.
+        file, this raises `Unsent`. It raises `UsageError` if a `schedule(…)` or an `options(…)` never got its arguments.
+
+        If the call is cancelled, the client closes without waiting, and the next call of `close` raises those errors.
+        In a forked child `close` does nothing, because the parent owns the client.
         """
         await self._close()
         if (error := self._report()) is not None:
@@ -899,7 +903,8 @@ class Client:
     @property
     def _has_lost_posts(self) -> bool:
         """Whether posts have failed, or were left in memory by closing, and the program has not seen that."""
-        return self._outbox.failures.has_unseen or (not self._outbox.durable and not all(map(is_seen, self._left)))
+        has_left = not self._outbox.durable and not all(map(is_seen, self._left))
+        return self._outbox.failures.has_unseen or has_left or bool(self._expressions)
 
     def _report(self) -> Exception | None:
         """Return the closed client's error, once."""
@@ -913,7 +918,10 @@ class Client:
         if error is not None and failure is not None:
             for note in failure.__notes__:
                 error.add_note(note)
-        return error or failure
+        mistake = self._expressions.take()
+        if mistake is not None and (first := error or failure) is not None:
+            first.add_note(str(mistake))
+        return error or failure or mistake
 
     # ------------------------------------------------------------------ closing a client that the program has left open
 

@@ -4,6 +4,7 @@
 2. If the commit that ended a call is gone, the newest commit bounds the time of that end (``late_calls``).
 3. Index merges, compaction and folding keep an old key until its call has been over for a key's lifetime. They also keep it if
    the commits cannot be read.
+4. An expired key stays for as long as its message does, so that its next use differs from this one (``restricted_calls``).
 """
 
 from bisect import bisect_left, bisect_right
@@ -103,6 +104,11 @@ class CallKeys:
                 self._released.clear()
             self._released[session, over_us] = self._find_released(session, over_us)
         return self._released[session, over_us]
+
+    def dropped_upto(self, session: str, over_us: int) -> int:
+        """Like `released_upto`, without the keys of the calls that the session still has."""
+        released = self.released_upto(session, over_us)
+        return released if released == SEQ_END else min(released, self._index.first_available(session) - 1)
 
     def _find_released(self, session: str, over_us: int) -> int:
         try:

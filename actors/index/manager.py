@@ -124,14 +124,14 @@ class IndexManager:
         return self.of(partition)
 
     def keys_released_upto(self, partition: int, session: str, over_us: int) -> int:
-        """Implement `CallKeys.released_upto` for any partition."""
+        """Implement `CallKeys.dropped_upto` for any partition."""
         if self.read_record is None or not may_be_actor(session):
             return SEQ_END
         if (index := self.known(partition)) is None or index.recent.whole_from > index.upto:
             return 0
         if self._call_keys is None or not self._call_keys.is_valid_for(index):
             self._call_keys = CallKeys(index, partial(self.read_record, partition))
-        return self._call_keys.released_upto(session, over_us)
+        return self._call_keys.dropped_upto(session, over_us)
 
     def drop(self, partition: int) -> None:
         """Delete the partition's index."""

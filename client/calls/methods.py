@@ -29,7 +29,7 @@ from trilogue.client.calls.interface import MethodInterface
 from trilogue.client.calls.large_calls import detached
 from trilogue.client.calls.pending_schedules import ScheduledCall, listed_arguments
 from trilogue.client.calls.schedules import UNSET, Duration, Schedule, check_schedule_name, new_schedule
-from trilogue.client.calls.unfinished import ClientExpression, Scheduler
+from trilogue.client.calls.unfinished import ClientExpression, ClientExpressions, Scheduler
 from trilogue.client.connection.queries import SEQ_MAX, check_count
 from trilogue.client.handler_writes import check_write, running_handler
 from trilogue.values.large.size_bounds import FarTooLarge
@@ -87,8 +87,11 @@ class ActorMethod[**P, R]:
     _key: str | None = None
     _timeout_s: float | None = DEFAULT_TIMEOUT_S
 
-    def __init__(self, caller: Callable[[], Caller], group: str, session: str, method: MethodInterface) -> None:
+    def __init__(
+        self, caller: Callable[[], Caller], expressions: ClientExpressions, group: str, session: str, method: MethodInterface
+    ) -> None:
         self._caller = caller
+        self._expressions = expressions
         self._group = group
         self._session = session
         self._method = method
@@ -118,7 +121,7 @@ class ActorMethod[**P, R]:
             changed._key = None if key is None else check_key(key)
         if timeout_s is not _UNCHANGED:
             changed._timeout_s = check_timeout(timeout_s)
-        changed._expression = ClientExpression(self._method.label, "options")
+        changed._expression = ClientExpression(self._expressions, self._method.label, "options", may_stay=changed._key is None)
         return changed
 
     def start(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, CallHandle[R]]:
@@ -157,25 +160,27 @@ class ActorMethod[**P, R]:
         cron: str | None = None,
         timezone: str = "UTC",
         name: str | None = None,
+        merge: bool = False,
     ) -> Callable[P, Coroutine[Any, Any, Ack]]:
         """Return a function that schedules a one-way call: ``await order.remind.schedule(after=timedelta(days=1))(text)``.
 
         Args:
             after: Call once after this delay, in seconds or as a `timedelta`.
             at: Call once at this time, which needs a time zone.
-            every: Call at this interval. `after` or `at` may set the first time. If several due times pass during an outage,
-                the method is called once for all of them.
+            every: Call at this interval. `after` or `at` may set the first time.
             cron: Call at the times of this cron expression, such as "0 9 * * MON-FRI".
             timezone: The IANA time zone of `cron`.
             name: The schedule's name. The new schedule replaces this method's schedule of the same name. Without a name, a
                 method can have any number of one-time schedules, but only one repeating schedule: a different one raises
                 `UsageError`. Setting the same repeating schedule again, or the same named one with `at`, changes nothing.
+            merge: Make one call for all due times that have passed, as after an outage or behind a long call. That suits
+                polling. By default, each due time yields a call.
         """
         self._use()
-        schedule = new_schedule(after, at, every, cron, timezone, name)
-        expression = ClientExpression(self._method.label, "schedule")
+        schedule = new_schedule(after, at, every, cron, timezone, name, merge)
+        expression = ClientExpression(self._expressions, self._method.label, "schedule")
         return Scheduler(
-            expression, lambda *args, **kwargs: self._schedule(self._body(SCHEDULE, args, kwargs, schedule), schedule)
+            expression, lambda *args, **kwargs: self._schedule(self._body(SCHEDULE, args, kwargs, schedule.detail), schedule)
         )
 
     def unschedule(self, name: str | None = None) -> Coroutine[Any, Any, Ack]:
@@ -202,14 +207,14 @@ class ActorMethod[**P, R]:
 
     def _use(self) -> None:
         if self._expression is not None:
-            self._expression.is_finished = True
+            self._expression.finish()
 
     def _too_large(self, size_bytes: int) -> Exception:
         return MessageTooLarge(over_limit_text(f"the arguments of a call to {self._session!r}", size_bytes))
 
     def _body(self, kind: int, args: Any, kwargs: Any, detail: Any = None) -> bytes:
         if self._expression is not None:
-            self._expression.is_finished = True
+            self._expression.finish()
         arguments = self._method.encode(args, kwargs, self._too_large)
         size_bytes = 0
         for name in arguments:
@@ -396,9 +401,10 @@ class SyncActorMethod[**P, R]:
         cron: str | None = None,
         timezone: str = "UTC",
         name: str | None = None,
+        merge: bool = False,
     ) -> Callable[P, Ack]:
         """Return a function that schedules a one-way call, like `ActorMethod.schedule`."""
-        scheduled = self._async.schedule(after=after, at=at, every=every, cron=cron, timezone=timezone, name=name)
+        scheduled = self._async.schedule(after=after, at=at, every=every, cron=cron, timezone=timezone, name=name, merge=merge)
         return cast(Scheduler[P, Any], scheduled).wrapped(self._run)
 
     def unschedule(self, name: str | None = None) -> Ack:

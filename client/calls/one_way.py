@@ -231,6 +231,7 @@ class OneWayMethod[**P, R = Any]:
         cron: str | None = None,
         timezone: str = "UTC",
         name: str | None = None,
+        merge: bool = False,
     ) -> Callable[P, None]:
         """Return a function that schedules the call, like `ActorMethod.schedule`.
 
@@ -239,10 +240,10 @@ class OneWayMethod[**P, R = Any]:
         self._use()
         if self._replies is not None:
             raise UsageError("a scheduled call cannot have reply_to or on_error: schedule a method that makes the call")
-        schedule = new_schedule(after, at, every, cron, timezone, name)
+        schedule = new_schedule(after, at, every, cron, timezone, name, merge)
 
         def send(*args: Any, **kwargs: Any) -> Any:
-            return self._send(SCHEDULE, self._encode(args, kwargs), schedule, "is scheduled, so it has no result")
+            return self._send(SCHEDULE, self._encode(args, kwargs), schedule.detail, "is scheduled, so it has no result")
 
         return Scheduler(OpenExpression(self._sender._expressions(), NO_ARGUMENTS, f"{self._method.label}.schedule"), send)
 

@@ -28,6 +28,8 @@ class ScheduledCall:
     """The cron expression, if the schedule has one."""
     timezone: str
     """The time zone of `cron`."""
+    merge: bool
+    """Whether the schedule makes one call for all due times that have passed."""
     arguments: dict[str, Any]
     """The call's arguments, by parameter. Those that no longer fit the method have their stored names and values."""
 
@@ -55,6 +57,7 @@ class PendingSchedule(NamedTuple):
             every=timedelta(microseconds=repeats.every_us) if repeats and repeats.every_us else None,
             cron=repeats.cron if repeats and repeats.cron else None,
             timezone=repeats.timezone if repeats else "UTC",
+            merge=repeats is not None and not repeats.catches_up,
             arguments=arguments,
         )
 

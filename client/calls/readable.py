@@ -127,6 +127,7 @@ def schedule_text(call: CallMessage) -> str:
         at and f"at {at:%F %T} UTC",
         schedule.every_us and f"every {duration_text(schedule.every_us / 1e6)}",
         schedule.cron and f"cron {schedule.cron} ({schedule.timezone})",
+        schedule.repeats and not schedule.catches_up and "merged",
     )
     return ", ".join(part for part in parts if isinstance(part, str) and part)
 

@@ -13,6 +13,7 @@ from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.interface import ActorInterface, MethodInterface, interface_of
 from trilogue.client.calls.methods import ActorMethod, RunInClient, SyncActorMethod
 from trilogue.client.calls.one_way import OneWayMethod, OneWaySender
+from trilogue.client.calls.unfinished import ClientExpressions
 
 CACHED_CLASSES_MAX: Final = 4_096
 
@@ -47,16 +48,13 @@ class _Reference:
 class ActorRef[A](_Reference):
     """A durable actor, as `Client.actor` returns it. Each public method of the actor's class is an `ActorMethod`."""
 
-    __slots__ = ("_caller",)
-
-    def __init__(self, caller: Callable[[], Caller], cls: type[A], actor_id: ActorId) -> None:
-        self._caller = caller
-        self._interface = interface_of(cls)
-        self._session = session_of(self._interface.name, actor_id)
+    __slots__ = ("_caller", "_expressions")
+    _caller: Callable[[], Caller]
+    _expressions: ClientExpressions
 
     def __getattr__(self, name: str) -> ActorMethod[..., Any]:
         method = self._interface.methods.get(name) or self._named(name)
-        return ActorMethod(self._caller, self._interface.group, self._session, method)
+        return ActorMethod(self._caller, self._expressions, self._interface.group, self._session, method)
 
     @overload  # `C` matches a `Context` parameter, which callers do not pass.
     def __getitem__[C: OneWaySender, **P, R](
@@ -77,11 +75,14 @@ class ActorRef[A](_Reference):
         return self.__getattr__(self._interface.method(method).name)
 
 
-def new_reference[A](caller: Callable[[], Caller], cls: type[A], actor_id: ActorId) -> ActorRef[A]:
+def new_reference[A](
+    caller: Callable[[], Caller], expressions: ClientExpressions, cls: type[A], actor_id: ActorId
+) -> ActorRef[A]:
     """Return a reference whose methods are properties. Python creates an exception each time that it needs `__getattr__`."""
     interface = interface_of(cls)
     reference = object.__new__(_reference_class(interface))
     reference._caller = caller
+    reference._expressions = expressions
     reference._interface = interface
     reference._session = session_of(interface.name, actor_id)
     return reference
@@ -90,7 +91,7 @@ def new_reference[A](caller: Callable[[], Caller], cls: type[A], actor_id: Actor
 @lru_cache(CACHED_CLASSES_MAX)
 def _reference_class(interface: ActorInterface) -> type[ActorRef[Any]]:
     def property_of(method: MethodInterface) -> property:
-        return property(lambda self: ActorMethod(self._caller, interface.group, self._session, method))
+        return property(lambda self: ActorMethod(self._caller, self._expressions, interface.group, self._session, method))
 
     properties = {name: property_of(method) for name, method in interface.methods.items()}
     return type(ActorRef.__name__, (ActorRef,), {"__slots__": (), **properties})

@@ -13,7 +13,8 @@ from trilogue.client.calls.cron_times import mistake_in, next_time_s, step_beyon
 DELAY_S_MAX: Final = 100 * 365 * 86_400
 INTERVAL_S_MIN: Final = 0.01
 NAME_CHARACTERS_MAX: Final = 128
-_TYPES: Final = [str, int, int, int, str, str]
+TIMES_FIELDS: Final = 6  # Two schedules are the same if this many fields are.
+_TYPES: Final = [str, int, int, int, str, str, bool, int]
 UNSET: Final = -1
 _CRON_NICKNAMES: Final = {  # The nicknames of crontab(5), which cronsim lacks.
     "@hourly": "0 * * * *",
@@ -30,7 +31,10 @@ type Duration = float | timedelta
 
 
 class Schedule(NamedTuple):
-    """The times of a scheduled call. `after_us` counts from the time at which the schedule was stored."""
+    """The times of a scheduled call. `after_us` counts from the time at which the schedule was stored.
+
+    The stored form omits the fields with defaults unless the schedule `catches_up`.
+    """
 
     name: str
     after_us: int
@@ -38,6 +42,13 @@ class Schedule(NamedTuple):
     every_us: int
     cron: str
     timezone: str
+    catches_up: bool = False  # True if each due time yields a call. Otherwise those that have passed together are merged.
+    until_us: int = 0  # If the schedule was replaced while it was behind, when that was.
+
+    @property
+    def detail(self) -> list[Any]:
+        """The stored form, for a call's `detail`."""
+        return [*self] if self.catches_up else [*self[:TIMES_FIELDS]]
 
     @property
     def repeats(self) -> bool:
@@ -51,16 +62,27 @@ class Schedule(NamedTuple):
         return stored_at_us + self.after_us if self.after_us != UNSET else self.next_us(stored_at_us, stored_at_us)
 
     def next_us(self, due_us: int, now_us: int) -> int | None:
-        """Return the first due time after both `due_us` and `now_us`, or None. Times that were missed are left out."""
+        """Return the first due time after both `due_us` and `now_us`, or None."""
         now_us = max(now_us, due_us)
         if not self.cron:
             return due_us + self.every_us * ((now_us - due_us) // self.every_us + 1)
         time_s = next_time_s(self.cron, _zone(self.timezone), now_us // 1_000_000)
         return None if time_s is None else 1_000_000 * time_s
 
+    def following_us(self, due_us: int, now_us: int) -> int | None:
+        """Return when the next call is due, if that of `due_us` runs at `now_us`, or None."""
+        next_us = self.next_us(due_us, due_us if self.catches_up else now_us)
+        return None if next_us is None or 0 < self.until_us < next_us else next_us
+
 
 def new_schedule(
-    after: Duration | None, at: datetime | None, every: Duration | None, cron: str | None, timezone: str, name: str | None
+    after: Duration | None,
+    at: datetime | None,
+    every: Duration | None,
+    cron: str | None,
+    timezone: str,
+    name: str | None,
+    merge: bool = False,
 ) -> Schedule:
     """Validate the arguments of a `schedule` method. Raises `UsageError` or `InvalidRange`."""
     given = {key for key, value in (("after", after), ("at", at), ("every", every), ("cron", cron)) if value is not None}
@@ -68,6 +90,9 @@ def new_schedule(
         raise UsageError(
             "a schedule needs one of after=, at=, every= and cron=; with every=, after= or at= sets the first time"
         )
+    repeats = every is not None or cron is not None
+    if type(merge) is not bool or (merge and not repeats):
+        raise UsageError(f"merge={merge!r:.100}: pass True or False, and only together with every= or cron=")
     at_us = UNSET if at is None else unix_time_us("at", at)
     if cron is None and timezone != "UTC":
         raise UsageError(f"timezone={timezone!r} applies only to cron=")
@@ -83,6 +108,7 @@ def new_schedule(
         0 if every is None else microseconds_in("every", every, INTERVAL_S_MIN),
         cron or "",
         timezone,
+        repeats and not merge,
     )
 
 
@@ -91,7 +117,7 @@ def schedule_of(detail: Any) -> Schedule:
 
     Raises `UsageError` if it is invalid, since anyone who may write to the session can store one.
     """
-    if type(detail) is not list or [*map(type, detail[: len(_TYPES)])] != _TYPES:
+    if type(detail) is not list or [*map(type, detail[: len(_TYPES)])] not in (_TYPES, _TYPES[:TIMES_FIELDS]):
         raise UsageError("the schedule has an unknown shape")
     schedule = Schedule(*detail[: len(_TYPES)])
     times_us = schedule.after_us, schedule.at_us, schedule.every_us

@@ -3,6 +3,8 @@
 In a handler, such an expression is a mistake once it is discarded, or when the handler returns. But a failure, a timeout or a
 stop *excuses* the expressions that are open at that moment, because it may be what keeps the handler from finishing them. The
 cancellation of one task excuses only those that it has made itself, or that are older than it.
+
+In a caller's program, it is a mistake once it is discarded, or when its client closes, which then raises an error.
 """
 
 import asyncio
@@ -35,27 +37,51 @@ class Expression(Protocol):
         """Note that the second half has come."""
 
 
+class ClientExpressions:
+    """The unfinished expressions of one client, each as its method's label and its word. Any thread may change them."""
+
+    def __init__(self) -> None:
+        self.open: dict[int, tuple[str, str]] = {}  # By their `id`.
+        self.discarded: set[tuple[str, str]] = set()
+
+    def __bool__(self) -> bool:
+        return bool(self.open or self.discarded)
+
+    def take(self) -> UsageError | None:
+        """Return one error for all of them, once."""
+        found = sorted({*self.open.copy().values(), *self.discarded.copy()})
+        self.open.clear()
+        self.discarded.clear()
+        text = ". ".join(NO_ARGUMENTS.format(".".join(one)) for one in found)
+        return UsageError(f"a call was never made, because {text}") if found else None
+
+
 class ClientExpression:
-    """An expression in a caller's program. Like a coroutine that was never awaited, it warns when it is discarded."""
+    """An expression in a caller's program. One that `may_stay` can be kept for later calls, so it counts only if discarded."""
 
-    __slots__ = ("_label", "_word", "is_finished")
+    __slots__ = ("_expressions", "_is_finished", "_name")
 
-    def __init__(self, label: str, word: str) -> None:
-        self._label = label
-        self._word = word
-        self.is_finished = False
+    def __init__(self, expressions: ClientExpressions, label: str, word: str, *, may_stay: bool = False) -> None:
+        self._expressions = expressions
+        self._name = label, word
+        self._is_finished = False
+        if not may_stay:
+            expressions.open[id(self)] = self._name
 
     @property
     def mistake(self) -> str:
         """See `Expression`."""
-        return NO_ARGUMENTS.format(f"{self._label}.{self._word}")
+        return NO_ARGUMENTS.format(".".join(self._name))
 
     def finish(self) -> None:
         """See `Expression`."""
-        self.is_finished = True
+        self._is_finished = True
+        self._expressions.open.pop(id(self), None)
 
     def __del__(self) -> None:
-        if not self.is_finished:
+        if not self._is_finished:
+            self._expressions.discarded.add(self._name)
+            self.finish()  # The warning shows the line, and a server may not close its client for a long time.
             logger.warning("%s", self.mistake)
             warnings.warn(self.mistake, RuntimeWarning, stacklevel=2)
 

@@ -86,8 +86,8 @@ class Context:
     def key(self) -> str:
         """A unique id of this event that is the same on every attempt. All its steps share it: see `step_key`.
 
-        A call that is resumed keeps its key, unless it starts afresh. After a restore, a child or a scheduled call that is made
-        again gets its former key, and no other call gets the key of a lost one. The key is printable ASCII.
+        A call that is resumed keeps its key, unless it starts afresh. After a restore, a child, a scheduled call or a call with
+        an idempotency key gets its former key if it is made again. No other call gets a lost one's. It is printable ASCII.
         """
         return self._call.key()
 

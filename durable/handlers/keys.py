@@ -3,6 +3,7 @@
 1. The key of a message or of a plain handler's timer is its *position*: its seq, or its timer and due time (``setbacks``).
 2. A call that a handler has made, and a scheduled call, have a *cause* instead. That number derives from the event that has
    made the call, and from what identifies the call there. A restored system that makes the call again finds that number.
+   A client's call with an idempotency key has a cause too, from that use of the key, its method and its arguments.
 3. An event's *seed* stands for it in the causes of its calls, and in its draws. Seeds differ between systems: that of a
    position has the microsecond at which the event was stored, and the *salt* of a system whose clock is virtual.
 4. An event keeps the cause and the salt of its first request, even if that has none (``call_start``).

@@ -88,6 +88,7 @@ from trilogue.values.value_format import PRIMITIVES, over_limit_text
 logger = logging.getLogger(f"{HANDLER_LOGS}.method_runner")
 
 ONE_ATTEMPT: Final = RetryPolicy(attempts=1)
+OVERDUE_CALLS_WARNED: Final = 1_000
 TRACEBACK_CHARACTERS_MAX: Final = 4_000
 
 
@@ -211,7 +212,12 @@ class ActorRunner:
         if kind <= SEND:
             return self._decode(running, call, restricted)
         if event.timer:
-            scheduled_calls.split_occurrence(running.timers, event.timer, call, event.body, event.at_us, running.now_us())
+            behind = scheduled_calls.split_occurrence(
+                running.timers, event.timer, call, event.body, event.at_us, running.now_us()
+            )
+            if behind >= OVERDUE_CALLS_WARNED:
+                text = f"a schedule of {call.method} in {running.session!r} is about {behind:,} calls behind"
+                running.warn(f"behind {self.interface.name}.{call.method}", f"{text}: if one call is enough, pass merge=True")
         else:
             self._change_schedules(running, call, Party(event.sender, restricted))
         return None

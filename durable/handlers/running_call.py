@@ -114,6 +114,9 @@ class RunningCall(Protocol):
     def key(self) -> str:
         """Return `Context.key`, for the handler."""
 
+    def warn(self, key: str, text: str) -> None:
+        """Report a probable mistake, once for each key."""
+
     def position_key(self) -> str:
         """Return a key that ignores the event's cause. Every worker finds it, so it serves for repeats within the system."""
 

@@ -2,8 +2,10 @@
 
     METHOD:NAME     a call that is due once (a SEND message), or the next time of a repeating one (its SCHEDULE message)
     !METHOD:NAME    one occurrence of a repeating call (a SEND message)
+    METHOD:NAME\\tID  a call without a name that is due once, or the due times that a replaced schedule still owes
 
-An occurrence has its own timer, so that the schedule continues if the occurrence is skipped or dead-lettered.
+An occurrence has its own timer, so that the schedule continues if the occurrence is skipped or dead-lettered. A schedule that
+is behind advances by one due time after each call, so it takes no more memory, however far behind it is.
 
 Each body also names the party that has set the schedule. The timers of a restricted party end with a line feed and its name. So
 it can replace and cancel only its own schedules, and cannot occupy another party's name. All other parties share their names,
@@ -19,10 +21,10 @@ from itertools import count
 from typing import NamedTuple
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.client.calls.call_messages import SEND, UNSCHEDULE, CallMessage, unpack_call
+from trilogue.client.calls.call_messages import SCHEDULE, SEND, UNSCHEDULE, CallMessage, unpack_call
 from trilogue.client.calls.causes import cause_of
 from trilogue.client.calls.parties import OWN, Party, Setting, pack_timer, party_of_timer, setting_of_timer
-from trilogue.client.calls.schedules import UNSET, Schedule, check_schedule_name, schedule_of
+from trilogue.client.calls.schedules import TIMES_FIELDS, UNSET, Schedule, check_schedule_name, schedule_of
 from trilogue.client.commits.schedule_rules import PastRuns, SameArguments, has_run, is_same_schedule, replacing_error
 from trilogue.durable.handlers.timer_table import VARIANT, TimerTable
 
@@ -64,27 +66,34 @@ def apply(actor: Scheduling, call: CallMessage, party: Party, set_at: SetAt) -> 
     if not schedule.repeats and not schedule.name:  # The tab avoids collisions, because a user's name cannot contain one.
         names = (f"{name}\t{set_at.event_us}.{k}" for k in count(len(timers)))
         name = next(unused for unused in names if timers.get(_name_for(party, unused)) is None)
-    elif schedule.name and not party.is_restricted:
-        timers.drop_variants(name)
+    elif not party.is_restricted:
+        if schedule.name:
+            timers.drop_variants(name)
+        _keep_overdue(actor, name, call, set_at.event_us)
     if not schedule.repeats:
         _set_single(actor, _name_for(party, name), call, party, schedule, due_us, set_at)
     elif not (party.is_restricted and _is_set_by_earlier_release(timers, name, call)):
         _set_repeating(actor, _name_for(party, name), call, party, schedule, due_us, set_at)
 
 
-def split_occurrence(timers: TimerTable, name: str, call: CallMessage, body: bytes, due_us: int, now_us: int) -> None:
-    """Replace a repeating call's timer, which has fired, by one for this occurrence and one for the next due time."""
+def split_occurrence(timers: TimerTable, name: str, call: CallMessage, body: bytes, due_us: int, now_us: int) -> int:
+    """Replace a repeating call's timer, which has fired, by one for this occurrence and one for the next due time.
+
+    Return an estimate of how many further calls are overdue.
+    """
     stamp_us, cause, start_us = setting_of_timer(body)
     setting = Setting(stamp_us, cause and cause_of(cause, due_us - start_us))
     timers.set(f"!{name}", due_us, _occurrence(call, party_of_timer(body) or OWN, setting), is_limited=False)
-    if (next_us := schedule_of(call.detail).next_us(due_us, now_us)) is not None:
-        timers.set(name, next_us, body, keeps_place=True, is_limited=False)
+    if (next_us := schedule_of(call.detail).following_us(due_us, now_us)) is None:
+        return 0
+    timers.set(name, next_us, body, keeps_place=True, is_limited=False)
+    return (now_us - due_us) // (next_us - due_us)
 
 
 def cancels(call: CallMessage, party: Party, timer: str) -> bool:
     """Return whether the party's message is an UNSCHEDULE that applies to this timer."""
     shared_name, _, owner = timer.removeprefix("!").partition(VARIANT)
-    method, _, name = shared_name.partition(":")
+    method, _, name = shared_name.partition("\t")[0].partition(":")
     may_cancel = not party.is_restricted or owner == party.sender
     return call.kind == UNSCHEDULE and call.method == method and call.detail in (None, name) and may_cancel
 
@@ -102,7 +111,18 @@ def _is_set_by_earlier_release(timers: TimerTable, name: str, call: CallMessage)
     if (timer := timers.get(name)) is None:
         return False
     _, body = timer
-    return party_of_timer(body) is None and unpack_call(body) == call._replace(cause=0)
+    return party_of_timer(body) is None and unpack_call(body) == call._replace(detail=call.detail[:TIMES_FIELDS], cause=0)
+
+
+def _keep_overdue(actor: Scheduling, name: str, call: CallMessage, event_us: int) -> None:
+    """If the call replaces a schedule whose due times have passed while the current event waited, keep those times."""
+    due_us, body = actor.timers.get(name) or (event_us, b"")
+    if due_us >= event_us or (old := unpack_call(body)) is None or old.kind != SCHEDULE:
+        return
+    if (schedule := schedule_of(old.detail)).catches_up and not is_same_schedule(old, call, actor.have_same_arguments):
+        old = old._replace(detail=schedule._replace(until_us=event_us).detail)
+        actor.timers.set(f"{name}\t{due_us}", due_us, pack_timer(old, party_of_timer(body) or OWN, setting_of_timer(body)))
+        actor.timers.set(name, event_us + 1, body)  # It has no time left for its successor to run.
 
 
 def _set_single(
@@ -137,6 +157,8 @@ def _set_repeating(
         # The times that have passed belong to the replaced schedule, except for one that it has not run yet.
         if due_us <= (passed_us := min(set_at.soonest_us, replaced_us - 1)) and (schedule.at_us != UNSET or schedule.cron):
             due_us = schedule.next_us(due_us, passed_us) or due_us
+    elif schedule.catches_up and schedule.at_us != UNSET and due_us < set_at.event_us:
+        due_us = set_at.event_us - (set_at.event_us - due_us) % schedule.every_us  # Earlier times precede the schedule.
     # After a restore, a delay begins again. Its occurrences are counted from there, so that they keep their keys.
     start_us = 0 if schedule.cron or schedule.at_us != UNSET else set_at.now_us
     timers.set(name, max(due_us, 1), pack_timer(call, party, Setting(set_at.stamp_us, call.cause, start_us)))
@@ -153,3 +175,5 @@ def _unschedule(timers: TimerTable, call: CallMessage, party: Party) -> None:
         timers.drop(_name_for(party, one))
         if not party.is_restricted:
             timers.drop_variants(one)
+            for overdue in timers.names_from(f"{one}\t"):
+                timers.drop(overdue)

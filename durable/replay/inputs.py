@@ -1,8 +1,8 @@
 """What a journal keeps of the inputs of a step, and how a replay compares them. ``step_inputs`` has the rules."""
 
 from collections.abc import Callable
-from functools import cached_property, partial
-from types import FunctionType
+from functools import cached_property, lru_cache, partial
+from types import CodeType, FunctionType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from zlib_ng.zlib_ng import crc32
@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 NO_CHECKSUM: Final = 0
 _BARE_ARGUMENTS_MAX: Final = 4
 _BARE_INTEGER_MAX: Final = 1 << 64
+_FUNCTIONS_CACHED_MAX: Final = 1_024
 _new = tuple.__new__  # Much faster than a `NamedTuple`'s constructor, but it needs all fields.
 
 
@@ -25,6 +26,13 @@ class StoredInputs(NamedTuple):
     arguments: int | None = None  # The checksum that ``old_journals`` describes, if the step has only numbers.
     digest: bytes | None = None
     preview: str = ""
+
+
+@lru_cache(_FUNCTIONS_CACHED_MAX)
+def _may_take_secret(code: CodeType) -> bool:
+    from trilogue.values.comparing.previews import is_secret_name  # It imports pydantic, which is slow to load.
+
+    return any(map(is_secret_name, code.co_varnames[: code.co_argcount]))
 
 
 class Inputs:
@@ -52,7 +60,7 @@ class Inputs:
                 if type(one) is not int or not -_BARE_INTEGER_MAX < one < _BARE_INTEGER_MAX:
                     break
             else:
-                if not (function.__defaults__ or function.__kwdefaults__):
+                if not (function.__defaults__ or function.__kwdefaults__ or _may_take_secret(function.__code__)):
                     crc = crc32((text := f"{[*arguments]}").encode())
                     return _new(StoredInputs, (crc, crc.to_bytes(4), text[1:-1])), None
         reading = self._reader.read(work, is_alone=self._is_alone())

@@ -252,6 +252,29 @@ def test_what_a_restored_call_makes_again_has_its_former_key_under_another_seq(t
     assert {request: keys for request, keys in provider.keys.items() if len({*keys}) > 1} == {}
 
 
+def test_what_a_client_repeats_with_its_key_after_a_restore_has_its_former_keys(tmp_path, monkeypatch):
+    def repeat(client: SyncClient, runs: int) -> None:
+        ann = client.actor(Account, "ann")
+        ann.pay.options(key="a")("awaited")
+        ann.pay_without_step.options(key="b").send("one-way")
+        ann.pay.options(key="c").schedule(after=0)("scheduled")
+        client.actor(Order, "1").place.options(key="d").start("bob", "order").signal("go")
+        until(
+            lambda: all(len(provider.keys[one]) >= runs for one in ("one-way", "scheduled", "child of order", "tip of order"))
+        )
+
+    with running(tmp_path / "first", monkeypatch) as client, app.start():
+        back_up(tmp_path / "first", tmp_path / "backup")
+        client.actor(Account, "ann").pay.options(key="e")("lost")
+        repeat(client, 1)
+    restore(tmp_path / "backup", tmp_path / "second")
+    with running(tmp_path / "second", monkeypatch) as client, app.start():
+        repeat(client, 2)
+        client.actor(Account, "ann").pay.options(key="e")("other work under the key of the lost call")
+    assert provider.mixed_up == []
+    assert {request: keys for request, keys in provider.keys.items() if len({*keys}) > 1} == {}
+
+
 def paid(data: Path, monkeypatch: pytest.MonkeyPatch, request: str) -> str:
     with running(data, monkeypatch) as client, app.start():
         return client.actor(Account, "ann").pay(request)

@@ -35,16 +35,23 @@ def preview_of(named: Iterable[tuple[str, Any]]) -> str:
     return text
 
 
+def is_secret_name(name: str) -> bool:
+    """Return whether a preview hides the value of a parameter or a field with this name."""
+    return _SECRET_NAME.search(name) is not None
+
+
 def _shown(value: Any, name: str, depth: int) -> str:
     cls: Any = type(value)
     if value is ...:
         return "…"
+    if value is None or cls is bool:
+        return repr(value)
+    if is_secret_name(name):
+        return _HIDDEN
     if cls is int:
         return str(value) if value.bit_length() <= 3 * TEXT_CHARACTERS_MAX else "<int>"
-    if value is None or cls is bool or cls is float:
+    if cls is float:
         return repr(value)
-    if _SECRET_NAME.search(name):
-        return _HIDDEN
     if issubclass(cls, Enum):
         return f"{cls.__name__}.{value.name}"
     if issubclass(cls, str):

@@ -12,6 +12,7 @@ import pydantic
 from msgpack import UnpackException, unpackb
 from pydantic_core import from_json, to_json
 
+from trilogue.values.class_changes.unknown_fields import records_in
 from trilogue.values.codec import ValueCodec
 from trilogue.values.conversion import mismatch_of
 from trilogue.values.json.json_hints import json_hint
@@ -25,8 +26,8 @@ from trilogue.values.json.json_values import (
 )
 from trilogue.values.large.size_bounds import pack_bounded
 from trilogue.values.plain_data import has_migrations, migrated_plain
-from trilogue.values.type_hints.hints import Hint
-from trilogue.values.type_hints.models import hints_within
+from trilogue.values.type_hints.hints import Hint, is_record
+from trilogue.values.type_hints.models import hints_within, record_of
 from trilogue.values.value_format import BadValue, Memory, pack_small
 
 # An encoded map, array or type-annotated value starts with one of these bytes.
@@ -123,10 +124,30 @@ class TypedValue:
         return self.load_json(text)
 
     def _dump(self, value: Any) -> bytes:
-        return self._codec.dump(value, Memory(sorts_sets=True))
+        packed = self._codec.dump(value, memory := Memory(sorts_sets=True))
+        if memory.has_attributes or self._has_excluded:
+            self._check_excluded(value, packed)
+        return packed
+
+    def _check_excluded(self, value: Any, packed: bytes) -> None:
+        """Refuse a field with `exclude=True`, unless loading gives it the same value, as a default or an initializer may."""
+        holders = [(path, one, names) for path, one in records_in(value) if (names := _excluded_in(type(one)))]
+        twins = {}
+        with contextlib.suppress(BadValue):  # An excluded field may have no default.
+            twins = dict(records_in(self._codec.load(packed))) if holders else {}
+        for path, one, names in holders:
+            for name in names:
+                if path not in twins or _stored_field(one, name) != _stored_field(twins[path], name):
+                    text = f"{type(one).__name__}.{name} has exclude=True, so its value would be lost"
+                    raise BadValue(f"{text}: remove that, and keep a secret in a SecretStr").within(self._name)
 
     def _load(self, packed: bytes) -> Any:
         return self._codec.load(packed, Memory(may_import=True))
+
+    @cached_property
+    def _has_excluded(self) -> bool:
+        options = (option for one in hints_within(self.hint, enters_records=True) for option in one.options)
+        return any(is_record(one.cls) and _excluded_in(one.cls) for one in options)
 
     @cached_property
     def _has_foreign_types(self) -> bool:
@@ -139,6 +160,17 @@ class TypedValue:
     @cached_property
     def _has_serializers(self) -> bool:
         return any(one.is_custom for one in hints_within(self.hint, enters_records=True))
+
+
+def _excluded_in(cls: type) -> list[str]:
+    return record_of(cls, cls, True).excluded
+
+
+def _stored_field(record: Any, name: str) -> bytes | None:
+    """Return the bytes of a field's value, or None if it cannot be stored, like a lock that a factory creates."""
+    with contextlib.suppress(BadValue):
+        return _UNTYPED.dump(getattr(record, name, None), Memory(sorts_sets=True))
+    return None
 
 
 def _named_floats(shown: Any, plain: Any) -> Any:

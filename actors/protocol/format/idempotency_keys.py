@@ -34,11 +34,20 @@ class KnownKey(NamedTuple):
     records are committed. `record` is 0 if the key was loaded from a store.
     """
 
-    seq: int  # 0 if no message has used the key
+    seq: int  # 0 if no message has used the key, or if it has `expired`
     stored_at_us: int
     digest: bytes
     record: int = 0
     headers: bytes | None = None  # As `drops_headers` takes them, or `UNREAD_HEADERS`.
+
+    def expired(self) -> KnownKey:
+        """Return a key that is free, and has the seq of its last use in place of a digest."""
+        return KnownKey(0, 0, self.seq.to_bytes(8))
+
+    @property
+    def last_seq(self) -> int:
+        """The seq of the last message that is known to have used the key, even if that has expired, or 0."""
+        return self.seq or int.from_bytes(self.digest)
 
 
 NO_MESSAGE = KnownKey(0, 0, b"")

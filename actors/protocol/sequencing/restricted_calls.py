@@ -7,6 +7,9 @@
 4. A restricted caller cannot call under a name of the form `@GROUP/SESSION`, which is that of an actor or a handler.
 5. If a restricted caller uses an idempotency key first, the key is stored in a form that depends on the sender's name. Only
    calls under that name find it. The keys of unrestricted callers are stored as they are, and all callers find them.
+6. A new call with a key, of any caller, is stored with a header that identifies this *use* of the key (``handlers.keys``). It
+   is a digest of the key's stored form and of the seq of its previous use. So a restored system gives a repeat of a lost call
+   the same one, while a call that reuses an expired key gets another. A restricted caller cannot supply that header.
 """
 
 import re
@@ -15,8 +18,9 @@ from hashlib import blake2b
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import InvalidHeaders
-from trilogue.actors.protocol.format.headers import pack_headers, unpack_headers
-from trilogue.actors.protocol.format.idempotency_keys import KnownKey, is_honoured
+from trilogue.actors.protocol.format.handler_sessions import is_call_body
+from trilogue.actors.protocol.format.headers import HEADERS_BYTES_MAX, pack_headers, unpack_headers
+from trilogue.actors.protocol.format.idempotency_keys import NO_MESSAGE, KnownKey, is_honoured
 from trilogue.actors.protocol.ids import has_epochs, sender_of
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     SUBMITTED_AFTER,
@@ -28,6 +32,10 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
 _MARK_NAME: Final = "trilogue-restricted"
 _MARK: Final = pack_headers({_MARK_NAME: ""})
 _MARK_ENTRY: Final = _MARK[1:]
+_USE_NAME: Final = "trilogue-key"
+_USE_DIGITS: Final = 16
+_ONLY_USE: Final = pack_headers({_USE_NAME: "0" * _USE_DIGITS})[:-_USE_DIGITS]
+_USE_ENTRY: Final = _ONLY_USE[1:]
 _OWN_KEY_PREFIX: Final = "\N{BUST IN SILHOUETTE} "
 # Every msgpack encoding of the start of a call: an array of at least five items, a kind from 1 to 4, and a text.
 _CALL_START: Final = re.compile(
@@ -67,7 +75,8 @@ def name_refusal(sender: str) -> str:
 def marked(packed: bytes) -> bytes:
     """Return these packed headers with the mark. If they have no room for it, it replaces them."""
     try:
-        return pack_headers(unpack_headers(packed) | {_MARK_NAME: ""}) if packed else _MARK
+        others = {name: value for name, value in unpack_headers(packed).items() if name != _USE_NAME}
+        return pack_headers(others | {_MARK_NAME: ""}) if others else _MARK
     except InvalidHeaders:
         return _MARK
 
@@ -122,3 +131,25 @@ def keys_to_use(run: list[Any], owned: Sequence[str | None], known: Mapping[str,
         if is_used(own) or (has_mark and (key.startswith(_OWN_KEY_PREFIX) or not is_used(key))):
             keys[at] = own
     return keys
+
+
+def with_key_use(body: bytes, packed: bytes, key: str | None, known: Mapping[str, KnownKey], bytes_max: int) -> bytes:
+    """Return a new message's packed headers, with the use of its key if it is a call and has room for that."""
+    room_bytes = min(HEADERS_BYTES_MAX, bytes_max - len(body)) - len(packed)
+    packed_map = packed or b"\x80"  # The first byte of a map with up to 15 items counts them.
+    if key is None or room_bytes < len(_ONLY_USE) + _USE_DIGITS or packed_map[0] >= 0x8F or not is_call_body(body):
+        return packed
+    if packed and packed != _MARK and _USE_NAME in unpack_headers(packed):  # It was imported.
+        return packed
+    use = blake2b(f"{known.get(key, NO_MESSAGE).last_seq} {key}".encode(), digest_size=_USE_DIGITS // 2).hexdigest()
+    return b"%c%s%s%s" % (packed_map[0] + 1, packed_map[1:], _USE_ENTRY, use.encode())
+
+
+def key_use_of(sender_id: str, packed: bytes) -> str:
+    """Return what identifies the use of a stored call's key, or "". The headers of a mutation are its sender's own."""
+    return unpack_headers(packed).get(_USE_NAME, "") if _USE_ENTRY in packed and not has_epochs(sender_id) else ""
+
+
+def has_only_key_use(packed: bytes) -> bool:
+    """Return whether these are the headers of an unrestricted call that has a key, but no trace."""
+    return packed.startswith(_ONLY_USE)

@@ -94,7 +94,7 @@ from trilogue.actors.protocol.sequencing.refusals import (
     too_large,
     unavailable,
 )
-from trilogue.actors.protocol.sequencing.restricted_calls import has_call, is_call, keys_to_use, own_keys
+from trilogue.actors.protocol.sequencing.restricted_calls import has_call, is_call, keys_to_use, own_keys, with_key_use
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     SUBMITTED_AFTER,
     SUBMITTED_BODIES,
@@ -438,7 +438,7 @@ class Sequencer:
         while at < count and (n := first_n + at) == state.last_n[sender_id] + 1:
             end = new_upto(keys, at, state.keys or {}, over_us, freed_upto) if keys else count
             if end > at:
-                refusals += self._number_new(source, state, run, keys, slice(at, end))
+                refusals += self._number_new(source, state, run, keys, slice(at, end), has_calls=bool(owned))
                 at = end
                 continue
             original = (state.keys or {})[keys[at]]
@@ -471,7 +471,7 @@ class Sequencer:
         return self._state_for(source, run, len(bodies), refusals, keys)
 
     def _number_new(
-        self, source: Source, state: SessionState, run: list[Any], keys: list[Any], part: slice
+        self, source: Source, state: SessionState, run: list[Any], keys: list[Any], part: slice, *, has_calls: bool
     ) -> list[RunRefusal]:
         """Number a part of a run whose messages are new and next, as far as the limits allow. Return the refusals."""
         session, sender_id, first_n, sent_at_us, bodies, *_ = run
@@ -490,7 +490,11 @@ class Sequencer:
             refusals.append(RunRefusal(session, sender_id, first_n, count, Code.MALFORMED, text, first_n))
         elif count:
             part = slice(part.start, part.start + count)
-            new = [session, sender_id, first_n, sent_at_us[part], bodies[part], keys[part], headers and headers[part]]
+            headers = headers and headers[part]
+            if has_calls:
+                calls = zip(bodies[part], headers or [b""] * count, keys[part], strict=True)
+                headers = [with_key_use(*one, state.keys or {}, self._limits.body_bytes_max) for one in calls]
+            new = [session, sender_id, first_n, sent_at_us[part], bodies[part], keys[part], headers]
             self._number_runs(source, [new], [], [], True)
         return refusals
 

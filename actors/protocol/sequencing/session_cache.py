@@ -152,8 +152,8 @@ def _lacking_senders(state: SessionState | None, senders: Sequence[str]) -> Sequ
 
 def with_expired_keys_unused(asked: SessionStateQuery, told: StoredSessionState, over_us: int) -> StoredSessionState:
     """Mark the requested keys that a store has not renewed as unused, so that `doubt_keys` does not request them again."""
-    expired = [key for key in asked.keys if key in told.keys and told.keys[key].stored_at_us <= over_us]
-    return told._replace(keys=told.keys | dict.fromkeys(expired, NO_MESSAGE)) if expired and "/" in asked.session else told
+    expired = {key: one.expired() for key in asked.keys if (one := told.keys.get(key)) and one.stored_at_us <= over_us}
+    return told._replace(keys=told.keys | expired) if expired and "/" in asked.session else told
 
 
 class SessionStates:

@@ -28,6 +28,7 @@ from trilogue.actors.protocol.format.handler_sessions import PARKED, STATES, cla
 from trilogue.actors.protocol.format.stored_kinds import STORED_KINDS
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
 from trilogue.client.calls.call_messages import CALL, SEND, pack_call, unpack_call
+from trilogue.client.calls.causes import cause_of_call
 from trilogue.client.calls.continuations import Continuation, continuation_of, party_of, without_continuation
 from trilogue.client.calls.large_values import ValueRef, ref_of_call, refs_of_outcomes_in
 from trilogue.client.calls.parties import Setting, StoredEvent, setting_of_timer
@@ -277,7 +278,9 @@ def ended_call(
     first = event.seq, failure.timer, at_us, party.sender or sender_of(event.sender_id), party.is_restricted
     signals = [one for one in commit.signals if one.seq == event.seq and one.name != STOP]
     has_begun = bool(commit.steps or signals)
-    stamp_us, cause, _ = Setting(0, call.cause * is_handler_id(event.sender_id)) if event.seq else setting_of_timer(event.body)
+    stamp_us, cause, _ = (
+        Setting(0, cause_of_call(call, event.sender_id, event.headers)) if event.seq else setting_of_timer(event.body)
+    )
     continuation = earlier or Continuation(*first, 0, 0, False, -cause or stamp_us)
     continuation = continuation._replace(
         failed_seq=event.seq, failed_us=now_us, has_journal=has_begun or continuation.has_journal

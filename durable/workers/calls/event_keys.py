@@ -3,22 +3,18 @@
 from typing import TYPE_CHECKING
 
 from trilogue.actors.protocol.format.setbacks import NO_SETBACKS, Setbacks
-from trilogue.actors.protocol.ids import is_handler_id, is_imported_id
+from trilogue.actors.protocol.ids import is_imported_id
 from trilogue.client.calls.call_messages import Arguments, CallMessage
+from trilogue.client.calls.causes import cause_of_call
 from trilogue.client.calls.continuations import Continuation
 from trilogue.client.calls.parties import setting_of_timer
 from trilogue.durable.handlers.call_start import CallStart
-from trilogue.durable.handlers.event import Event
+from trilogue.durable.handlers.event import Event, EventWithHeaders
 from trilogue.durable.handlers.keys import SendCauses, call_key, position_of
 from trilogue.durable.workers.calls.commit_draft import CommitDraft
 
 if TYPE_CHECKING:
     from trilogue.durable.workers.calls.event_requests import EventRequests
-
-
-def _is_from_handler(sender_id: str) -> bool:
-    """Return whether a handler has sent a message, in this system or in the one from which it was imported."""
-    return is_handler_id(sender_id) or (sender_id.startswith("@") and is_imported_id(sender_id))
 
 
 class EventKeys(CommitDraft):
@@ -48,8 +44,9 @@ class EventKeys(CommitDraft):
         if origin is not None:
             stamp_us, cause = max(0, origin.stamp_or_cause), max(0, -origin.stamp_or_cause)
         elif not event.timer:
-            if self.message is not None and self.message.cause and _is_from_handler(self.sender_id):
-                cause = self.message.cause
+            headers = event.packed_headers if type(event) is EventWithHeaders else b""
+            if self.message is not None and (self.message.cause or headers) and not start.cause:
+                cause = cause_of_call(self.message, self.sender_id, headers)
         elif self.runner is not None:  # A plain handler's timer is never due in the past, so its time is as good as a stamp.
             stamp_us, cause, _ = setting_of_timer(event.body)
         if setbacks == NO_SETBACKS:

@@ -10,6 +10,7 @@ from contextlib import suppress
 from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.actors.protocol.ids import has_epochs, is_handler_id
 from trilogue.actors.protocol.invariants import InvariantBroken
+from trilogue.actors.protocol.sequencing.restricted_calls import has_only_key_use
 from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import CALL, unpack_call
 from trilogue.durable.replay.call_values import ValueWrite
@@ -32,7 +33,8 @@ def run_if_simple(effect: CallHandlerEffect, host: CallHost) -> CallResult | Non
     if commit.steps or commit.claim or commit.parked or commit.signals or handled.tries:  # It may have begun before.
         return None
     seq, sender_id, _, bodies, _, headers, _, _ = runs[0]
-    if len(bodies) > 1 or headers or has_epochs(sender_id) or seq != commit.cursor + 1:  # The caller may be restricted.
+    may_be_restricted = (headers and not has_only_key_use(headers[0])) or has_epochs(sender_id)
+    if len(bodies) > 1 or may_be_restricted or seq != commit.cursor + 1:
         return None
     call = unpack_call(bodies[0])
     if call is None or call.kind != CALL or (method := runner.simple_methods.get(call.method)) is None:

@@ -96,6 +96,13 @@ def test_all_waiting_refunds_are_approved(system):
     assert [system.client.actor(long_calls.Order, order).refund.result(seq) for order, seq in seqs.items()] == ["paid", "paid"]
 
 
+def test_an_auction_takes_each_bid(system):
+    handle = system.client.actor(long_calls.Auction, "1").run.start()
+    assert all(handle.signal("bid", amount) for amount in (3, 7, 5))
+    system.advance(minutes=2)
+    assert handle.result() == 7
+
+
 def begin_return(system, order):
     return system.client.actor(long_calls.Return, order).process.start(order, Decimal(20))
 

@@ -54,6 +54,19 @@ def test_an_index_merge_keeps_the_keys_of_unfinished_calls(store):
     check_keys(store)
 
 
+def test_an_index_merge_keeps_an_expired_key_for_as_long_as_its_call(store):
+    store.append((KEYED, "Kiln/b", ANN, 1, 1, 3 * DAY_US, [0, 0], [b"", b""], ["trimmed", "kept"]))
+    store.append(message(f"{COMMITS}kilns/Kiln/b~0", 1, 3 * DAY_US, msgpack.packb([2])))
+    store.append((TRIM, "Kiln/b", 2, 9 * DAY_US))
+    for seq in range(2, SMALL.index_merge_segments_max + 2):
+        store.append(message("other", seq, 9 * DAY_US, b""))
+        store.catch_up()
+        store.write_index()
+    store.indexes.tidy(FOR_EVER, rest=False)
+    _, _, [[_, _, _, keys, *_]], _ = store.indexes.of(0).states([("Kiln/b", [], ["trimmed", "kept"])], 10, 1 << 20)
+    assert "kept" in keys
+
+
 def test_compaction_keeps_the_keys_of_unfinished_calls(store):
     store.thin()
     store.indexes.discard("to see what the journal has")

@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from trilogue.client import CallFailed, NoResult, UsageError
+from trilogue.client import CallFailed, NoResult, SyncClient, UsageError
 from trilogue.cluster import App, Context, RetryPolicy, TerminalError, read_only
 
 pytestmark = pytest.mark.real_clock
@@ -86,14 +86,35 @@ def test_an_unfinished_expression_in_a_method_fails_its_call(seat, word):
 
 
 @pytest.mark.parametrize("unfinished", [lambda take: take.schedule(after=1), lambda take: take.options(key="k")])
-def test_an_unfinished_expression_in_a_caller_is_a_warning(system, seat, unfinished):
+@pytest.mark.parametrize("is_kept", [False, True])
+@pytest.mark.filterwarnings("ignore:.*does nothing by itself")
+def test_an_unfinished_expression_in_a_caller_fails_its_close(system, unfinished, is_kept):
+    kept = []
+
+    def use(client):
+        kept.append(unfinished(client.actor(Seat, "1").take))
+        if not is_kept:
+            kept.pop()
+
+    def on_sync_client():
+        with SyncClient(address=system.address, token=system.token) as client:
+            use(client)
+
     async def on_async_client():
         async with system.async_client() as client:
-            unfinished(client.actor(Seat, "1").take)
+            use(client)
 
-    for run in (lambda: unfinished(seat.take) and None, lambda: asyncio.run(on_async_client())):
-        with pytest.warns(RuntimeWarning, match="does nothing by itself"):
+    for run in (on_sync_client, lambda: asyncio.run(on_async_client())):
+        with pytest.raises(UsageError, match=r"never made, because Seat.take.\w+\(…\) does nothing by itself"):
             run()
+    kept.clear()
+
+
+@pytest.mark.filterwarnings("ignore:.*does nothing by itself")
+def test_a_method_with_only_a_timeout_may_be_kept_unused(system):
+    with SyncClient(address=system.address, token=system.token) as client:
+        patient = client.actor(Seat, "1").take.options(timeout_s=None)
+    del patient
 
 
 @pytest.mark.filterwarnings("error::RuntimeWarning")

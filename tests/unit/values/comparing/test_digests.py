@@ -351,6 +351,16 @@ def test_a_preview_is_short_and_shows_no_secrets():
     assert len(record(partial(pay, *["x" * 1_000] * 50)).preview) <= 100
 
 
+@pytest.mark.parametrize("card", [4242_4242_4242_4242, 4242.0, [4242]])
+def test_a_preview_hides_a_number_by_its_name(card):
+    def charge(cents, card):
+        pass
+
+    for work in (partial(charge, 10, card), partial(charge, 10, card=card)):
+        assert record(work).preview == "cents=10, card=<hidden>"
+    assert "4242" not in record(partial(charge, {"card": card}, None)).preview
+
+
 def test_a_difference_shows_both_requests():
     def charge(account, cents):
         pass

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import secrets
 import time
 from collections.abc import AsyncIterator, Awaitable, Collection, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager
@@ -10,6 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from trilogue.actors.protocol.errors import UsageError
 from trilogue.bench import limits
 from trilogue.bench.harness.redis_process import HOST, find_server
 from trilogue.bench.load.endpoint import Endpoint, Labels, LogConnection, Outgoing, ReadBatch, Row, Visitor, WrittenMessages
@@ -28,7 +28,9 @@ from trilogue.bench.peers.peer import (
 )
 
 STREAM: Final = "chat"
-ATOMIC_BATCHES_SINCE: Final = (2, 12)
+INSTALL: Final = "go install github.com/nats-io/nats-server/v2@latest"
+OLDEST_SERVER: Final = (2, 14)  # the first with fast batches
+START, APPEND, COMMIT = range(3)  # a message's operation in a fast batch
 RETRY_TIMEOUT_S: Final = 1.0  # a request is sent again after this time, because it may be lost if the leader dies
 RETRY_PAUSE_S: Final = 0.05
 
@@ -78,54 +80,56 @@ class _NatsConnection(LogConnection):
                 await asyncio.sleep(RETRY_PAUSE_S)
 
     async def submit_bulk(self, burst: Sequence[Outgoing], labels: Labels | None = None) -> Awaitable[Sequence[int]]:
-        """Publish the burst as one atomic batch if the server supports that. A batch is faster, because it has only one ack."""
-        own = [{labels.name: value} for value in labels.values] if labels else [{}] * len(burst)
-        if not _has_atomic_batches(self._client):
-            publish = self._stream.publish_async
-            futures = [
-                await publish(f"{STREAM}.{name}", body, headers=own[k] or None) for k, (name, _, body) in enumerate(burst)
-            ]
-            return self._positions(futures)
-        batch = secrets.token_hex(6)
-        for k, (session, _, body) in enumerate(burst[:-1], 1):
-            headers = {"Nats-Batch-Id": batch, "Nats-Batch-Sequence": str(k), **own[k - 1]}
-            await self._client.publish(f"{STREAM}.{session}", body, headers=headers)
-        return self._commit(batch, burst, own[-1])
+        """Publish the burst as one fast batch, whose messages the server stores as they come, and acks together.
 
-    async def _positions(self, futures: Sequence[Awaitable[Any]]) -> list[int]:
-        return [(await future).seq for future in futures]
+        nats-py has no call for that. Each message's reply subject gives the batch, its rate of acks, and the message's place.
+        """
+        inbox, count = self._client.new_inbox(), len(burst)
+        replies = await self._client.subscribe(f"{inbox}.>")
+        for k, (session, _, body) in enumerate(burst, 1):
+            reply = f"{inbox}.{count}.fail.{k}.{COMMIT if k == count else START if k == 1 else APPEND}.$FI"
+            await self._client.publish(f"{STREAM}.{session}", body, reply, labels and {labels.name: labels.values[k - 1]})
+        return self._positions(replies, count)
 
-    async def _commit(self, batch: str, burst: Sequence[Outgoing], own: dict[str, str]) -> range:
-        session, _, body = burst[-1]
-        headers = {"Nats-Batch-Id": batch, "Nats-Batch-Sequence": str(len(burst)), "Nats-Batch-Commit": "1", **own}
-        ack = await self._stream.publish(f"{STREAM}.{session}", body, headers=headers)
-        return range(ack.seq - len(burst) + 1, ack.seq + 1)
+    async def _positions(self, replies: Any, count: int) -> range:
+        """The positions are consecutive, because only this connection writes."""
+        while (ack := json.loads((await replies.next_msg(limits.STUCK_S)).data)).get("type") == "ack":
+            pass  # This one is only for flow control.
+        await replies.unsubscribe()
+        if "error" in ack or ack.get("count") != count:
+            raise self._error(f"a batch of {count} messages was not stored whole: {ack}")
+        return range(ack["seq"] - count + 1, ack["seq"] + 1)
+
+    async def _pages(self, first_position: int, count: int) -> AsyncIterator[list[Any]]:
+        """Yield these messages from an ordered push consumer. A pull consumer takes about twice as long."""
+        from nats.js.api import ConsumerConfig, DeliverPolicy
+
+        page, pages, untaken = list[Any](), asyncio.Queue[list[Any]](), count
+
+        async def take(message: Any) -> None:
+            nonlocal page, untaken
+            page.append(message)
+            untaken -= 1
+            if len(page) == limits.PAGE_MESSAGES or not untaken:
+                pages.put_nowait(page)
+                page = []
+
+        config = ConsumerConfig(deliver_policy=DeliverPolicy.BY_START_SEQUENCE, opt_start_seq=first_position)
+        consumer = await self._stream.subscribe(f"{STREAM}.*", cb=take, stream=STREAM, config=config, ordered_consumer=True)
+        for _ in range(0, count, limits.PAGE_MESSAGES):
+            yield await asyncio.wait_for(pages.get(), limits.STUCK_S)
+        await consumer.unsubscribe()
 
     async def follow(self, written: WrittenMessages) -> AsyncIterator[ReadBatch]:
-        from nats.js.api import AckPolicy, ConsumerConfig, DeliverPolicy
-
         def rows(messages: Sequence[Any]) -> list[Row]:
             return [(one.subject.partition(".")[2], one.data, (one.headers or {}).get(written.label)) for one in messages]
 
-        start = {"deliver_policy": DeliverPolicy.BY_START_SEQUENCE, "opt_start_seq": written.first_position}
-        config = ConsumerConfig(ack_policy=AckPolicy.NONE, mem_storage=True, **start)
-        consumer = await self._stream.pull_subscribe(f"{STREAM}.*", None, STREAM, config)
-        left = written.messages
-        while left > 0:
-            messages = await consumer.fetch(min(left, limits.PAGE_MESSAGES), limits.STUCK_S)
-            left -= len(messages)
-            yield ReadBatch(len(messages), partial(rows, messages))
-        await consumer.unsubscribe()
+        async for page in self._pages(written.first_position, written.messages):
+            yield ReadBatch(len(page), partial(rows, page))
 
     async def read(self, sessions: Collection[str], visit: Visitor) -> None:
-        from nats.js.api import AckPolicy, ConsumerConfig
-
-        remaining = (await self._stream.stream_info(STREAM)).state.messages
-        config = ConsumerConfig(ack_policy=AckPolicy.NONE, mem_storage=True)
-        consumer = await self._stream.pull_subscribe(f"{STREAM}.*", "verify", STREAM, config)
-        while remaining > 0:
-            for message in await consumer.fetch(min(remaining, limits.PAGE_MESSAGES), limits.STUCK_S):
-                remaining -= 1
+        async for page in self._pages(1, (await self._stream.stream_info(STREAM)).state.messages):
+            for message in page:
                 if (session := message.subject.partition(".")[2]) in sessions:
                     visit(session, message.metadata.sequence.stream, message.data)
 
@@ -136,21 +140,17 @@ async def _connect(ports: Sequence[int]) -> AsyncIterator[LogConnection]:
         yield _NatsConnection(client)
 
 
-def _has_atomic_batches(client: Any) -> bool:
-    version = client.connected_server_version
-    return (version.major, version.minor) >= ATOMIC_BATCHES_SINCE
-
-
 async def _ensure_stream(ports: Sequence[int]) -> tuple[int, str] | None:
     """Create the stream if necessary. Return its leader's index and the server version, or None while the cluster forms."""
     from nats.errors import Error
 
     try:
         async with _client(ports, reconnect=False) as client:
-            options = {"allow_atomic": True} if _has_atomic_batches(client) else {}
+            if ((version := client.connected_server_version).major, version.minor) < OLDEST_SERVER:
+                raise UsageError(f"this nats-server has no fast batches: {INSTALL}")
             stream = client.jetstream(timeout=RETRY_TIMEOUT_S)
-            await stream.add_stream(name=STREAM, subjects=[f"{STREAM}.*"], num_replicas=limits.COPIES, **options)
-            cluster, version = (await stream.stream_info(STREAM)).cluster, client.connected_server_version
+            await stream.add_stream(name=STREAM, subjects=[f"{STREAM}.*"], num_replicas=limits.COPIES, allow_batched=True)
+            cluster = (await stream.stream_info(STREAM)).cluster
     except Error, OSError:
         return None
     if not cluster.leader or not all(replica.current for replica in cluster.replicas):
@@ -192,7 +192,7 @@ def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator
 
 
 def _missing() -> list[str]:
-    advice = "nats-server is not on the PATH or in NATS_SERVER: go install github.com/nats-io/nats-server/v2@latest"
+    advice = f"nats-server is not on the PATH or in NATS_SERVER: {INSTALL}"
     return ([] if is_program(find_server("nats-server")) else [advice]) + missing_library("nats", "nats-py")
 
 
@@ -201,7 +201,7 @@ NATS: Final = Peer(
     acks={"default": "two of three copies, not synced", "syncing": "two of three copies, synced"},
     missing=_missing,
     deploy=_deploy,
-    client_calls=dict.fromkeys(("pipelined", *BULK_WORKLOADS), "an atomic batch, or publish_async before NATS 2.12")
-    | dict.fromkeys(FOLLOWING_WORKLOADS, "fetch of a pull consumer"),
+    client_calls=dict.fromkeys(("pipelined", *BULK_WORKLOADS), "a fast batch")
+    | dict.fromkeys(FOLLOWING_WORKLOADS, "an ordered push consumer"),
     unsupported=dict.fromkeys(READING_WORKLOADS, "no request returns the last 20 messages of a subject"),
 )

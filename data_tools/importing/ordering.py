@@ -71,24 +71,23 @@ class DirectionCheck:
     def counted(self, session: str, portions: SortedRows) -> SortedRows:
         """Pass on a session's sorted rows."""
         is_chosen, is_reversed = self._ordering.is_chosen, self._ordering.is_reversed
+        key = ORDER if is_chosen else SENT_AT_US
         forwards = backwards = 0
-        last: Sequence[Any] | None = None
+        last: Sequence[Any] = ()
         tie = None
         for rows in portions:
-            for row in () if is_chosen and rows[0][ORDER] is None else rows:
-                if row[SEQ] or (not is_chosen and row[SENT_AT_US] is None):
+            for row in rows:
+                if row[SEQ] or row[key] is None:
                     continue
                 if row[IS_AT_CLOCK_CHANGE]:
                     self._has_clock_change = True
                     continue
-                if last is None:
-                    pass
-                elif is_chosen and row[ORDER] == last[ORDER]:
+                if last and row[key] == last[key]:
                     tie = tie or self._place(session, row)
-                elif (row[INDEX] < last[INDEX]) != is_reversed if is_chosen else row[SENT_AT_US] < last[SENT_AT_US]:
+                elif last and ((row[INDEX] < last[INDEX]) != is_reversed if is_chosen else row[key] < last[key]):
                     backwards += 1
                     self._older = self._older or self._place(session, row)
-                elif is_chosen or row[SENT_AT_US] > last[SENT_AT_US]:
+                elif last:
                     forwards += 1
                 last = row
             yield rows
@@ -99,33 +98,33 @@ class DirectionCheck:
         if tie and forwards != backwards:
             self._ties.setdefault(backwards > forwards, tie)
 
-    def doubt(self) -> tuple[str, str] | None:
+    def doubt(self, *, has_falling_times: bool) -> tuple[str, str] | None:
         """Return the location and the description of a doubt, once all sessions are counted."""
-        if self._older is None:
-            return None
         ordering = self._ordering
-        is_backwards = self._backwards >= 2 * self._forwards  # A shuffled input has about as many of each.
         turn = "remove --reverse" if ordering.is_reversed else "add --reverse"
+        if self._older is None:
+            if self._tie and has_falling_times and not (self._forwards or ordering.is_reversed):
+                cause = f"the rows of session {self._tie[1]!r} have one time, but the input's times run backwards"
+                return self._tie[0], f"{cause}: {turn} if its newest messages come first, or else --column order="
+            return None
+        is_backwards = self._backwards >= 2 * self._forwards  # A shuffled input has about as many of each.
         if not ordering.is_chosen:
             # Sorting by time would mix up the hour that a change of the clocks repeats.
             column, by = ("NAME", "an id") if self._has_clock_change else (ordering.time_column, "time")
-            fix = f"add --column {shlex.quote(f'order={column}')} to sort the rows by {by}"
-            fix += ", or --column order= if only the times are wrong"
+            option = shlex.quote(f"order={column}")
+            fix = f": add --column {option} to sort the rows by {by}, or --column order= if only the times are wrong"
             if is_backwards:
-                fix = f"so are most rows: {turn}, and then {fix}" if self._forwards else f"no row is newer: {turn}"
-            where, session = self._older
-            return (
-                where,
-                f"this row is older than the previous one of session {session!r}{', and' if is_backwards else ':'} {fix}",
-            )
-        cause = "this row of session {!r} has the same order as another, and sorting would store them backwards"
+                fix = f", and so are most rows: {turn}, and {fix[2:]}" if self._forwards else f", and no row is newer: {turn}"
+            return self._older[0], f"this row is older than the previous one of session {self._older[1]!r}{fix}"
         if True in self._ties and not self._has_unsorted_session and (False in self._ties or not is_backwards):
-            where, session = self._ties[True]
-            fix = f"only some sessions list the newest rows first, so import those separately, and {turn} for them"
-            return where, f"{cause.format(session)}: {fix}"
-        if is_backwards and (tie := self._ties.get(True, self._tie)) and self._ties.keys() != {False}:
-            return tie[0], f"{cause.format(tie[1])}: {turn}, or sort by a column without equal values"
-        return None
+            fix = f"only some sessions run backwards, so import those separately, and {turn} for them"
+        elif is_backwards and self._ties.keys() != {False}:
+            fix = f"{turn}, or sort by a column without equal values"
+        else:
+            return None
+        if (tie := self._ties.get(True, self._tie)) is None:
+            return None
+        return tie[0], f"two rows of session {tie[1]!r} have the same order, and sorting would store them backwards: {fix}"
 
     def _place(self, session: str, row: Sequence[Any]) -> tuple[str, str]:
         return f"{self._labels[row[FILE]]} {row[NUMBER]}", session

@@ -9,7 +9,7 @@ import sqlite3
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import count, pairwise, repeat
-from operator import itemgetter
+from operator import ge, itemgetter
 from typing import Any, Final
 
 import msgpack
@@ -41,7 +41,13 @@ class RowSorter:
         self._waiting_bytes = 0
         self._count = 0
         self._drops_fractions = False
+        self._falling_us: list[int] | None = []  # The first and the last time, or None once a time has risen.
         self.has_seqs = self.has_times = False
+
+    @property
+    def has_falling_times(self) -> bool:
+        """Whether the times of the whole input fall, and never rise."""
+        return bool(self._falling_us and self._falling_us[0] > self._falling_us[-1])
 
     def add(self, file: int, numbers: Sequence[int], rows: Sequence[tuple[Any, ...]]) -> None:
         """Add `Row`s, with their line or row numbers."""
@@ -49,6 +55,9 @@ class RowSorter:
         former_bodies, former_headers, arguments, outbox_ids, order_times_us, at_changes = more
         self.has_seqs |= any(seqs)
         self.has_times |= min(times_us.count(None), order_times_us.count(None)) < len(rows)
+        if self._falling_us is not None:
+            known_us = [*self._falling_us, *filter(None, times_us if any(times_us) else order_times_us)]
+            self._falling_us = known_us[:1] + known_us[-1:] if all(map(ge, known_us, known_us[1:])) else None
         if arguments.count(None) < len(rows):
             values = (one for one in enumerate(arguments, self._count) if one[1] is not None)
             self._database.executemany("INSERT INTO large_arguments VALUES (?, ?)", values)

@@ -150,7 +150,7 @@ class Staging:
         for session, rows in sessions():
             self._number(session, direction.counted(session, rows), on_step)
             self.session_count += 1
-        if doubt := direction.doubt():
+        if doubt := direction.doubt(has_falling_times=self._sorter.has_falling_times):
             findings.problem(*doubt)
         now_us = time_ns() // 1000
         for (session,) in self._database.execute("SELECT session FROM undated"):

@@ -313,6 +313,14 @@ def test_sorting_never_stores_simultaneous_messages_backwards(importing, text, r
         importing.run(text, reverse=reverse, **BY_TIME)
 
 
+@pytest.mark.parametrize("options", [{}, BY_TIME])
+def test_sessions_with_a_single_time_need_a_choice_if_the_newest_session_comes_first(importing, options) -> None:
+    text = dated([2, 2]) + dated([1, 1]).replace("@", "@-other")
+    with pytest.raises(InvalidImport, match=r"times run backwards: add --reverse .* --column order="):
+        importing.run(text, **options)
+    assert importing.bodies(text, reverse=True, **options) == ["1", "0"]
+
+
 def test_sorting_by_time_is_not_advised_across_a_change_of_the_clocks(importing) -> None:
     text = lines(*({"sent_at": f"2024-10-27 {clock}"} for clock in ("01:10", "01:05", "02:55", "02:05", "03:10")))
     with pytest.raises(InvalidImport, match="--column order=NAME to sort the rows by an id"):

@@ -53,7 +53,10 @@ async def run(
         raise UsageError(f"run_agent takes a Context and then an Agent, not {type(agent).__name__}")
     if not isinstance(runner := get_default_agent_runner(), _DurableRunner):
         set_default_agent_runner(_DurableRunner(runner))
-    begun = _begin(ctx, agent, input, options, name, streams=streams)
+    try:
+        begun = _begin(ctx, agent, input, options, name, streams=streams)
+    except Mistake as mistake:
+        raise mistake.error from None
     error: BaseException
     try:
         with RunPart(begun).entered():
@@ -86,6 +89,7 @@ class _Begun:
 def _begin(
     ctx: Context, agent: Agent[Any], input: Any, options: dict[str, Any], name: str | None, *, streams: bool
 ) -> AgentRun:
+    _check_replayable(agent)
     parent = _parent_name()
     prompt = text_of([parent, agent.name, input])
     inputs = RunInputs(agent.name, prompt, details_of(agent, options), setup_of(agent, options), text_of(input))
@@ -170,6 +174,13 @@ def _durable_config(input: Any, options: dict[str, Any]) -> tuple[RunConfig, boo
     return config, is_own
 
 
+def _check_replayable(agent: Agent[Any]) -> None:
+    """The SDK keeps a run's selected skills, and a `Lazy` field's loading, where a replay cannot restore them."""
+    if agent._lazy_config or agent.skills or agent.plugins:
+        text = f"a durable run cannot have skills, plugins or Lazy fields, as the agent {agent.name!r} has"
+        raise Mistake(UsageError(f"{text}: give it plain instructions and tools"))
+
+
 def _original(agent: Agent[Any]) -> Agent[Any]:
     original: Agent[Any] = vars(agent).get("_trilogue_original", agent)
     return original
@@ -186,6 +197,7 @@ class _Copies:
         original = _original(agent)
         if id(original) in self._by_id:
             return self._by_id[id(original)]
+        _check_replayable(original)
         agent = self._by_id[id(original)] = copy.copy(original)
 
         async def get_all_tools(context: RunContextWrapper[Any]) -> list[Tool]:  # These include the tools of MCP servers.

@@ -802,12 +802,18 @@ def test_two_tool_calls_cannot_wait_for_the_same_signal(system, sdk):
         handle.result()
 
 
-@pytest.mark.parametrize("refused", ["SQLiteSession", "LocalShellTool", "outside `ctx.once`", "Context first"])
+@pytest.mark.parametrize(
+    "refused", ["SQLiteSession", "LocalShellTool", "skills", "Lazy", "outside `ctx.once`", "Context first"]
+)
 def test_what_a_replay_could_not_repeat_is_refused_before_any_model_call(system, sdk, refused):
     agent = sdk.Agent("one", model=scripted(sdk, "m"))
     body = {
         "SQLiteSession": lambda ctx: run_agent(ctx, agent, "q", session=sdk.SQLiteSession("id")),
         "LocalShellTool": answer_of(agent.clone(tools=[sdk.LocalShellTool(executor=str)])),
+        "skills": answer_of(
+            agent.clone(handoffs=[sdk.Agent("two", skills=[sdk.Skill("tea", description="Tea", markdown="Brew.")])])
+        ),
+        "Lazy": answer_of(agent.clone(instructions=sdk.Lazy(lambda: "Be brief."))),
         "outside `ctx.once`": lambda ctx: ctx.once("run", run_agent, ctx, agent, "q"),
         "Context first": lambda ctx: run_agent(agent, ctx, "q"),
     }[refused]

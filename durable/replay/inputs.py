@@ -23,7 +23,7 @@ _new = tuple.__new__  # Much faster than a `NamedTuple`'s constructor, but it ne
 class StoredInputs(NamedTuple):
     """The last fields of a step's `RequestOrigin` and `BASIS`. A stored record may lack any of them."""
 
-    arguments: int | None = None  # The checksum that ``old_journals`` describes, if the step has only numbers.
+    arguments: int | None = None  # The checksum that ``old_journals`` describes.
     digest: bytes | None = None
     preview: str = ""
 
@@ -62,7 +62,7 @@ class Inputs:
             else:
                 if not (function.__defaults__ or function.__kwdefaults__ or _may_take_secret(function.__code__)):
                     crc = crc32((text := f"{[*arguments]}").encode())
-                    return _new(StoredInputs, (crc, crc.to_bytes(4), text[1:-1])), None
+                    return _new(StoredInputs, (NO_CHECKSUM, crc.to_bytes(4), text[1:-1])), None
         reading = self._reader.read(work, is_alone=self._is_alone())
         return StoredInputs(NO_CHECKSUM, reading.before_run(), reading.preview), reading if reading.has_parts else None
 

@@ -8,7 +8,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from trilogue.actors.protocol.errors import MessageTooLarge, VersionMismatch
+from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.actors.protocol.ids import POSITIONS
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.rights import Rights
@@ -130,8 +130,6 @@ class Writer:
     async def _compared(self, sent: Mutation, other: MutationResult, member: str, producer: str) -> MutationResult:
         """Turn the system's OTHER_BODY into DUPLICATE if the stored messages were rewritten from those of `sent`."""
         count = len(sent.bodies)
-        if not other.seq and count and not other.properties.closed and self._checker is not None:
-            raise VersionMismatch("a SessionActor is too old to find the original of a checked message")
         if not (other.seq and count) or (sent.batch and split_number(other.last_n)[1] != count - 1):
             return other
         stored = await self._parts.history.left(sent.session, other.seq - 1, other.seq - 1 + count)

@@ -396,7 +396,3 @@ def test_a_checksum_is_not_compared_if_it_covers_more_than_plain_values():
     )
     assert not any(inputs().difference(work, StoredInputs(12345)) for work in works)
     assert not any(inputs().difference(partial(pay, 1), StoredInputs(checksum)) for checksum in (None, 0))
-
-
-def test_the_checksum_for_that_release_is_right_or_says_that_there_is_none():
-    assert [record(make(1)).arguments for make, _ in OLD.values()] == [OLD["numbers"][1], 0, 0, 0]

@@ -47,7 +47,7 @@ class Cluster:
         plane.kubectl("create", "-f", "-", text=yaml.safe_dump_all(hardware()))
         keys = {"auth_token": secrets.token_hex(32), "token": secrets.token_hex(32), "http_key": SECRET}
         plane.kubectl("create", "secret", "generic", "trilogue", *(f"--from-literal={k}={v}" for k, v in keys.items()))
-        plane.kubectl("apply", "-f", FILES)
+        plane.kubectl("apply", "-f", FILES.with_name("kuberay-disks.yaml"), "-f", FILES)
         (data := machines.root / "disks" / str(CLIENTS) / "data").mkdir()
         (data / "token").write_text(keys["token"])
         names = {str(port): f"trilogue:{port}" for port in (20000, 20001, 20002)}

@@ -30,9 +30,9 @@ TEXT = "\n".join(path.read_text() for path in sorted(DEPLOY.rglob("*")) if path.
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 
 
-def objects() -> Iterator[dict[str, Any]]:
-    """Yield the Kubernetes objects in the manifests."""
-    for path in sorted(DEPLOY.glob("kuberay/*.yaml")):
+def objects(folder: Path = DEPLOY) -> Iterator[dict[str, Any]]:
+    """Yield the Kubernetes objects in the manifests below the folder."""
+    for path in sorted(path for path in folder.rglob("*.yaml") if "kuberay" in str(path.relative_to(DEPLOY))):
         for document in yaml.safe_load_all(path.read_text()):
             yield from document["items"] if document["kind"] == "List" else [document]
 
@@ -46,6 +46,11 @@ def pods() -> list[dict[str, Any]]:
     """Return the pod templates of the Ray cluster, starting with the head's."""
     spec = named("RayCluster")["trilogue"]["spec"]
     return [group["template"]["spec"] for group in (spec["headGroupSpec"], *spec["workerGroupSpecs"])]
+
+
+def test_deleting_the_objects_in_the_folder_of_manifests_keeps_the_disks() -> None:
+    assert {one["kind"] for one in objects(DEPLOY / "kuberay")} & {"PersistentVolumeClaim", "RayCluster"} == {"RayCluster"}
+    assert len(named("PersistentVolumeClaim")) == len(pods())
 
 
 def test_versions_in_the_deployment_files_match_the_project() -> None:

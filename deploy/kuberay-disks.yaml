@@ -1,4 +1,5 @@
 # One disk for each store pod. They hold all messages: deleting these claims deletes the messages.
+# This file lies outside kuberay/, so that `kubectl delete -f deploy/kuberay/` keeps them.
 apiVersion: v1
 kind: List
 items:

@@ -29,7 +29,7 @@ head_start_ray_commands:
     echo '# trilogue node passes these options to ray start.';
     echo OPTIONS=--autoscaling-config=$HOME/ray_bootstrap_config.yaml) | sudo tee /etc/default/trilogue-node
   - sudo systemctl enable --now trilogue-node
-  - timeout 120 sh -c 'until ~/trilogue/bin/ray health-check; do sleep 2; done'
+  - timeout 120 sh -c 'until (. ~/.ray/tls-$(hostname)/env && ~/trilogue/bin/ray health-check); do sleep 2; done'
 worker_start_ray_commands:
   - (env | grep -E '^RAY_(CLOUD_INSTANCE_|NODE_TYPE_NAME=)'; echo HEAD=$RAY_HEAD_IP) | sudo tee /etc/default/trilogue-node
   - sudo systemctl enable --now trilogue-node

@@ -18,17 +18,17 @@ from typing import Final
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
-from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
-from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
+from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from trilogue.actors.net.tls import AUTHORITY, CERTIFICATE, FILES, KEY, NAME, file_mark, read_pem
 from trilogue.actors.protocol.errors import DirectoryUnusable, UsageError
+from trilogue.cluster.config.certificates import Key, draft_of, named, pem_of
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import make_directory, write_whole
 from trilogue.cluster.settings_warnings import SettingsWarning, warn
 
 AUTHORITY_DAYS: Final = 3_650
-Key = ec.EllipticCurvePrivateKey
 
 
 def issue(directory: Path, client: str | None = None, days: int = 365) -> Path:
@@ -55,7 +55,7 @@ def issue(directory: Path, client: str | None = None, days: int = 365) -> Path:
     uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
     if client is None:
         uses.append(ExtendedKeyUsageOID.SERVER_AUTH)
-    draft = _draft(_name(client or NAME), key, authority.subject, signer, days)
+    draft = draft_of(named(client or NAME), key, authority.subject, signer, _from_now(days))
     draft = draft.add_extension(x509.ExtendedKeyUsage(uses), False)
     if client is None:
         draft = draft.add_extension(x509.SubjectAlternativeName([x509.DNSName(NAME)]), False)
@@ -84,8 +84,8 @@ def _authority(directory: Path) -> tuple[x509.Certificate, Key]:
         raise ValueError("the authority's ca.key is missing")
     key = _key(directory / "ca.key")
     if not (directory / AUTHORITY).exists():
-        name = _name(f"trilogue authority {secrets.token_hex(4)}")
-        certificate = _draft(name, key, name, key, AUTHORITY_DAYS).sign(key, SHA256())
+        name = named(f"trilogue authority {secrets.token_hex(4)}")
+        certificate = draft_of(name, key, name, key, _from_now(AUTHORITY_DAYS)).sign(key, SHA256())
         write_whole(directory / AUTHORITY, certificate.public_bytes(Encoding.PEM))
     return x509.load_pem_x509_certificate(read_pem(directory / AUTHORITY)), key
 
@@ -93,37 +93,14 @@ def _authority(directory: Path) -> tuple[x509.Certificate, Key]:
 def _key(path: Path) -> Key:
     if not path.exists():
         make_directory(path.parent)
-        new = ec.generate_private_key(ec.SECP256R1())
-        write_whole(path, new.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+        write_whole(path, pem_of(ec.generate_private_key(ec.SECP256R1())))
     key = load_pem_private_key(read_pem(path), None)
     if not isinstance(key, Key):
         raise ValueError(f"{path} was not made by this command")
     return key
 
 
-def _name(text: str) -> x509.Name:
-    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text)])
-
-
-def _draft(subject: x509.Name, key: Key, issuer: x509.Name, signer: Key, days: int) -> x509.CertificateBuilder:
-    now, signs = datetime.now(UTC), key is signer
-    # Backdate the certificate, because other machines' clocks may be behind.
-    begin, end = now - timedelta(days=1), now + timedelta(days=days)
-    usage = x509.KeyUsage(
-        digital_signature=True,
-        key_cert_sign=signs,
-        crl_sign=signs,
-        content_commitment=False,
-        key_encipherment=False,
-        data_encipherment=False,
-        key_agreement=False,
-        encipher_only=False,
-        decipher_only=False,
-    )
-    return (
-        x509.CertificateBuilder(issuer, subject, key.public_key(), x509.random_serial_number(), begin, end)
-        .add_extension(x509.BasicConstraints(ca=signs, path_length=0 if signs else None), True)
-        .add_extension(usage, True)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), False)
-        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()), False)
-    )
+def _from_now(days: int) -> tuple[datetime, datetime]:
+    """Return a certificate's period. It is backdated, because other machines' clocks may be behind."""
+    now = datetime.now(UTC)
+    return now - timedelta(days=1), now + timedelta(days=days)

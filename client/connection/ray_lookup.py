@@ -15,8 +15,9 @@ LOOKUP_S_MAX: Final = 45.0
 _MARK: Final = "trilogue-where:"
 _PROGRAM: Final = f"""
 import contextlib, json, sys, ray
+from trilogue.cluster.running.local_nodes import prepare_for_node
 address, namespace, *names = sys.argv[1:]
-ray.init(address=address, log_to_driver=False)
+ray.init(address=prepare_for_node(address), log_to_driver=False)
 calls = []
 for name in names:
     with contextlib.suppress(ValueError):

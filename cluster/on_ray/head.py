@@ -40,6 +40,7 @@ from trilogue.cluster.files import PROGRAM, RayRun, make_directory, write_whole
 from trilogue.cluster.on_ray.ray_start import with_chosen_agent_ports, with_own_switches, without_unused_processes
 from trilogue.cluster.on_ray.start_failures import VERSION_MISMATCH, mismatch_in_words
 from trilogue.cluster.ray_support.ray_auth import check_ray_version, check_token, enable_token, read_settings_again
+from trilogue.cluster.running.local_nodes import prepare_for_node
 from trilogue.cluster.running.locate import wait_for
 from trilogue.cluster.steps.ray_steps import let_ray_outlive_threads
 from trilogue.cluster.terminal import one_line
@@ -290,7 +291,7 @@ def join(address: str, environment: dict[str, str] | None = None) -> None:
         read_settings_again()
         options = {**options, "_node_ip_address": "127.0.0.1"}
     else:
-        check_ray_accepts_token(address)
+        check_ray_accepts_token(address := prepare_for_node(address))
     import ray
 
     try:

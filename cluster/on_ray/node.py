@@ -4,6 +4,7 @@
 2. The head keeps Ray's tables on its disk, so the other nodes accept it after a restart.
 3. Ray is started again whenever its raylet or its GCS exits. No process of Ray outlives this one.
 4. The head runs only while ``head_guards`` finds that it cannot harm the other nodes.
+5. No token crosses the network in the clear. Ray's gRPC uses TLS (``ray_tls``), and the dashboard is off.
 """
 
 import contextlib
@@ -14,6 +15,7 @@ import tempfile
 import time
 from collections.abc import Sequence
 from importlib.metadata import version
+from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
@@ -30,6 +32,7 @@ from trilogue.cluster.on_ray import head_guards
 from trilogue.cluster.on_ray.head import NOT_FOR_RAY, QUIET, boot_mark, end_session, members, name_of
 from trilogue.cluster.on_ray.start_failures import BAD_OPTION, REFUSED, StartFailure
 from trilogue.cluster.ray_support.ray_auth import installed_ray
+from trilogue.cluster.running import ray_tls
 from trilogue.cluster.running.local_nodes import only_node_of, witness_file
 from trilogue.cluster.terminal import Progress
 
@@ -43,7 +46,9 @@ PROGRAM: Final = "trilogue.cluster.on_ray.node_process"
 HEAD_OPTIONS: Final = ("--include-dashboard", "--redis-shard-ports", "--system-config")
 OWN_OPTIONS: Final = ("--head", "--address", "--port", "--block")
 NO_LOG_MONITOR: Final = "--include-log-monitor=false"
-"""It would send the workers' output to the head unencrypted, and a traceback may quote a message. A later option wins."""
+"""It would send the workers' output to every driver, and a traceback may quote a message. A later option wins."""
+NO_DASHBOARD: Final = "--include-dashboard=false"
+"""It and the agents of the other nodes would send each other Ray's token over plain HTTP. A later option wins."""
 GCS, RAYLET = "gcs_server", "raylet"
 
 
@@ -55,7 +60,7 @@ def run_node(head: str, data: Path, ray_options: Sequence[str], say: Progress) -
     if sys.platform != "linux" or installed_ray() < RAY_WITH_TABLES:
         oldest = ".".join(map(str, RAY_WITH_TABLES))
         raise LaunchError(f"a head that keeps its tables on disk needs Linux, and Ray {oldest} or newer on every machine")
-    _check_token()
+    ray_tls.ray_token()
     node = _Node(host, port, data, ray_options, say)
     with only_node_of(node.address, data):
         node.run()
@@ -73,16 +78,6 @@ def _parse_head(head: str, say: Progress) -> tuple[str, int]:
     if is_own_name(host):
         say(f"{host} means loopback on this machine, so the head uses {address}; for another address, pass it as --head")
     return address, int(port)
-
-
-def _check_token() -> None:
-    """No token is created automatically: after the loss of its disk, that would lock the other nodes out."""
-    path = Path(os.environ.get("RAY_AUTH_TOKEN_PATH") or Path.home() / ".ray" / "auth_token")
-    if not os.environ.get("RAY_AUTH_TOKEN") and not (os.access(path, os.R_OK) and path.stat().st_size):
-        raise LaunchError(
-            f"Ray's token is missing, or this user cannot read it: run `ray get-auth-token --generate` on one machine, and "
-            f"copy it to {path} on the others"
-        )
 
 
 def without_head_options(options: Sequence[str]) -> list[str]:
@@ -126,24 +121,44 @@ class _Node:
     def _obstacle(self) -> str:
         """Return why Ray must not start now, or an empty string."""
         if not self._is_head:
-            responds = head_guards.probe_head(self._host, self._port, has_ray=False)
-            return "" if responds else f"Ray's head at {self.address} does not respond"
+            if not head_guards.probe_head(self._host, self._port, has_ray=False):
+                return f"Ray's head at {self.address} does not respond"
+            variables = self._prepare_tls()
+            refusal = ray_tls.refusal_by(self.address, variables) if variables else None
+            if refusal is ray_tls.TlsRefusal.OTHER_TOKEN:
+                raise LaunchError(f"cannot join Ray at {self.address}: {refusal}")
+            return str(refusal or "")
         if not is_free(self._host, self._port):
             return f"another program listens on {self.address}: if that is a Ray, stop it"
         has_tables = self._tables.is_dir() and any(self._tables.iterdir())
         isolation = head_guards.isolation(self._witnesses, self._data)
         return isolation or ("" if has_tables else head_guards.earlier_nodes(self._host, self._port))
 
+    def _prepare_tls(self) -> dict[str, str]:
+        """Issue a certificate for the machine's present addresses, and return Ray's variables. The user's own ones win."""
+        if ray_tls.SWITCH in os.environ:
+            return {}
+        words = [part for word in self._ray_options for part in word.split("=", 1)]
+        ray_tls.issue_certificate(value for option, value in pairwise(words) if option == "--node-ip-address")
+        return ray_tls.tls_variables()
+
     def _run_ray(self) -> str:
         """Run Ray until it fails or must be stopped, and return the reason."""
-        environment = {**QUIET, **NODE_ENVIRONMENT, **os.environ, "RAY_AUTH_MODE": "token", NODE_MARK: "1"}
+        environment = {
+            **QUIET,
+            **NODE_ENVIRONMENT,
+            **os.environ,
+            **self._prepare_tls(),
+            "RAY_AUTH_MODE": "token",
+            NODE_MARK: "1",
+        }
         own: list[str] = []
         options = [f"--address={self.address}", *without_head_options(self._ray_options)]
         if self._is_head:
             make_directory(self._tables)
             environment |= {TABLES: "rocksdb", TABLES_PATH: str(self._tables)}
             own = ["--watch", str(self._witnesses), str(self._data)]
-            options = ["--head", f"--port={self._port}", f"--node-ip-address={self._host}", *self._ray_options]
+            options = ["--head", f"--port={self._port}", f"--node-ip-address={self._host}", NO_DASHBOARD, *self._ray_options]
         environment = {name: value for name, value in environment.items() if name not in NOT_FOR_RAY}
         with tempfile.TemporaryFile("w+", errors="replace") as reasons:
             own.append(f"--reason-fd={reasons.fileno()}")

@@ -1,7 +1,7 @@
 """Lets commands find the `trilogue node` processes of this machine.
 
 A node holds an abstract socket that is named after its head, because a lock file in a home directory could be shared with other
-machines. Any user can create such a socket, so a command acts on it only if its own user has that node's files.
+machines. Any user can create such a socket, so a command uses its system only if its own user has that node's files.
 """
 
 import contextlib
@@ -14,7 +14,9 @@ from pathlib import Path
 from typing import Final
 
 from trilogue.actors.protocol.errors import DirectoryUnusable, LaunchError
+from trilogue.cluster.config.hosts import is_same_address
 from trilogue.cluster.files import make_directory, write_whole
+from trilogue.cluster.ray_support.ray_auth import read_settings_again
 
 SOCKET_PREFIX: Final = "trilogue node "
 
@@ -84,3 +86,24 @@ def forget_witnesses(data: Path) -> None:
     """Let a head on this machine start although it reaches no other machine of the system in `data`."""
     for head in _heads_of(data):
         witness_file(head).unlink(missing_ok=True)
+
+
+def prepare_for_node(address: str) -> str:
+    """If a node on this machine belongs to the Ray at `address`, make this process and its children use its TLS.
+
+    `address` may be "auto". Return the address to connect to, which its certificate names. Raises `LaunchError`.
+    """
+    wanted = os.environ.get("RAY_ADDRESS") or address if address == "auto" else address
+    heads = [head for head in running_heads() if wanted == "auto" or is_same_address(head, wanted)]
+    if not heads:
+        return address
+    from trilogue.cluster.running import ray_tls
+
+    if ray_tls.SWITCH not in os.environ:
+        if not (heads[0] in own_nodes() and ray_tls.has_certificate()):
+            ray_tls.issue_certificate()
+        if refusal := ray_tls.refusal_by(heads[0], ray_tls.tls_variables()):
+            raise LaunchError(f"cannot join Ray at {heads[0]}: {refusal}")
+        os.environ.update(ray_tls.tls_variables())
+        read_settings_again()
+    return heads[0] if len(heads) == 1 else address

@@ -1,4 +1,4 @@
-"""A new system encrypts its traffic between machines, and a remote client needs only an address and a token."""
+"""A new system and the Ray of `trilogue node` encrypt their traffic. A remote client needs only an address and a token."""
 
 import contextlib
 import subprocess
@@ -93,3 +93,75 @@ def test_a_system_that_grows_to_three_machines_shows_no_body_unless_tls_is_off()
         with captured(machines) as packets:
             use(machines, token)
         assert [secret for secret in SECRETS if secret in packets] == SECRETS
+
+
+# ---------------------------------------------------------------------- Ray's traffic
+
+LAUNCHING = """
+import pathlib, sys
+import ray
+from trilogue import SyncClient, launch
+from vault import Vault, app
+
+with launch(data=sys.argv[1], ray_address="auto"), app.start(workers=3), SyncClient() as client:
+    assert {client.actor(Vault, str(id)).put("a") for id in range(9)} == {"a-result"}
+"""
+USING_RAY = """
+import pathlib, ray
+pathlib.Path("project").mkdir(exist_ok=True)
+pathlib.Path("project/file").write_text("secret-file")
+ray.init("auto", runtime_env={"working_dir": "project", "env_vars": {"PASSWORD": "secret-variable"}}, log_to_driver=False)
+read = ray.remote(lambda large: (open("file").read(), len(large))).options(num_cpus=0, resources={"node:10.99.0.3": 0.01})
+assert ray.get(read.remote(ray.put(b"secret-object" * 100_000))) == ("secret-file", 1_300_000)
+"""
+GATEWAY_KEY = "secret-key-of-the-gateway-0123456789"
+
+
+def secrets_on_the_network(**variables):
+    """Start three nodes with these variables of Ray, and use them. Return {secret: whether a packet has it}."""
+    with Machines(3) as machines:
+        for machine in NODES:
+            machines.code(machine).mkdir(exist_ok=True)
+            (machines.code(machine) / "vault.py").write_text(APP)
+        (key := machines.root / "key").write_text(GATEWAY_KEY)
+        with captured(machines) as packets:
+            for machine in NODES:
+                machines.start_node(machine, **variables)
+            eventually(lambda: all(map(machines.has_joined, NODES)), UP_TIMEOUT_S, lambda: [*map(machines.node_log, NODES)])
+            ray_token = machines.environment.pop("RAY_AUTH_TOKEN")
+            del machines.environment["RAY_AUTH_MODE"]
+            machines.environment |= variables
+            machines.trilogue(2, "up", "--partitions", "1", "--timeout", str(UP_TIMEOUT_S), "--http", "4437", "--http-key", key)
+            shell = "" if variables else ". ~/.ray/tls-$(hostname)/env && "
+            for machine, prefix, program in (3, "", LAUNCHING), (1, shell, USING_RAY):
+                command = [SCRIPT, "run", str(machine), "sh", "-c", f'{prefix}"$@"', "sh", sys.executable, "-c", program]
+                done = subprocess.run([*command, machines.data], env=machines.environment, capture_output=True, text=True)
+                assert done.returncode == 0, done.stderr
+            token = (machines.root / "disks/2/data/token").read_text().strip()
+            machines.trilogue(3, "down")
+    secrets = {"Ray's token": ray_token, "the system's token": token, "the gateway's key": GATEWAY_KEY}
+    secrets |= {name: f"secret-{name}" for name in ("file", "variable", "object")}
+    print(f"{len(packets):,} bytes were captured")
+    return {name: secret.encode() in packets for name, secret in secrets.items()}
+
+
+def test_no_token_crosses_the_network_between_nodes():
+    assert [name for name, is_seen in secrets_on_the_network().items() if is_seen] == []
+
+
+def test_without_rays_tls_the_same_search_finds_the_tokens():
+    assert [name for name, is_seen in secrets_on_the_network(RAY_USE_TLS="0").items() if not is_seen] == []
+
+
+def test_a_node_or_a_command_that_cannot_use_the_heads_tls_is_told_why():
+    with Machines(3) as machines:
+        machines.start_node(1)
+        machines.start_node(3, "10.99.0.3:6379", RAY_USE_TLS="0")
+        eventually(lambda: machines.has_joined(1) and machines.has_joined(3, "10.99.0.3:6379"), UP_TIMEOUT_S, "both start")
+        refused = machines.run(3, "-m", "trilogue.cluster", "up", "--data", str(machines.data))
+        assert (refused.returncode, "does not encrypt its traffic" in refused.stderr) == (1, True), refused.stderr
+        machines.start_node(2, "10.99.0.3:6379")
+        eventually(lambda: "does not encrypt its traffic" in machines.node_log(2, "10.99.0.3:6379"), UP_TIMEOUT_S, "it waits")
+        machines.environment["RAY_AUTH_TOKEN"] = "another"
+        machines.start_node(2)
+        eventually(lambda: "refuses this machine's token" in machines.node_log(2), UP_TIMEOUT_S, "it gives up")

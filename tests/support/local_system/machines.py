@@ -141,10 +141,10 @@ class Machines:
             self.run(machine, "-m", "ray.scripts.scripts", "stop", "--force")  # A raylet gives its agents only 15 s to start.
         raise AssertionError(f"ray start on machine {machine}: {done.stdout}{done.stderr}")
 
-    def start_node(self, machine: int, head: str = "") -> None:
-        """Start `trilogue node` in the background, as its service would. Ray's token is in the home, and no variable is set.
+    def start_node(self, machine: int, head: str = "", **variables: str) -> None:
+        """Start `trilogue node` in the background, as its service would. Its token is in the home.
 
-        `head` is the HOST:PORT of a second Ray, whose node has its own log.
+        `head` is the HOST:PORT of a second Ray, whose node has its own log. Ray has no other `variables`.
         """
         home = self.root / "disks" / str(machine) / "home"
         (home / ".ray").mkdir(exist_ok=True)
@@ -152,11 +152,11 @@ class Machines:
         quiet_home(home)
         small = ["--num-cpus=1", f"--object-store-memory={OBJECT_STORE_BYTES}", "--include-log-monitor=false"]
         if self.addresses[machine] == (head or self.ray_address).partition(":")[0]:
-            small += ["--include-dashboard=false", "--no-monitor", f"--temp-dir={self.root}/disk/ray"]
+            small += ["--no-monitor", f"--temp-dir={self.root}/disk/ray"]
         node = [sys.executable, "-m", "trilogue.cluster", "node", "--head", head or self.addresses[1], "--data", str(self.data)]
         script = f"setsid {shlex.join([*node, '--', *small])} >>{self.root}/node-{machine}{head}.log 2>&1 </dev/null &"
         environment = {name: value for name, value in self.environment.items() if not name.startswith("RAY_")}
-        subprocess.run([SCRIPT, "run", str(machine), "sh", "-c", script], env=environment, check=True)
+        subprocess.run([SCRIPT, "run", str(machine), "sh", "-c", script], env=environment | variables, check=True)
 
     def stop_node(self, machine: int) -> None:
         """Send SIGTERM to the first Ray's `trilogue node`, and wait until it has exited."""

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from trilogue import App, Context, signal_queue
 
 DAYS = 4
-CALLS = ("awaited", "timed", "started", "one-way")
+CALLS = ("awaited", "timed", "started")
 PAYMENTS = ("step", *CALLS)
 EDITS = ("amount", "argument", "remove", "add", "swap")
 SITES_MAX = 1000
@@ -24,10 +24,7 @@ app = App("deploys")
 
 @dataclass(frozen=True)
 class Statement:
-    """A payment, a wait, or `tasks` that run together. A "timed" call is awaited under a timeout.
-
-    A "one-way" call leaves before another call to its wallet, because a method must not wait while it holds one.
-    """
+    """A payment, a wait, or `tasks` that run together. A "timed" call is awaited under a timeout."""
 
     site: int
     kind: str
@@ -162,9 +159,6 @@ class Wallet:
         self.amounts.append(amount)
         return amount
 
-    def ping(self) -> None:
-        pass
-
 
 async def pay(site, day, amount):
     worlds[-1].steps[site, day] += 1
@@ -191,9 +185,6 @@ class Plan:
                     receipts.append((one.site, await asyncio.wait_for(ctx.actor(Wallet, one.wallet).charge(amount, note), 600)))
                 elif one.kind == "started":
                     await ctx.actor(Wallet, one.wallet).charge.start(amount, note)
-                elif one.kind == "one-way":
-                    ctx.actor(Wallet, one.wallet).charge.send(amount, note)
-                    await ctx.actor(Wallet, one.wallet).ping()
                 else:
                     await wait(ctx, one.kind)
 

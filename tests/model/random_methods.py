@@ -351,8 +351,8 @@ async def identical_call(attempt, part):
 
 
 @kind()
-async def send_and_call(attempt, part):
-    attempt.register(part.name).announce.send(part.name)
+async def start_and_call(attempt, part):
+    await attempt.register(part.name).announce.start(part.name)
     attempt.entries.append(f"before {part.name}")
     await attempt.enter(part.name)
 

@@ -92,12 +92,12 @@ def check_calls(system, world):
     (first, tickets), (second, _) = (system.client.actor(Register, name).read() for name in "ab")
     entries, last = first + second, world.attempts[-1]
     world.require(len({*entries}) == len(entries), f"a call counted twice: {entries}")
-    due = {one for one in last.entries if not (world.is_stopped and one.startswith("before"))}  # A stop discards sends.
+    due = {one for one in last.entries if not (world.is_stopped and one.startswith("before"))}  # A stop cancels children.
     world.require(due <= {*entries}, f"of the calls {due}, only {entries} counted")
     world.require(tickets <= len(world.tickets_requested), f"{world.tickets_requested} took {tickets} tickets")
     world.require(len({*last.unique}) == len(last.unique), f"two parts share a value: {last.unique}")
     for place, entry in enumerate(entries):
-        world.require(f"before {entry}" not in entries[place:], f"{entry} overtook a one-way call")
+        world.require(f"before {entry}" not in entries[place:], f"{entry} overtook a started call")
 
 
 def run(method, seed, interruptions):

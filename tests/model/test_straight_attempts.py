@@ -117,7 +117,7 @@ async def step_in_except(ctx, script, name):
 
 
 async def send(ctx, script, name):
-    ctx.actor(Other, "a").note.send(name)
+    ctx.actor(Other, "b").note.send(name)
     return await step(ctx, script, name)
 
 
@@ -188,7 +188,7 @@ async def repetition(ctx, script, name):
 
 async def send_before_child(ctx, script, name):
     results = [await bare_step(ctx, script, one) for one in (name, f"{name} again")]
-    ctx.actor(Other, "a").note.send(name)
+    ctx.actor(Other, "b").note.send(name)
     return results, await child(ctx, script, name)
 
 

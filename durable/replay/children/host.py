@@ -57,8 +57,8 @@ class AwaitingHost(Protocol):
     def early_room(self) -> tuple[int, int]:
         """Return how many bytes and how many sends the call's next commit has left, apart from the journal."""
 
-    def send_early(self, sends: Sequence[Send], awaited_positions: Sequence[int]) -> None:
-        """Add these sends to the call's next commit."""
+    def send_early(self, sends: Sequence[Send]) -> None:
+        """Add these awaited calls to the call's next commit."""
 
     async def send_calls(self) -> None:
         """Commit the early sends, if there are any. Wait until all awaited calls are stored, and `call_seqs` has them."""

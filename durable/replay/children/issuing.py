@@ -1,23 +1,26 @@
-"""Decides which calls and sends of an attempt are new, and hands those to the ``turns``. Rules:
+"""Decides which calls of an attempt are new, and hands those to the ``turns``. Rules:
 
 1. In a later attempt, a call takes an earlier call's record (``lookup``), and does not leave again, unless that is void.
-2. The event's earlier one-way sends to the same actor leave just before a new call. Later attempts do not send them again.
+2. A one-way send is held until the event commits. So it is a mistake to make a new call that would overtake one.
+3. A stored journal may list one-way sends that have left before a call (`Kind.LEFT`). Those are not sent again.
 """
 
 import asyncio
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.client.calls.call_messages import OutgoingCall
+from trilogue.actors.protocol.format.headers import body_in
+from trilogue.client.calls.call_messages import OutgoingCall, unpack_call
 from trilogue.client.calls.large_values import LARGE_ARGUMENTS
 from trilogue.durable.replay.asyncio_internals import may_proceed
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.call_values import Send
 from trilogue.durable.replay.children.continuing import argument_of
 from trilogue.durable.replay.children.host import AwaitingHost
-from trilogue.durable.replay.children.turns import CallTurns, Leaving, PendingCall, record_of
-from trilogue.durable.replay.journal import Subject
+from trilogue.durable.replay.children.turns import CallTurns, PendingCall
+from trilogue.durable.replay.journal import CallRecord, Subject
+from trilogue.durable.replay.matching.call_records import call_record, message_record
 from trilogue.durable.replay.matching.lookup import Wanted, wanted_for
 from trilogue.durable.replay.replay_order import BranchRequest
 
@@ -106,23 +109,26 @@ class CallIssuer:
         wait.continues = index if argument_of(self._journal, index) else None
         return None
 
-    def _remaining_sends(self) -> list[Send]:
-        dropped, self._dropped = self._dropped, {}
-        return [send for send in self._host.sends if id(send) not in dropped]
-
     def _issue(self) -> None:
-        """Move the new calls, and the one-way sends that precede them, to the next commit (rule 2)."""
+        """Move the new calls to the next commit, unless one would overtake a held send."""
         self._match_sends()
-        waits = {key: self._waits.pop(key) for key, wait in [*self._waits.items()] if wait.is_new}
-        sends = self._remaining_sends()
-        last = {waits[id(send)].call.session: position for position, send in enumerate(sends) if id(send) in waits}
-        staying, due = list[Send](), list[Send]()
-        for position, send in enumerate(sends):
+        staying, due, held = list[Send](), list[PendingCall](), set[str]()
+        for send in self._host.sends:
             session, _ = send
-            stays = position > last.get(session, -1) or id(send) in self._waits
-            (staying if stays or id(send) in self._unawaited else due).append(send)
-        self._host.sends = staying
-        self._turns.add((Leaving(send, waits.get(id(send))) for send in due), len(waits))
+            if (wait := self._waits.get(id(send))) is not None and wait.is_new:
+                if session in held:
+                    text = f"the call of {wait.call.method} to {session!r} would overtake an earlier one-way send to it"
+                    advice = "send that after the call, or use `await ….start(…)` in place of `send`"
+                    raise self._attempt.mistake(f"{text}, which leaves only with its commit: {advice}")
+                due.append(wait)
+            elif id(send) not in self._dropped:
+                staying.append(send)
+                if wait is None and id(send) not in self._unawaited:
+                    held.add(session)
+        for wait in due:
+            del self._waits[id(wait.call.send)]
+        self._host.sends, self._dropped = staying, {}
+        self._turns.add(due)
 
     # ------------------------------------------------------------------ the one-way sends that remain
 
@@ -135,7 +141,7 @@ class CallIssuer:
         premises, known = self._attempt.premises, self._unmatched
         self._unmatched = {}
         for send in self._one_way_sends() if self._journal.left and premises.lookup.sends else ():
-            _, wanted = one = known.get(id(send)) or (send, wanted_for(record_of(send), is_one_way=True))
+            _, wanted = one = known.get(id(send)) or (send, wanted_for(_record_of(send), is_one_way=True))
             if (record := premises.lookup.own(wanted) or premises.lookup.equal(wanted)) is None:
                 self._unmatched[id(send)] = one
             else:
@@ -154,19 +160,24 @@ class CallIssuer:
         return not (is_left and any(may_proceed(one, branches) for one in branches.by_task.values()))
 
     def held_back(self) -> list[Send]:
-        """Return the one-way sends that will leave only when the event ends, because no call takes them along."""
+        """Return the one-way sends that will leave when the event ends."""
         self._match_sends()
-        waits = *self._waits.values(), *(one.wait for one in self._turns.leaving if one.wait is not None)
-        called = {wait.call.session for wait in waits if not wait.is_abandoned}
-        sends = *(one.send for one in self._turns.leaving if one.wait is None), *self._one_way_sends()
-        return [send for send in sends if send[0] not in called]
+        return self._one_way_sends()
 
     def finish(self) -> None:
-        """Remove those of the event's sends that have left in an earlier attempt (rule 2)."""
+        """Remove those of the event's sends that have left in an earlier attempt."""
         self._dropped |= {key: wait.call.send for key, wait in self._waits.items() if not wait.is_new}
         self._match_sends()
-        sends = self._remaining_sends()
-        self._host.sends = [*(send for send, wait in self._turns.leaving if wait is None or not wait.is_abandoned), *sends]
+        leaving: list[Any] = [wait.call.send for wait in self._turns.leaving if not wait.is_abandoned]
+        self._host.sends = [*leaving, *(send for send in self._host.sends if id(send) not in self._dropped)]
+
+
+def _record_of(send: Send) -> CallRecord:
+    """Describe a one-way send. Its method is "" if it is not a call."""
+    session, content = send
+    call = unpack_call(body := body_in(content))
+    record = message_record(session, body, b"") if call is None else call_record(session, call.method, call.arguments, b"")
+    return record._replace(branch=None)
 
 
 def check_chain(call: OutgoingCall, chain: Sequence[str]) -> None:

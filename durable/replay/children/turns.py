@@ -6,12 +6,12 @@
 """
 
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, cast
 
 from trilogue.actors.protocol.errors import MessageTooLarge
-from trilogue.actors.protocol.format.headers import Content, HeadedBody, body_in
+from trilogue.actors.protocol.format.headers import Content, HeadedBody
 from trilogue.client.calls.call_messages import CALL, OutgoingCall, pack_call, unpack_call
 from trilogue.client.calls.causes import cause_of
 from trilogue.client.calls.continuations import continuing
@@ -22,7 +22,7 @@ from trilogue.durable.replay.call_values import Send
 from trilogue.durable.replay.children.continuing import argument_of
 from trilogue.durable.replay.children.host import AwaitingHost
 from trilogue.durable.replay.journal import CallJournal, CallRecord, CallTooLong, JournalEntry, Kind
-from trilogue.durable.replay.matching.call_records import call_record, message_record
+from trilogue.durable.replay.matching.call_records import call_record
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.replay.shared_work import SharedWork
 
@@ -51,18 +51,11 @@ class PendingCall:
         return self._record
 
 
-class Leaving(NamedTuple):
-    """A send that waits for its turn. A one-way send has no `wait`."""
-
-    send: Send
-    wait: PendingCall | None
-
-
 class CallTurns:
-    """The sends that are due to leave, and the seqs of the calls that have left."""
+    """The calls that are due to leave, and the seqs of those that have left."""
 
     def __init__(self, attempt: Attempt, host: AwaitingHost) -> None:
-        self.leaving: deque[Leaving] = deque()
+        self.leaving: deque[PendingCall] = deque()
         self.listenings: dict[int, Listening | None] = {}  # By index, from when a call leaves until its outcome is awaited.
         self._attempt = attempt
         self._journal = attempt.journal
@@ -74,12 +67,12 @@ class CallTurns:
         self._counts: dict[tuple[str, str, str | bytes], int] = {}  # Of the first `_counted` calls, by what identifies them.
         self._counted = 0
 
-    def add(self, sends: Iterable[Leaving], calls: int) -> None:
-        """Queue these sends, of which this many are awaited calls, and fill the next commit."""
+    def add(self, calls: Sequence[PendingCall]) -> None:
+        """Queue these calls, and fill the next commit."""
         is_first = not self.leaving
-        self.leaving.extend(sends)
+        self.leaving.extend(calls)
         try:
-            self._journal.check_room(0, calls)
+            self._journal.check_room(0, len(calls))
         except CallTooLong as error:
             self._refuse_all(error)
         if is_first:
@@ -111,7 +104,7 @@ class CallTurns:
             self._host.lack_seqs()
 
     async def send_all(self) -> None:
-        """Write a commit, and more while sends wait for their turns. If another branch does that, wait until it stops."""
+        """Write a commit, and more while calls wait for their turns. If another branch does that, wait until it stops."""
         attempt = self._attempt
         attempt.check()
         if self._sending.is_running:
@@ -130,41 +123,38 @@ class CallTurns:
             self._sending.end()
 
     def _take_turn(self, *, is_commit_empty: bool) -> None:
-        """Add as many of the leaving sends to the next commit as fit. Detach or refuse one that fits into no commit."""
-        sends, positions = list[Send](), list[int]()
+        """Add as many of the leaving calls to the next commit as fit. Detach or refuse one that fits into no commit."""
+        sends = list[Send]()
         room_bytes, room_sends = self._host.early_room()
         while self.leaving and len(sends) < room_sends:
-            send, wait = self.leaving[0]
-            if wait is not None and wait.is_abandoned:
+            if (wait := self.leaving[0]).is_abandoned:
                 self.leaving.popleft()
                 continue
-            session, content = send
-            record = record_of(send) if wait is None else wait.record
-            send = send if wait is None else (session, _as_awaited(self._journal, wait, content, self._cause_of(record)))
+            session, content = cast("Send", wait.call.send)
+            record = wait.record
+            send = session, _as_awaited(self._journal, wait, content, self._cause_of(record))
             size = bytes_of_send(send) + len(session.encode()) + CALL_SEQ_BYTES
             record_bytes = len(pack(record))
             if size > room_bytes and (sends or not is_commit_empty):
                 break
             try:
-                self._journal.check_room(record_bytes, wait is not None)
+                self._journal.check_room(record_bytes, 1)
                 if size > room_bytes:
                     send = self._host.large_values().detached_send(send)
                     size = bytes_of_send(send) + len(session.encode()) + CALL_SEQ_BYTES
                 if size > room_bytes:
                     raise _too_large(record, size, room_bytes)
             except MessageTooLarge as error:
-                if wait is None or isinstance(error, CallTooLong):  # No call may overtake a one-way send.
+                if isinstance(error, CallTooLong):
                     self._refuse_all(error)
                 else:
                     wait.error, wait.is_abandoned = error, True
                 continue
             self.leaving.popleft()
-            self._record(record, wait)
-            if wait is not None:
-                positions.append(len(sends))
+            self._record(wait)
             sends.append(send)
             room_bytes -= size
-        self._host.send_early(sends, positions)
+        self._host.send_early(sends)
 
     def _cause_of(self, record: CallRecord) -> int:
         """Return the cause of the call that leaves next. Equal calls are numbered as they leave, so no two get the same."""
@@ -179,34 +169,20 @@ class CallTurns:
         identity = record.session, record.method, record.name or record.canonical or record.digest
         return cause_of(self._seed, *identity, counts.get(identity, 0))
 
-    def _record(self, record: CallRecord, wait: PendingCall | None) -> None:
+    def _record(self, wait: PendingCall) -> None:
         attempt, index = self._attempt, len(self._journal.calls)
-        if wait is None:
-            attempt.recorder.add(JournalEntry(Kind.LEFT, "", 0, record))
-        else:
-            attempt.recorder.add(JournalEntry(Kind.CALLED, index, 0, record))
-            if wait.continues is not None:
-                attempt.recorder.add(JournalEntry(Kind.CONTINUES, index, 0, wait.continues))
-            self.listenings[index] = self._host.called.listen_for(wait.call)
-            attempt.identify(wait.request, index)
-            attempt.begin(wait.request)
+        attempt.recorder.add(JournalEntry(Kind.CALLED, index, 0, wait.record))
+        if wait.continues is not None:
+            attempt.recorder.add(JournalEntry(Kind.CONTINUES, index, 0, wait.continues))
+        self.listenings[index] = self._host.called.listen_for(wait.call)
+        attempt.identify(wait.request, index)
+        attempt.begin(wait.request)
 
-    def _refuse_all(self, error: MessageTooLarge) -> None:
-        """Fail the calls that have not left. The one-way sends among them wait for the end of the event again."""
-        if isinstance(error, CallTooLong):
-            self._attempt.lacks_room("further calls cannot leave", error)
-        self._host.sends[:0] = [one.send for one in self.leaving if one.wait is None]
+    def _refuse_all(self, error: CallTooLong) -> None:
+        """Fail the calls that have not left."""
+        self._attempt.lacks_room("further calls cannot leave", error)
         while self.leaving:
-            if (wait := self.leaving.pop().wait) is not None:
-                wait.error = MessageTooLarge(*error.args)
-
-
-def record_of(send: Send) -> CallRecord:
-    """Describe a one-way send. Its method is "" if it is not a call."""
-    session, content = send
-    call = unpack_call(body := body_in(content))
-    record = message_record(session, body, b"") if call is None else call_record(session, call.method, call.arguments, b"")
-    return record._replace(branch=None)
+            self.leaving.pop().error = MessageTooLarge(*error.args)
 
 
 def _as_awaited(journal: CallJournal, wait: PendingCall, content: Content, cause: int) -> Content:
@@ -227,8 +203,6 @@ def bytes_of_send(send: Send) -> int:
 
 
 def _too_large(record: CallRecord, size_bytes: int, room_bytes: int) -> MessageTooLarge:
-    what = f"the call of {record.method}" if record.method else "a message"
-    text = (
-        f"{what} to {record.session!r} takes {size_bytes:,} bytes, but its sender's commit has room for {max(0, room_bytes):,}"
-    )
+    text = f"the call of {record.method} to {record.session!r} takes {size_bytes:,} bytes"
+    text += f", but its sender's commit has room for {max(0, room_bytes):,}"
     return MessageTooLarge(f"{text}: pass a path or an id in place of a large value")

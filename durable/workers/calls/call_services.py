@@ -277,9 +277,9 @@ class CallServices(EventKeys):
         """See `RunningCall`."""
         self.undoings.append(HeldUndoing(error, what, send))
 
-    def send_early(self, sends: Sequence[tuple[str, Content]], awaited_positions: Sequence[int]) -> None:
+    def send_early(self, sends: Sequence[tuple[str, Content]]) -> None:
         """See `AwaitingHost`."""
-        self.own_requests().awaited_positions += [len(self._done_sends) + position for position in awaited_positions]
+        self.own_requests().awaited_positions += range(len(self._done_sends), len(self._done_sends) + len(sends))
         self._leave(sends)
 
     def outcome_of(self, call: OutgoingCall, seq: int, listening: Listening | None) -> Awaitable[bytes]:

@@ -67,7 +67,7 @@ class CommitDraft:
         self._values: CallValues | None = None
         # What the finished events have produced.
         self._done_state: State = commit.state if effect.state is None else effect.state
-        self._done_sends: list[tuple[str, Content]] = []  # Also has the sends that leave with an awaited call.
+        self._done_sends: list[tuple[str, Content]] = []  # Also has the awaited calls of the current event.
         self._done_forgets = False
 
     @property

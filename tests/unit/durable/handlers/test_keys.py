@@ -83,7 +83,7 @@ class Till:
     async def parent(self, ctx: Context) -> None:
         child = ctx.actor(Till, "child")
         await asyncio.gather(child.count(1), child.count(1), child.count(2))
-        child.count.send(1)
+        await child.count.start(1)
         await child.count.options(name="named")(1)
         await ctx.sleep("pause", 60)
         await child.count(1)

@@ -186,8 +186,9 @@ def test_invalid_arguments_excuse_the_other_calls_of_a_gather(system):
 def test_calls_to_one_actor_leave_in_the_order_in_which_they_were_made(system):
     async def body(order, ctx):
         task = asyncio.create_task(stock(ctx).add("first"))
-        stock(ctx).add.send("second")
-        await asyncio.gather(stock(ctx).add("third"), task)
+        second = stock(ctx).add("second")
+        stock(ctx).add.send("third")
+        await asyncio.gather(second, task)
 
     run(system, body)
     assert effects == ["first", "second", "third"]
@@ -261,18 +262,24 @@ def test_a_wait_with_a_held_send_fails_the_call(system, send, is_parallel):
     assert effects == []
 
 
-def test_a_send_that_leaves_with_a_call_is_not_held_by_a_wait_in_another_task(system):
+HELD = {
+    "call": lambda ctx: stock(ctx).add.send(),
+    "schedule": lambda ctx: stock(ctx).add.schedule(after=1)(),
+    "message": lambda ctx: ctx.send("Stock/tea", b""),
+}
+
+
+@pytest.mark.parametrize("starts", [False, True])
+@pytest.mark.parametrize("held", HELD)
+def test_a_child_may_not_overtake_what_is_held_for_its_actor_even_if_the_method_catches_the_error(system, held, starts):
     async def body(order, ctx):
-        async def announce():
-            stock(ctx).add.send("first")
-            await stock(ctx).add("second")
+        HELD[held](ctx)
+        await ctx.actor(Stock, "coffee").add("elsewhere")
+        with contextlib.suppress(UsageError):
+            await (stock(ctx).add.start() if starts else stock(ctx).add())
 
-        await asyncio.gather(announce(), ctx.sleep("a day", 86_400))
-
-    handle = system.client.actor(Order, "1").run.start(program(body).__name__)
-    system.advance(days=2)
-    handle.result()
-    assert effects == ["first", "second"]
+    refused(system, body, "would overtake an earlier one-way send")
+    assert (effects, system.client.history("Stock/tea")) == (["elsewhere"], [])
 
 
 def test_a_call_that_has_already_waited_with_a_held_send_continues(system):
@@ -292,16 +299,15 @@ def test_a_call_that_has_already_waited_with_a_held_send_continues(system):
     assert effects == ["month 0", "month 1", "month 2"]
 
 
-def test_a_send_may_follow_the_last_wait_or_leave_with_a_call_before_it(system):
+def test_a_send_may_follow_the_last_wait(system):
     async def body(order, ctx):
-        stock(ctx).add.send("first")
-        await stock(ctx).add.start("second")
+        await stock(ctx).add.start("first")
         for _ in range(2):
             await ctx.sleep("rest", 3_600)
         stock(ctx).add.send("last")
 
     run(system, body)
-    assert effects == ["first", "second", "last"]
+    assert effects == ["first", "last"]
 
 
 @pytest.mark.parametrize("undo", [*SENDS.values(), charge, lambda ctx: ctx.actor(ctx.state).pay.schedule(after=1)()])
@@ -338,20 +344,6 @@ def test_a_refusal_still_discards_the_sends_that_are_no_reaction_to_it(system):
     with pytest.raises(TerminalError, match="no order"):
         run(system, body)
     assert effects == []
-
-
-def test_a_one_way_compensation_leaves_with_an_awaited_one(system):
-    async def body(order, ctx):
-        try:
-            await stock(ctx).refuse()
-        except CallFailed:
-            stock(ctx).add.send("one-way")
-            await stock(ctx).add("awaited")
-            raise
-
-    with pytest.raises(CallFailed, match="sold out"):
-        run(system, body)
-    assert effects == ["one-way", "awaited"]
 
 
 # ---------------------------------------------------------------------- steps that change the state

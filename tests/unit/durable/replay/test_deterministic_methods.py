@@ -114,7 +114,7 @@ class Job:
         await ctx.actor(Child, "1").take(chunked(300_000))
 
     async def _small_arguments(self, ctx):
-        ctx.actor(Child, "1").take.send(shuffled(50))
+        await ctx.actor(Child, "1").take.start(shuffled(50))
         await ctx.actor(Child, "1").take(shuffled(50))
 
     async def _clients(self, ctx):

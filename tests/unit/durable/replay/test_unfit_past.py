@@ -8,6 +8,7 @@ from datetime import timedelta
 
 import pytest
 
+from left_sends import leave_early
 from trilogue import App, CallFailed, Context, RetryPolicy, retried
 from trilogue.client import UsageError
 
@@ -215,6 +216,7 @@ class Order:
             await do(ctx, "charge", time.time())
         elif form == "send":
             ctx.actor(Service, "bank").run.send("charge", total)
+            leave_early(ctx)
             await ctx.actor(Service, "bank").run("check")
         else:
             await ctx.actor(Service, "bank").run("charge", total)

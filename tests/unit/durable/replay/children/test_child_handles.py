@@ -128,7 +128,7 @@ def test_three_children_are_started_signalled_stopped_and_awaited_once(system):
 @at_every_crash_point
 def test_sent_started_and_awaited_calls_keep_their_order(system):
     async def scenario(ctx):
-        child(ctx).add.send(1)
+        await child(ctx).add.start(1)
         second = await child(ctx).add.start(2)
         await child(ctx).add(3)
         child(ctx).add.send(4)
@@ -376,7 +376,7 @@ async def awaits_itself(ctx):
 
 
 async def awaits_one_way(ctx):
-    child(ctx).add.send(1)
+    await ctx.actor(Parent, "sender").plain("send")
     await child(ctx).add(2)
     await (await child(ctx).add.handle(1)).result()
 

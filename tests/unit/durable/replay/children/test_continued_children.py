@@ -309,14 +309,9 @@ async def sent(ctx):
     payment(ctx).collect.send(7)
 
 
-async def sent_early(ctx):
-    payment(ctx).collect.send(7)
-    await payment(ctx).ship.start()
-
-
 @pytest.mark.parametrize(
     "fixed",
-    [sent, sent_early, lambda ctx: collect(ctx, 7, "other"), lambda ctx: asyncio.gather(collect(ctx, 7), collect(ctx, 8))],
+    [sent, lambda ctx: collect(ctx, 7, "other"), lambda ctx: asyncio.gather(collect(ctx, 7), collect(ctx, 8))],
 )
 def test_a_call_beside_a_failed_one_that_nothing_accounts_for_runs_only_after_a_choice(system, fixed):
     handle = fail(system, lambda ctx: collect(ctx, 5, "payment"), "a")

@@ -30,10 +30,9 @@ class Shelf:
 @dataclass
 class Job:
     @retried(RetryPolicy(attempts=1))
-    async def run(self, ctx: Context, sizes: list[int], shelves: int, every: int = 1) -> list[int | str]:
-        adds = [ctx.actor(Shelf, k % shelves).add for k in range(len(sizes))]
-        calls = [(add.send if k % every else add)(k, "x" * sizes[k]) for k, add in enumerate(adds)]
-        outcomes = await asyncio.gather(*calls[::every], return_exceptions=True)
+    async def run(self, ctx: Context, sizes: list[int], shelves: int) -> list[int | str]:
+        calls = [ctx.actor(Shelf, k % shelves).add(k, "x" * size) for k, size in enumerate(sizes)]
+        outcomes = await asyncio.gather(*calls, return_exceptions=True)
         return [one if isinstance(one, int) else str(one) for one in outcomes]
 
     async def double(self, ctx: Context, count: int) -> int:
@@ -71,8 +70,8 @@ def system():
 
 
 @at_every_crash_point
-def test_calls_and_the_one_way_calls_between_them_count_once_through_every_crash(system):
-    assert system.client.actor(Job, "1").run([400_000] * 5, 1, every=2) == [400_000] * 3
+def test_calls_in_several_turns_count_once_through_every_crash(system):
+    assert system.client.actor(Job, "1").run([400_000] * 5, 1) == [400_000] * 5
     assert numbers_on(system, 0) == [0, 1, 2, 3, 4]
 
 

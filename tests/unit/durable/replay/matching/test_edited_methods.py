@@ -9,6 +9,8 @@ from trilogue.client import CallFailed, CallStalled
 pytestmark = [pytest.mark.guarantee("G12"), pytest.mark.real_clock]
 
 ORDER = """
+from left_sends import leave_early
+
 def pay(amount):
     paid.extend([amount] * bool(amount))
 
@@ -26,6 +28,7 @@ class Order:
 
         def send(amount):
             ctx.actor(Wallet, "a").charge.send(amount)
+            leave_early(ctx)
 
         async def step(name, amount=0):
             await ctx.once(name, pay, amount)

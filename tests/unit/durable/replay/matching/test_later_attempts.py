@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
+from left_sends import leave_early
 from trilogue.client import UsageError
 from trilogue.cluster import App, Context, RetryPolicy, retried
 from trilogue.durable.replay import journal
@@ -235,11 +236,12 @@ def test_one_way_calls_that_have_left_are_recognized_in_another_order():
         async def version(ctx):
             for one in people:
                 ctx.actor(Till, "t").pay.send(one)
+                leave_early(ctx)
                 await pay(ctx, one.upper(), name=one)
 
         return version
 
-    assert run(sending("ab"), sending("bac")) == (None, [*"ABCabc"])
+    assert run(sending("ab"), sending("ba")) == (None, [*"ABab"])
 
 
 def test_a_step_that_outlasts_a_failed_gather_is_not_repeated():

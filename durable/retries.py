@@ -21,6 +21,8 @@ AWAITS_CODE: Final = "A fix or a rollback continues the call, because each worke
 """How the reason ends if an event waits for other code."""
 ASKS_CHOICE: Final = "If the code is right, `trilogue handlers retry` lets the call go on with --anyway, or start with --afresh"
 """What the reason says before that if the call's recorded past does not fit its replay (``replay.premises``)."""
+RETURN_A_VALUE: Final = "let the step's function return a value, and assign that in the method"
+"""The advice for a step that has changed a value of its method (``replay.step_changes``)."""
 
 
 class CannotContinue(UsageError):

@@ -20,6 +20,7 @@ from pydantic import BaseModel
 
 from trilogue.durable.agents.openai_streams import StreamedCall, emit_whole
 from trilogue.durable.agents.runs import AgentRun, current_part
+from trilogue.durable.replay.once import OwnWork
 
 _OPTIONAL_FIELDS: Final = ("response_id", "request_id", "raw_usage", "checkpoint_reason", "end_turn")
 
@@ -80,7 +81,7 @@ class StepModel(Model):
         # The SDK's retries use the same name, so a replay skips the failures before a response.
         label = f"model {run.turn + 1}"
         if not run.streams:
-            return run.step(label, partial(_record, run, partial(self._model.get_response, *arguments, **options)))
+            return run.step(label, OwnWork(partial(_record, run, partial(self._model.get_response, *arguments, **options))))
         unsent: list[str] = []
 
         def emit(*texts: str) -> None:
@@ -97,7 +98,7 @@ class StepModel(Model):
             return {**recorded, "is_held": True} if unsent else recorded
 
         call = StreamedCall(self._model, arguments, options, emit)
-        return run.step(label, record, call.retry)
+        return run.step(label, OwnWork(record), call.retry)
 
 
 class StepProvider(ModelProvider):

@@ -20,7 +20,7 @@ from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.calls.outcomes import failure_behind
 from trilogue.durable.agents.runs import Mistake, RunPart, current_part, result_of, takes_context
 from trilogue.durable.replay.attempt import Superseded
-from trilogue.durable.replay.once import is_storable
+from trilogue.durable.replay.once import OwnWork, is_storable
 from trilogue.durable.replay.step_errors import describe, restore
 
 
@@ -31,7 +31,8 @@ def durable_tool(tool: Tool) -> Tool:
     if not isinstance(tool, FunctionTool | CustomTool):
         return tool
     is_agent = isinstance(tool, FunctionTool) and tool._is_agent_tool
-    is_step = not (is_agent or takes_context(getattr(tool, "__wrapped__", None)))
+    function = getattr(tool, "__wrapped__", tool.on_invoke_tool)
+    stepped = None if is_agent or takes_context(function) else function
     original, tool = tool, copy.copy(tool)
     invoker: Any = tool.on_invoke_tool
     is_guarded = isinstance(tool, FunctionTool) and bool(tool.tool_output_guardrails)
@@ -39,9 +40,9 @@ def durable_tool(tool: Tool) -> Tool:
     if isinstance(tool, FunctionTool) and is_copied and isinstance(invoker, _FailureHandlingFunctionToolInvoker):
         # The invoker turns exceptions into messages for the model, so the step goes inside it.
         is_reported = partial(resolve_function_tool_failure_error_function, tool)
-        invoker._invoke_tool_impl = _durable_call(invoker._invoke_tool_impl, is_step, is_guarded, is_reported)
+        invoker._invoke_tool_impl = _durable_call(invoker._invoke_tool_impl, stepped, is_guarded, is_reported)
     else:
-        tool.on_invoke_tool = _durable_call(invoker, is_step, is_guarded, lambda _: isinstance(tool, CustomTool))
+        tool.on_invoke_tool = _durable_call(invoker, stepped, is_guarded, lambda _: isinstance(tool, CustomTool))
     if isinstance(tool, FunctionTool):
         tool.tool_input_guardrails = durable_guardrails(tool.tool_input_guardrails, "input") or None
         tool.tool_output_guardrails = durable_guardrails(tool.tool_output_guardrails, "output") or None
@@ -49,15 +50,19 @@ def durable_tool(tool: Tool) -> Tool:
 
 
 def _durable_call(
-    invoke: Callable[..., Any], is_step: bool, is_guarded: bool, is_reported: Callable[[Any], object]
+    invoke: Callable[..., Any], stepped: object, is_guarded: bool, is_reported: Callable[[Any], object]
 ) -> Callable[..., Any]:
+    """`stepped` is the program's function behind `invoke` if that runs as a step, and otherwise None."""
+
     async def call(context: Any, arguments: str) -> Any:
         if (outer := current_part()) is None:
             return await result_of(invoke(context, arguments))
         # Some providers use the same call ids in each response.
         part = RunPart(outer.run, f"tool {context.tool_call_id} of model {outer.run.turn}", is_guarded)
         work = partial(invoke, context, arguments)
-        return await _own_code(part, partial(_tool_step, part, work, bool(is_reported(context))) if is_step else work)
+        if stepped is not None:
+            work = partial(_tool_step, part, work, (stepped, context.context), bool(is_reported(context)))
+        return await _own_code(part, work)
 
     vars(call).update((name, one) for name, one in getattr(invoke, "__dict__", {}).items() if name.startswith("__agents_"))
     return call
@@ -83,7 +88,7 @@ async def _own_code(part: RunPart, work: Callable[[], Any]) -> Any:
         part.run.calls.discard(task)
 
 
-async def _tool_step(part: RunPart, work: Callable[[], Any], is_reported: bool) -> Any:
+async def _tool_step(part: RunPart, work: Callable[[], Any], program: tuple[Any, Any], is_reported: bool) -> Any:
     raised: list[Exception] = []  # Unlike the recorded failure, it has a traceback for the SDK's log.
 
     async def record() -> dict[str, Any]:
@@ -95,7 +100,7 @@ async def _tool_step(part: RunPart, work: Callable[[], Any], is_reported: bool) 
             raised.append(error)
             return {"failure": describe(error)}
 
-    outcome = await part.run.step(part.label, record, is_tool=True)
+    outcome = await part.run.step(part.label, OwnWork(record, program), is_tool=True)
     if "failure" in outcome:
         raise raised.pop() if raised else restore(outcome["failure"])
     return outcome["output"]
@@ -131,11 +136,9 @@ def _durable_guardrail(guardrail: Any, kind: str) -> Any:
         run = outer.run
         of_tool = f" of {arguments[0].context.tool_call_id}" if len(arguments) == 1 else ""
         part = RunPart(run, run.numbered(f"{kind} guardrail {name}{of_tool}"), is_guarded=True)
-        work = (
-            partial(function, *arguments)
-            if takes_context(function)
-            else partial(run.step, part.label, partial(record, arguments))
-        )
+        context = (arguments[0].context if of_tool else arguments[0]).context
+        own_work = OwnWork(partial(record, arguments), (function, context))
+        work = partial(function, *arguments) if takes_context(function) else partial(run.step, part.label, own_work)
         verdict = await _own_code(part, work)
         if getattr(verdict, "tripwire_triggered", False):
             run.has_tripped = True

@@ -38,14 +38,12 @@ async def result_of(returned: Any) -> Any:
     return await returned if inspect.isawaitable(returned) else returned
 
 
-def step(
-    ctx: Context, name: str, work: Callable[[], Any], retry: RetryPolicy | None = None, *, is_tool: bool = False
-) -> Awaitable[Any]:
+def step(ctx: Context, name: str, work: OwnWork, retry: RetryPolicy | None = None, *, is_tool: bool = False) -> Awaitable[Any]:
     """Run `work` as a step, in the event loop."""
     options = {} if retry is None else {"retry": retry}
     if not is_tool:
         ctx._call.steps().without_effect.add(name)
-    return ctx.once(name, perform, OwnWork(work), **options)
+    return ctx.once(name, perform, work, **options)
 
 
 @dataclass(eq=False)
@@ -79,9 +77,7 @@ class AgentRun:
         """The run's id. Await `RunClaim.settle` first."""
         return self.claim.ids.take(self.claim)
 
-    async def step(
-        self, label: str, work: Callable[[], Any], retry: RetryPolicy | None = None, *, is_tool: bool = False
-    ) -> Any:
+    async def step(self, label: str, work: OwnWork, retry: RetryPolicy | None = None, *, is_tool: bool = False) -> Any:
         """Run `work` as a step. `label` must be unique within the run."""
         await self.claim.settle()
         return await step(self.ctx, self.id.step_name(label), work, retry, is_tool=is_tool)

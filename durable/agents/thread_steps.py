@@ -20,7 +20,7 @@ from trilogue.durable.agents.runs import step
 from trilogue.durable.agents.threads import AppendKey, Thread, ThreadHead, ThreadRecord, View, run_on
 from trilogue.durable.handlers.context import Context
 from trilogue.durable.replay.loop_hooks import running_context
-from trilogue.durable.replay.once import Steps
+from trilogue.durable.replay.once import OwnWork, Steps
 
 type Take[T] = Callable[[AsyncIterator[ThreadRecord]], Awaitable[T]]
 
@@ -58,7 +58,7 @@ class SteppedThread:
             return [end.seq, end.n, writer, ctx.attempt]
 
         progress = self._progress_in(ctx)
-        seq, n, recorded_writer, progress.read_attempt = await step(ctx, self._next_name(progress, "read"), record)
+        seq, n, recorded_writer, progress.read_attempt = await step(ctx, self._next_name(progress, "read"), OwnWork(record))
         progress.n = n
         return results.pop() if results else (await self._read_at(seq, take))[0], View(recorded_writer, n)
 
@@ -73,7 +73,7 @@ class SteppedThread:
             view = view._replace(n=None)
         name = self._next_name(progress, "replace" if replaces else "append")
         key = AppendKey(digest(ctx._call.position_key(), ctx._call.event.at_us, name), progress.n or 0)
-        n: int = await step(ctx, name, partial(self._append, value, view, replaces, key))
+        n: int = await step(ctx, name, OwnWork(partial(self._append, value, view, replaces, key)))
         progress.n = n
         return n
 

@@ -1,4 +1,4 @@
-"""Notices and undoes changes within a value, without encoding it."""
+"""Notices and undoes changes within a class attribute, without encoding it."""
 
 from collections import deque
 from collections.abc import Callable
@@ -7,7 +7,6 @@ from types import MemberDescriptorType
 from typing import Any, Final
 
 from trilogue.values.class_changes.classes import attributes_of, set_attributes
-from trilogue.values.collections.references import DURABLE_CLASSES
 from trilogue.values.type_hints.hints import CLASSES_CACHED_MAX, is_record
 from trilogue.values.value_format import PRIMITIVES
 
@@ -22,13 +21,12 @@ class Snapshot:
     It has at most `PARTS_MAX` of them, with `ITEMS_MAX` items in all. Of a longer container, it has only the length.
     """
 
-    __slots__ = ("_copies", "_lengths", "_records", "_views")
+    __slots__ = ("_copies", "_lengths", "_records")
 
     def __init__(self, value: Any) -> None:
         self._copies: list[tuple[Any, Any]] = []
         self._lengths: list[tuple[Any, int]] = []
         self._records: list[tuple[Any, dict[str, Any]]] = []
-        self._views: list[tuple[Any, list[Any]]] = []
         parts, items_left = [value], ITEMS_MAX
         for count, part in enumerate(parts):  # The list grows meanwhile.
             if count == PARTS_MAX:
@@ -41,10 +39,6 @@ class Snapshot:
     def _add(self, part: Any, items_max: int) -> Any:
         """Copy one part, and return its items."""
         cls: Any = type(part)
-        if cls in DURABLE_CLASSES:  # Its other items are still encoded, so nothing has changed them in place.
-            self._lengths.append((part, len(part)))
-            self._views.append((part, decoded := part._decoded()[-PARTS_MAX:]))
-            return decoded
         if issubclass(cls, CONTAINERS):
             if (length := len(part)) > items_max:
                 self._lengths.append((part, length))
@@ -67,10 +61,7 @@ class Snapshot:
                     return True
         except Exception:  # `==` runs only on items that were replaced, such as arrays.
             return True
-        for part, length in self._lengths:
-            if len(part) != length:
-                return True
-        return any(not {*map(id, decoded)} <= {*map(id, view._decoded())} for view, decoded in self._views)
+        return any(len(part) != length for part, length in self._lengths)
 
     def restore(self) -> None:
         """Undo the changes to the parts that were copied."""

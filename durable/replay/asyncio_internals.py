@@ -9,6 +9,7 @@ import contextlib
 import gc
 import inspect
 import sys
+import traceback
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from enum import Enum, auto
 from functools import cache, partial, wraps
@@ -16,7 +17,7 @@ from types import AsyncGeneratorType, FrameType, FunctionType, MethodType
 from typing import Any, Final
 from weakref import WeakSet, ref
 
-from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
+from trilogue.durable.replay.branches import Branch, Branches, BranchTimer, current_task
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.step_runs import WithOwnVariables, is_task_cancelled, note_cancellation
 from trilogue.values.class_changes.classes import is_own_package
@@ -215,8 +216,20 @@ def module_of(task: asyncio.Task[Any]) -> str | None:
 
 def own_frames(branch: Branch) -> list[FrameType]:
     """Return the frames of the handler's own code in which the branch is suspended."""
-    frames = frames_of(branch.task)
-    return [one for one in frames if str(one.f_globals.get("__name__")).partition(".")[0] not in ("asyncio", "trilogue")]
+    return [*filter(_is_own, frames_of(branch.task))]
+
+
+def own_variables(branch: Branch) -> list[Any]:
+    """Return the values of the local variables in the branch's own code, which may be running."""
+    is_running = branch.task is current_task()
+    frames = (
+        [frame for frame, _ in traceback.walk_stack(sys._getframe())] if is_running else _frames_with_generators(branch.task)
+    )
+    return [value for frame in filter(_is_own, frames) for value in frame.f_locals.values()]
+
+
+def _is_own(frame: FrameType) -> bool:
+    return str(frame.f_globals.get("__name__")).partition(".")[0] not in ("asyncio", "trilogue")
 
 
 def has_returned(task: asyncio.Task[Any]) -> bool:

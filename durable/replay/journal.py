@@ -71,7 +71,8 @@ class Kind(IntEnum):
     ACCEPTED = 33  # Whether the operation has other arguments, or else is gone. For "": whether a choice is open.
     GIVEN_UP = 40  # The subjects and the places of the failures that have made the handler give up the call (``giving_up``).
     LATE = 41  # Its task's earlier cancellations. The step's thread has returned its result after the step was cancelled.
-    ALTERED = 50  # None. The step has changed the state (``step_changes``).
+    ALTERED = 50  # What the step has changed (``step_changes``). None stands for the state.
+    DIGESTS = 51  # A step's name, a label and a `RoughDigest` for each value that was in doubt at a suspension.
 
 
 FAILURES: Final = (Kind.FAILED, Kind.TIMED_OUT, Kind.CANCELLED)

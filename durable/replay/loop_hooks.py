@@ -162,12 +162,6 @@ def running_context() -> Any:
     return None if scope is None or scope.running_branch() is None else scope.context
 
 
-def running_state() -> Any:
-    """Return the state of the async handler to which the running code belongs, or None."""
-    scope = _scope.get()
-    return None if scope is None or scope.context is None else scope.context.state
-
-
 def install(loop: asyncio.AbstractEventLoop) -> None:
     """Observe the loop's new tasks, timers and threads, and repair its task groups, unless that is already done."""
     intercept_task_factory(loop, lambda factory: factory if isinstance(factory, _TaskFactory) else _TaskFactory(factory))

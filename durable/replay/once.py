@@ -18,6 +18,7 @@ from collections.abc import Awaitable, Callable, Container, Hashable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import cache, cached_property, partial
+from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.protocol.errors import MessageTooLarge, TerminalError
@@ -37,16 +38,16 @@ from trilogue.durable.replay.journal import (
     StepResult,
 )
 from trilogue.durable.replay.replay_order import BranchRequest
-from trilogue.durable.replay.step_changes import StepChanges, changed_text, may_reach_state
 from trilogue.durable.replay.step_errors import describe, thawed
 from trilogue.durable.replay.step_retries import run_with_retries
 from trilogue.durable.replay.step_runs import RunListener, StepRun, WithOwnVariables, WorkingStep, cancel_again, current_run
-from trilogue.durable.retries import RetryPolicy
+from trilogue.durable.retries import RETURN_A_VALUE, RetryPolicy
 from trilogue.values.comparing.surroundings import Surroundings
 from trilogue.values.large.size_bounds import FarTooLarge, pack_primitive
-from trilogue.values.value_format import SEALED, VALUE_BYTES_MAX, BadValue, Memory, over_limit_text, unpack_mark
+from trilogue.values.value_format import PRIMITIVES, SEALED, VALUE_BYTES_MAX, BadValue, Memory, over_limit_text, unpack_mark
 
 if TYPE_CHECKING:
+    from trilogue.durable.replay.step_changes import ChangesHost, StepChanges
     from trilogue.values.codec import ValueCodec
 
 in_step = ContextVar("in_step", default=False)
@@ -58,12 +59,16 @@ _new = tuple.__new__  # Much faster than a `NamedTuple`'s constructor, but it ne
 
 
 class OwnWork:
-    """The work of a step that trilogue itself makes. Its name says all about it, so its inputs are not compared."""
+    """The work of a step that trilogue itself makes. Its name says all about it, so its inputs are not compared.
 
-    __slots__ = ("function",)
+    If it runs a function of the program for an agent, `program` has that function and the agent's context.
+    """
 
-    def __init__(self, function: Callable[[], Any]) -> None:
+    __slots__ = ("function", "program")
+
+    def __init__(self, function: Callable[[], Any], program: tuple[Any, Any] | None = None) -> None:
         self.function = function
+        self.program = program
 
 
 async def perform(work: OwnWork) -> Any:
@@ -88,8 +93,11 @@ class Steps:
         call: Callable[[StepRun, Callable[[], Any]], Awaitable[Any]],
         event: Hashable = None,
         surroundings: Callable[[], Surroundings] = Surroundings,
+        host: ChangesHost | None = None,
     ) -> None:
-        """`event` identifies the attempt's event among all those of the worker."""
+        """`event` identifies the attempt's event among all those of the worker. Without a `host`, no change is noticed."""
+        self._host = host
+        self.changes: StepChanges | None = None  # Set once a step may have changed something.
         self._event = event
         self.listener: RunListener | None = None
         self.runs: set[StepRun] = set()  # Those that have not ended.
@@ -104,9 +112,18 @@ class Steps:
     def _memory(self) -> Memory:
         return Memory(may_import=True)
 
-    @cached_property
-    def _changes(self) -> StepChanges:
-        return StepChanges(self.attempt.branches)
+    def _watching(self, work: partial[Any]) -> StepChanges | None:
+        """Return what watches the step, unless its function gets only plain values, or is trilogue's own."""
+        function = work.func
+        if type(function) is FunctionType and not (function.__closure__ or function.__defaults__ or function.__kwdefaults__):
+            is_plain = PRIMITIVES.issuperset(map(type, (*work.args, *work.keywords.values())))
+            if is_plain or (function is perform and work.args[0].program is None):
+                return None
+        if self.changes is None and self._host is not None:
+            from trilogue.durable.replay.step_changes import StepChanges  # pydantic would slow down the command line.
+
+            self.changes = StepChanges(self.attempt, self._host)
+        return self.changes
 
     def run(
         self,
@@ -221,8 +238,10 @@ class Steps:
         if self._is_within_another(name):
             raise self._used_again(name)
         if (change := self.attempt.journal.get(Kind.ALTERED, name)) and change not in self.attempt.premises.before_choice:
-            raise self.attempt.mistake(changed_text(name))
+            raise self.attempt.mistake(_changed_text(name, change.value or "the state"))
         self._compare(name, work, name)
+        if self.attempt.journal.get(Kind.DIGESTS, "") is not None and (changes := self._watching(work)) is not None:
+            changes.skipped(name, work, _program_of(work))
         if self.listener is not None and (outer := current_run.get()) is not None:
             self.listener.step_reused(StepRun(name, outer))
         return recorded
@@ -245,7 +264,8 @@ class Steps:
         if (task := request.branch.task) is not None and type(task.cancel) is not partial:  # It is not intercepted yet.
             intercept_cancel(task)
         step = attempt.working[name] = WorkingStep((self._event, name), task, current_run.get())
-        before = self._changes.before() if may_reach_state(work) else None
+        changes = None if request.is_nested else self._watching(work)
+        before = changes and changes.before(name, work, _program_of(work))
         try:
             try:
                 if retry is None:
@@ -270,8 +290,8 @@ class Steps:
         except Exception as error:
             if attempt.is_closed:
                 raise
-            if before is not None and self._changes.has_changed(before):
-                raise attempt.mistake(changed_text(name)) from error
+            if changes and before and (changed := changes.changed(before)):
+                raise attempt.mistake(_changed_text(name, changed)) from error
             if attempt.journal.get(Kind.RETRIED, name) is None:
                 attempt.recorder.add(JournalEntry(Kind.RETRIED, name))
             await attempt.deliver(request, entry := attempt.arrive(request, Kind.FAILED, describe(error)))
@@ -281,9 +301,10 @@ class Steps:
             raise Superseded
         if inputs != (request.inputs if is_first_run else tuple(attempt.journal.inputs_of(name))):
             attempt.recorder.add(JournalEntry(Kind.BASIS, name, 0, (None, *inputs)))
-        if before is not None and not attempt.is_closed and self._changes.has_changed(before):
-            attempt.recorder.add(JournalEntry(Kind.ALTERED, name))
-            attempt.mistake(changed_text(name))  # The handler gets it in place of the result.
+        returned = None if work.func is perform else result
+        if changes and before and not attempt.is_closed and (changed := changes.changed(before, returned)):
+            attempt.recorder.add(JournalEntry(Kind.ALTERED, name, 0, changed))
+            attempt.mistake(_changed_text(name, changed))  # The handler gets it in place of the result.
         stored, loaded = self._stored(name, result)
         entry = attempt.arrive(request, RETURNED, stored)
         if is_cut:
@@ -372,6 +393,15 @@ class Steps:
             return _results().decode(unpack(stored.packed), unpack_mark(stored.mark), self._memory)
         except BadValue as error:
             raise self.attempt.cannot_continue(f"the stored result of step {name!r} cannot be loaded: {error}") from None
+
+
+def _program_of(work: partial[Any]) -> tuple[Any, Any] | None:
+    return work.args[0].program if work.func is perform else None
+
+
+def _changed_text(name: str, label: str) -> str:
+    text = f"step {name!r}, or a step beside it, has changed {label}, which a replay would lose: {RETURN_A_VALUE}"
+    return f"{text}. If the step has finished, then continue the call with `trilogue handlers retry --anyway`"
 
 
 def _unstorable(name: str) -> str:

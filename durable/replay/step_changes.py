@@ -1,78 +1,250 @@
-"""Notices that a step has changed its handler's state. A replay skips the step, so it would lose that change. Rules:
+"""Notices that a step has changed a value of its method. A replay skips the step, so it would lose that change. Rules:
 
-1. The state is compared before and after the step's work, unless the step's function has no way to reach it.
-2. Other branches may change the state. So a difference counts only if none of them has run its own code in between.
-3. The step's result is recorded, and so is the change. Every later attempt fails too, until an operator lets the call go on.
+1. The *watched* values are the state, unless the step gets only plain values, and the step's arguments, its captured variables
+   and its agent's context. What the method can no longer see does not count, nor does what exists outside the call.
+2. They are compared before and after the step's work. A change is recorded with the step's result. Every later attempt fails
+   too, until an operator lets the call go on.
+3. That comparison cannot decide if another branch has run meanwhile, or if the step returns what may replace the value. It is
+   also left out where repeating it would slow the steps down. Such a value is *in doubt*: the journal gets its digest when the
+   call is suspended, and a replay that arrives there with another one is parked.
 """
 
+from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
 from functools import partial
-from types import FunctionType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from types import BuiltinMethodType, CellType, FunctionType, MethodType
+from typing import Any, Final, NamedTuple, Protocol
 
-from trilogue.durable.replay.asyncio_internals import Waiting, awaited_by, waiting_of
-from trilogue.durable.replay.branches import Branch, Branches
-from trilogue.durable.replay.loop_hooks import running_state
+from trilogue.durable.replay.asyncio_internals import Waiting, awaited_by, own_variables, waiting_of
+from trilogue.durable.replay.attempt import Attempt
+from trilogue.durable.replay.branches import Branch
+from trilogue.durable.replay.journal import CallTooLong, JournalEntry, Kind
+from trilogue.durable.retries import RETURN_A_VALUE, Difference
+from trilogue.durable.states import fields_in
+from trilogue.values.comparing.changes import Copies, RoughDigest, is_watchable, rough_digest
+from trilogue.values.comparing.digests import UNSTORABLE, ContentsReader
+from trilogue.values.comparing.equality import are_equal
+from trilogue.values.comparing.step_inputs import variables_of
+from trilogue.values.comparing.surroundings import Surroundings, reachable_from
 from trilogue.values.value_format import PRIMITIVES
 
-if TYPE_CHECKING:
-    from trilogue.durable.lost_attributes.snapshots import Snapshot
+FIRST_CREDIT_ITEMS: Final = 50_000
+STEP_CREDIT_ITEMS: Final = 1_000
+"""An attempt may copy this many items for each step, on average. That decides when a change is noticed, and not whether."""
+BRANCH_ITEMS: Final = 4  # Noting where a branch is takes as long as copying this many items.
+FUNCTIONS_DEPTH_MAX: Final = 4  # A function may capture itself.
+_STATE: Final = "the state"
+_CONTEXT: Final = "the agent's context"
 
-BRANCHES_MAX: Final = 64  # With more, nothing is compared, because each comparison looks at all branches.
+
+class ChangesHost(Protocol):
+    """The call whose steps are watched."""
+
+    @property
+    def context(self) -> Any:
+        """The handler's `Context`."""
+
+    def changed_fields(self) -> Collection[str]:
+        """Return the names of the state's fields that the event has changed so far."""
+
+    def surroundings(self) -> Surroundings:
+        """Return what the handler has from outside its call."""
 
 
-class StateBefore(NamedTuple):
-    """The state when a step began, and where each branch was."""
+class Watched(NamedTuple):
+    """A value, or a variable. `label` names it in each attempt, and `holder` is the value or the variable's cell."""
 
-    state: Any
-    snapshot: Snapshot
+    label: str
+    holder: Any
+    read: Callable[[], Any]
+    is_argument: bool = False
+
+
+class Before(NamedTuple):
+    """The watched values when a step began, and where each branch was."""
+
+    name: str
+    copies: list[tuple[Watched, Copies]]
     places: dict[Branch, object]
 
 
-def may_reach_state(work: partial[Any]) -> bool:
-    """Return False if a step's function gets only plain values."""
-    function = work.func
-    is_closed = type(function) is FunctionType and not (function.__closure__ or function.__defaults__ or work.keywords)
-    return not (is_closed and PRIMITIVES.issuperset(map(type, work.args)))
+def _inputs_of(value: Any, label: str = "its function", *, is_argument: bool = False, depth: int = 0) -> Iterator[Watched]:
+    """Yield the value, or what it has captured if it is a function."""
+    cls = type(value)
+    if cls is partial:
+        yield from _inputs_of(value.func, label, depth=depth)
+        for name, one in (*enumerate(value.args, 1), *value.keywords.items()):
+            if type(one) not in PRIMITIVES:
+                yield from _inputs_of(one, f"{label}'s argument {name!r}", is_argument=True, depth=depth)
+    elif cls is MethodType or cls is BuiltinMethodType:
+        yield from _inputs_of(value.__self__, f"{label}'s instance", depth=depth)
+    elif cls is not FunctionType:
+        yield Watched(label, value, lambda: value, is_argument)
+    elif depth < FUNCTIONS_DEPTH_MAX and "<locals>" in value.__code__.co_qualname:
+        for name, source in variables_of(value):
+            if type(source) is CellType:
+                yield Watched(f"the variable {name!r}", source, partial(_contents_of, source))
+            if callable(inner := _contents_of(source)) or inner is source:
+                yield from _inputs_of(inner, name, depth=depth + 1)
+
+
+def _watched_in(work: partial[Any], program: tuple[Any, Any] | None) -> list[Watched]:
+    """Return the inputs of a step, or of the `program` that it runs for an agent, whose context may be of a plain class too."""
+    if program is None:
+        return [*_inputs_of(work)]
+    function, context = program
+
+    def read() -> Any:
+        public = (item for item in getattr(context, "__dict__", {}).items() if not item[0].startswith("_"))
+        return context if is_watchable(type(context)) else dict(public)
+
+    return [*_inputs_of(function), *([] if context is None else [Watched(_CONTEXT, context, read)])]
+
+
+def _contents_of(source: Any) -> Any:
+    with suppress(ValueError):  # The variable is not bound yet.
+        return source.cell_contents if type(source) is CellType else source
+    return None
 
 
 class StepChanges:
-    """Watches the state during the steps of one attempt."""
+    """Watches the steps of one attempt."""
 
-    def __init__(self, branches: Branches) -> None:
-        from trilogue.durable.lost_attributes.snapshots import Snapshot  # pydantic would slow down the command line.
+    def __init__(self, attempt: Attempt, host: ChangesHost) -> None:
+        self._attempt = attempt
+        self._host = host
+        self._surroundings = host.surroundings()
+        self._state = Watched(_STATE, None, lambda: host.context.state)
+        self._credit = FIRST_CREDIT_ITEMS
+        self._compared: set[tuple[object, str]] = set()  # The code of each function, with the labels of its inputs.
+        self._outside: set[int] = set()
+        self._in_doubt: dict[int, tuple[str, Watched]] = {}  # With the name of a step, by the ids of their holders.
+        self._recorded = attempt.journal.get(Kind.DIGESTS, "")  # None once it is compared.
+        self._wanted = {name for name, *_ in self._recorded.value} if self._recorded else set()
+        self._replayed: dict[tuple[str, str], Watched] = {}
 
-        self._snapshot = Snapshot
-        self._branches = branches
-        self._latest: StateBefore | None = None  # When the last step of a `gather` begins, all its branches have started.
+    # ------------------------------------------------------------------ around a step
 
-    def before(self) -> StateBefore | None:
-        """Note the state as a step begins, or return None if it cannot be compared."""
-        if len(self._branches.by_task) > BRANCHES_MAX:
+    def before(self, name: str, work: partial[Any], program: tuple[Any, Any] | None) -> Before | None:
+        """Note the watched values as a step begins. Return None if there is nothing to compare afterwards."""
+        inputs, function = _watched_in(work, program), work.func if program is None else program[0]
+        code = getattr(function, "__code__", None) if type(function) in (FunctionType, MethodType) else None
+        context, branches, copies = self._host.context, self._attempt.branches.by_task, []
+        others = [one for one in inputs if one.read() is not context.state and not issubclass(type(one.read()), type(context))]
+        self._credit += STEP_CREDIT_ITEMS
+        for one in (self._state, *(one for one in others if self._may_be_own(one))):
+            key = code if one is not self._state or len(others) < len(inputs) else None, one.label
+            if self._credit > 0 or key not in self._compared or (one.is_argument and len(branches) == 1):
+                self._compared.add(key)
+                with suppress(Exception):  # Another step's thread may be changing it.
+                    copies.append((one, copy := Copies(one.read())))
+                    self._credit -= 0 if one.is_argument else copy.items
+                    continue
+            self._in_doubt.setdefault(id(one.holder), (name, one))
+        if not copies:
             return None
-        self._latest = StateBefore(state := running_state(), self._snapshot(state), self._places())
-        return self._latest
+        self._credit -= BRANCH_ITEMS * len(branches)
+        return Before(name, copies, self._places())
 
-    def has_changed(self, before: StateBefore) -> bool:
-        """Return whether a step has changed the state, now that one has ended that began at `before`."""
-        return self._differs(before) or (
-            self._latest is not None and self._latest is not before and self._differs(self._latest)
-        )
-
-    def _differs(self, before: StateBefore) -> bool:
-        if running_state() is before.state and not before.snapshot.has_changed():
+    def _may_be_own(self, one: Watched) -> bool:
+        """Rule out what is quickly seen to exist outside the call, because it may be large."""
+        is_variable = type(one.holder) is CellType
+        if is_variable and self._surroundings.has_variable(one.holder):
             return False
+        if not is_watchable(cls := type(value := one.read())):
+            return is_variable
+        return (one.is_argument and cls in (list, dict, tuple)) or not self._surroundings.has_object(value)
+
+    def changed(self, before: Before, result: Any = None) -> str | None:
+        """Return the label of a value that the step has changed, now that it has ended."""
+        for one, copy in before.copies:
+            try:
+                parts = copy.changed() if (now := one.read()) is copy.value or are_equal(now, copy.value) else [one.holder]
+            except Exception:
+                self._in_doubt.setdefault(id(one.holder), (before.name, one))
+                continue
+            if not parts:
+                continue
+            returned = map(type, result if type(result) is tuple else [result])
+            may_be_replaced = one is not self._state and is_watchable(type(now)) and type(now) in returned
+            if may_be_replaced or not self._was_alone(before):
+                self._in_doubt.setdefault(id(one.holder), (before.name, one))
+            elif one is self._state or self._is_own(one, parts):
+                return one.label
+        return None
+
+    def _is_own(self, one: Watched, parts: list[Any]) -> bool:
+        """Return whether the changed parts belong to the call, and the method can still see one of them."""
+        ids = {*map(id, parts)}
+        if self._surroundings.has_object(one.holder) or not self._outside.isdisjoint(ids):
+            return False
+        if type(one.holder) is not CellType and ids.isdisjoint(self._visible()):
+            return False
+        if ids == {id(one.holder)} != {id(one.read())} and ContentsReader().read(one.read()) is UNSTORABLE:
+            return False  # The step has put a client into a variable.
+        self._outside = self._surroundings.reachable()
+        return self._outside.isdisjoint({*ids, id(one.holder), id(one.read())})
+
+    def _visible(self) -> set[int]:
+        return reachable_from([value for one in self._attempt.branches.by_task.values() for value in own_variables(one)])
+
+    def _was_alone(self, before: Before) -> bool:
         if None in before.places.values() or before.places != self._places():
             return False
         others = (one for one in before.places if not one.is_inside and (one.is_own or one.parent is None))
-        return all(waiting_of(one, self._branches) is not Waiting.OTHER for one in others)  # It may have a thread at work.
+        branches = self._attempt.branches
+        return all(waiting_of(one, branches) is not Waiting.OTHER for one in others)  # It may have a thread at work.
 
     def _places(self) -> dict[Branch, object]:
         """Return what each branch waits for. That is None if it is about to run."""
-        return {one: one.outcomes if one.is_inside else awaited_by(one) for one in self._branches.by_task.values()}
+        return {one: one.outcomes if one.is_inside else awaited_by(one) for one in self._attempt.branches.by_task.values()}
 
+    # ------------------------------------------------------------------ at a suspension
 
-def changed_text(name: str) -> str:
-    """Describe the mistake."""
-    text = f"step {name!r}, or a step beside it, has changed the state, which a replay would lose"
-    advice = "let its function return a value, and assign that in the method"
-    return f"{text}: {advice}. If the step has finished, then continue the call with `trilogue handlers retry --anyway`"
+    def record(self) -> None:
+        """Add the digests of the values in doubt to the journal."""
+        found: list[tuple[Any, ...]] = []
+        if self._in_doubt.pop(id(None), None) is not None:
+            fields = fields_in(self._state.read())
+            found += [("", name, *rough_digest(fields[name])) for name in self._host.changed_fields()]
+        if self._in_doubt:
+            visible, outside = self._visible(), self._surroundings.reachable()
+            for name, one in self._in_doubt.values():
+                is_kept = type(one.holder) is CellType or one.label == _CONTEXT or id(one.holder) in visible
+                if is_kept and id(one.holder) not in outside:
+                    found.append((name, one.label, *rough_digest(one.read(), outside)))
+        if found:
+            with suppress(CallTooLong):  # The next request fails for the same reason.
+                self._attempt.journal.check_room(len((entry := JournalEntry(Kind.DIGESTS, "", 0, found)).packed()))
+                self._attempt.recorder.add(entry)
+
+    def skipped(self, name: str, work: partial[Any], program: tuple[Any, Any] | None) -> None:
+        """Note a step that the replay skips."""
+        for one in _watched_in(work, program) if name in self._wanted else ():
+            self._replayed.setdefault((name, one.label), one)
+
+    def compare(self) -> None:
+        """Raise `Difference` if the replay has arrived at its suspension, with other digests."""
+        attempt, branches = self._attempt, self._attempt.branches
+        if (entry := self._recorded) is None:
+            return
+        for one in branches.by_task.values():
+            is_waiting = type(one.subject) is bytes if one.is_inside else waiting_of(one, branches) is Waiting.BRANCHES
+            if one.timers or not is_waiting:
+                return
+        self._recorded, later = None, attempt.journal.entries[attempt.journal.entries.index(entry) :]
+        if any(one.place or one.kind in (Kind.CHOSEN, Kind.CHANGED) for one in later):
+            return
+        fields, outside = fields_in(self._state.read()), self._surroundings.reachable() if self._replayed else ()
+        for name, label, *stored in entry.value:
+            if watched := self._replayed.get((name, label)):
+                present = rough_digest(watched.read(), outside)
+            elif not name and label in fields:
+                present, label = rough_digest(fields[label]), f"the field {label!r}" if label else _STATE
+            else:
+                continue
+            if present.differs_from(RoughDigest(*stored)):
+                now = f"other contents. A replay loses what a step changes, so {RETURN_A_VALUE}"
+                difference = Difference(f"{label} differs where the call was suspended", "a digest of its contents", now)
+                attempt.obstacle = attempt.obstacle or difference
+                raise attempt.cannot_continue("")

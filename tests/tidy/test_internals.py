@@ -54,7 +54,7 @@ ALLOWED = {
     "durable/replay/once.py": {CODE},
     "durable/replay/step_changes.py": {CODE},
     "values/comparing/step_inputs.py": {CODE},
-    "values/comparing/surroundings.py": {CODE},
+    "values/comparing/surroundings.py": {CODE, GC},
     "values/type_hints/models.py": {CODE, BYTECODE},
     "cluster/reloading/local_workers.py": {CODE},
     "cluster/reloading/notebooks.py": {FRAMES, CODE, PRIVATE},

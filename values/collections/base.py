@@ -171,6 +171,14 @@ class _Collection(ABC):
         return [*self._values.values()]
 
     @abstractmethod
+    def _layout(self) -> Any:
+        """Return what differs once an item is added or removed, without decoding any."""
+
+    @abstractmethod
+    def _stored_item(self, slot: int) -> bytes | None:
+        """Return the encoded item that a slot of `_values` had when the view was opened, or None if the slot is new."""
+
+    @abstractmethod
     def _successor(self, place: Any) -> Any:
         """Return the decoded item that now has this place of `_owners`, or None."""
 

@@ -213,6 +213,13 @@ class DurableDict[K, V](DurableCollection, MutableMapping[K, V]):
     def _decoded(self) -> list[Any]:
         return [*self._values.values(), *self._added.values()]
 
+    def _layout(self) -> Any:
+        return self._base, len(self._removed), self._added.copy()
+
+    def _stored_item(self, slot: int) -> bytes | None:
+        item: bytes = self._stored.pages[page_of_serial(slot)][slot][1]
+        return item
+
     def _successor(self, place: K) -> Any:
         return self._added.get(place) if (serial := self._serial_of(place)) is None else self._values.get(serial)
 

@@ -248,6 +248,12 @@ class DurableList[T](DurableCollection, MutableSequence[T]):
 
     # ------------------------------------------------------------------ for the value codec
 
+    def _layout(self) -> Any:
+        return self._base, self._slots, self._next_slot
+
+    def _stored_item(self, slot: int) -> bytes | None:
+        return self._stored.at(slot) if slot < self._stored.length else None
+
     def _successor(self, place: int) -> Any:
         if place not in self._values and place < len(self) and (slot := self._slot_at(place)) >= self._stored.length:
             return self._values[slot]

@@ -84,7 +84,7 @@ class InputReader:
             instance = function.__self__ if cls is MethodType or cls is BuiltinMethodType else function
             if self._is_actor(instance) or self._is_own_value(instance):
                 yield _Input(f"{prefix}self", "self", instance, False)
-        elif (variables := _variables_of(function)) and not self._surroundings.has_object(function):
+        elif (variables := variables_of(function)) and not self._surroundings.has_object(function):
             for name, source in variables:
                 if not (type(source) is CellType and self._surroundings.has_variable(source)):
                     yield (one := _Input(prefix + name, name, source, False))
@@ -206,7 +206,7 @@ def _value_of(one: _Input) -> Any:
     return one.source
 
 
-def _variables_of(function: FunctionType) -> list[tuple[str, Any]]:
+def variables_of(function: FunctionType) -> list[tuple[str, Any]]:
     """Return the names of a function's defaults with their values, and those of its captured variables with their cells."""
     defaults = zip(reversed(_parameters_of(function)), reversed(function.__defaults__ or ()), strict=False)
     cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)

@@ -53,14 +53,15 @@ class CallServices(EventKeys):
     """Implements `RunningCall`, which documents the public attributes, and the hosts of the replay."""
 
     __slots__ = (
-        "_context",
         "_emitter",
         "_holds",
         "_recorder",
         "_stalls",
+        "_surroundings",
         "_writers",
         "called",
         "chain",
+        "context",
         "has_read_step_key",
         "is_answered",
         "is_async",
@@ -80,8 +81,9 @@ class CallServices(EventKeys):
         super().__init__(effect, host)
         self._writers = writers
         self._holds = holds
-        self._context: Context | None = None  # Set while the handler runs.
+        self.context: Context | None = None  # Set while the handler runs.
         self._emitter: Emitter | None = None
+        self._surroundings: Surroundings | None = None
         self._requests = self._cause_user = self._send_causes = None
         self._is_use_new = self.has_read_step_key = False
         self._stalls: ChildStalls | None = None
@@ -140,13 +142,17 @@ class CallServices(EventKeys):
 
     def surroundings(self) -> Surroundings:
         """See `RequestsHost`."""
-        handler = self.handled.handler
-        return Surroundings(handler.function if handler.runner is None else handler.state, self.resources.values())
+        if self._surroundings is None:
+            handler = self.handled.handler
+            self._surroundings = Surroundings(
+                handler.function if handler.runner is None else handler.state, self.resources.values()
+            )
+        return self._surroundings
 
     def changed_fields(self) -> Collection[str]:
         """See `RequestsHost`."""
-        assert self._context is not None
-        return changed_fields(self.handled.handler.state, self._context.state, self._done_state or self.start.state)
+        assert self.context is not None
+        return changed_fields(self.handled.handler.state, self.context.state, self._done_state or self.start.state)
 
     def whole_start(self) -> CallStart:
         """See `RequestsHost`."""

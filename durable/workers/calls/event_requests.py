@@ -39,6 +39,10 @@ class RequestsHost(AttemptHost, AwaitingHost, FailuresHost, Protocol):
     start: CallStart
     step_work: StepServices
 
+    @property
+    def context(self) -> Any:
+        """See `ChangesHost`."""
+
     async def keep(self, deaths: int = 0) -> None:
         """See `FailuresHost`."""
 
@@ -81,7 +85,7 @@ class EventRequests:
             self.record_start()
             first = self._host.origin or self._host.event
             event = self._host.session, first.seq or (first.timer, first.at_us)
-            self.steps = Steps(self.attempt, self._host.work, event, self._host.surroundings)
+            self.steps = Steps(self.attempt, self._host.work, event, self._host.surroundings, self._host)
         return self.steps
 
     def own_awaited(self, chain: Sequence[str]) -> AwaitedCalls:
@@ -95,9 +99,18 @@ class EventRequests:
         """Return the sleeps and signals."""
         if self.waits is None:
             self.record_start()
-            self.waits = WaitRunner(self.attempt, self._host.wait, self._held_target)
+            wait = self._host.wait if self.attempt.journal.get(Kind.DIGESTS, "") is None else self._compare_and_wait
+            self.waits = WaitRunner(self.attempt, wait, self._held_target)
             self.copy_message()
         return self.waits
+
+    async def _compare_and_wait(self, woken: asyncio.Future[None], due_us: int) -> None:
+        """Other branches may arrive where the call was suspended before this wait, or during it (``step_changes``)."""
+        if self.steps is not None and self.steps.changes is not None:
+            self.steps.changes.compare()
+        await self._host.wait(woken, due_us)
+        if self.steps is not None and self.steps.changes is not None and not self.attempt.is_closed:
+            self.steps.changes.compare()
 
     def held_sends(self) -> list[Send]:
         """Return the one-way sends that will leave only when the event ends."""
@@ -129,6 +142,7 @@ class EventRequests:
         self.attempt.release()
         if self.steps is not None:
             self.steps.refusals.clear()
+            self.steps.changes = None
         if self._stop is not None:
             self._stop.release()
         if self.failing is not None:
@@ -210,7 +224,10 @@ class EventRequests:
         if self.waits is None or machine.is_over:
             return False
         is_idle = self.waits.only_waits and (self.awaited is None or not self.awaited.stops.is_storing)
-        return is_idle and not self.waits.refuse_held_send() and machine.suspend(now_us, brief_us)
+        is_suspended = is_idle and not self.waits.refuse_held_send() and machine.suspend(now_us, brief_us)
+        if is_suspended and self.steps is not None and self.steps.changes is not None:
+            self.steps.changes.record()
+        return is_suspended
 
     @property
     def may_reach_stop(self) -> bool:

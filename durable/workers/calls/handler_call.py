@@ -114,7 +114,7 @@ class HandlerCall(CallServices):
         handler = self.handled.handler
         now_us, machine = self.host.now_us, self.machine
         function = handler.function
-        context = self._context = Context(self)
+        context = self.context = Context(self)
         codec = StateCodec(handler.state, is_strict=True, splits=True)
         spans, span = tracer.spans, None
         may_discard = self.runner is not None and may_have_stale_events(self._effect)
@@ -221,7 +221,7 @@ class HandlerCall(CallServices):
         """Drop what refers back to this call, whose handler has ended, so that it needs no garbage collection."""
         if self._requests is not None:
             self._requests.release()
-        self._requests = self._recorder = self._stalls = self._emitter = self._context = None
+        self._requests = self._recorder = self._stalls = self._emitter = self.context = None
         if self.undoings:
             self.undoings.clear()
         if self.scope is not None and (branches := self.scope.branches) is not None:

@@ -22,12 +22,12 @@ def _fields_of(value: Any) -> dict[str, Any]:
     return {name: one for name, one in record.fields_of(value).items() if name in record.hints}
 
 
-def records_in(value: Any) -> Iterator[tuple[Path, Any]]:
+def records_in(value: Any, *, enters_sets: bool = False) -> Iterator[tuple[Path, Any]]:
     """Yield each dataclass instance and model outside the value's durable collections, with its path from the root."""
-    return ((path, one) for path, one in _parts_of(value) if is_record(type(one)))
+    return ((path, one) for path, one in _parts_of(value, (), enters_sets) if is_record(type(one)))
 
 
-def _parts_of(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
+def _parts_of(value: Any, path: Path = (), enters_sets: bool = False) -> Iterator[tuple[Path, Any]]:
     """Yield the value and all its parts that are not primitive, with their paths. Durable collections are not entered."""
     yield path, value
     parts: Any = ()
@@ -37,9 +37,11 @@ def _parts_of(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
         parts = value.items()
     elif isinstance(value, list | tuple | deque):
         parts = (((_ITEM, index), one) for index, one in enumerate(value))
+    elif enters_sets and isinstance(value, set | frozenset):
+        parts = ((one, one) for one in value)
     for key, one in parts:
         if type(one) not in PRIMITIVES:
-            yield from _parts_of(one, (*path, key))
+            yield from _parts_of(one, (*path, key), enters_sets)
 
 
 def _in_use(value: Any) -> Iterator[Any]:

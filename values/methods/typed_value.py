@@ -77,6 +77,9 @@ class TypedValue:
     def dump_untyped(self, value: Any) -> bytes:
         """Serialize a value with its types, for a reader that may have another hint."""
         packed = self.dump(value)
+        for _, one in records_in(value, enters_sets=True):
+            if _excluded_in(type(one)):  # A reader that declares the class would drop those fields.
+                TypedValue(type(one), self._name).dump(one)
         try:
             return _UNTYPED.dump(self.load(packed), Memory(sorts_sets=True, tags_all=self._has_serializers))
         except BadValue:
@@ -131,10 +134,12 @@ class TypedValue:
 
     def _check_excluded(self, value: Any, packed: bytes) -> None:
         """Refuse a field with `exclude=True`, unless loading gives it the same value, as a default or an initializer may."""
-        holders = [(path, one, names) for path, one in records_in(value) if (names := _excluded_in(type(one)))]
+        holders = [
+            (path, one, names) for path, one in records_in(value, enters_sets=True) if (names := _excluded_in(type(one)))
+        ]
         twins = {}
         with contextlib.suppress(BadValue):  # An excluded field may have no default.
-            twins = dict(records_in(self._codec.load(packed))) if holders else {}
+            twins = dict(records_in(self._codec.load(packed), enters_sets=True)) if holders else {}
         for path, one, names in holders:
             for name in names:
                 if path not in twins or _stored_field(one, name) != _stored_field(twins[path], name):

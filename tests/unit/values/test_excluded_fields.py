@@ -22,6 +22,10 @@ class Login(User):
     password: str = Field("", exclude=True)
 
 
+class Frozen(Login, frozen=True):
+    pass
+
+
 class Required(BaseModel):
     password: str = Field(exclude=True)
 
@@ -77,6 +81,7 @@ class Desk:
         (User, LOGIN),
         (tuple[int, Login], (1, LOGIN)),
         (Team, Team({"a": [Login(), LOGIN]})),
+        (frozenset[Frozen], frozenset([Frozen(), Frozen(password="x")])),
         (Required, Required(password="x")),
         (Serialized, Serialized(password="x")),
         (Badge, Badge(password="x")),
@@ -85,6 +90,8 @@ class Desk:
 def test_a_value_that_would_be_lost_is_refused(hint, value):
     with pytest.raises(UsageError, match=r"\.password has exclude=True"):
         TypedValue(hint, "login").dump(value)
+    with pytest.raises(UsageError, match=r"\.password has exclude=True"):
+        TypedValue(Any, "signal").dump_untyped(value)
 
 
 @pytest.mark.parametrize(("hint", "value"), [(Login, Login()), (Login, Login(password="")), (Any, LOGIN)])

@@ -5,7 +5,11 @@ from dataclasses import dataclass
 
 import pytest
 
+from in_process_system import in_system
+from members import holder, keyed_gateway
 from trilogue import App, Context
+from trilogue.actors.protocol.format.headers import pack_headers, unpack_headers
+from trilogue.actors.protocol.sequencing.restricted_calls import marked
 from trilogue.client.calls.call_messages import CALL, pack_call
 from trilogue.client.client import parts_of
 from trilogue.testing import TestSystem
@@ -78,6 +82,19 @@ def test_a_repeat_in_json_has_the_key_of_its_original(system):
     key, *_ = pay(system, "k", 5, {"bank": "b", "name": "n"})
     with TestSystem(app) as other:
         assert key.encode() in asyncio.run(repeat(other))
+
+
+@in_system
+async def test_members_with_one_key_get_different_keys_and_cannot_supply_another_call_s(system):
+    async with system.working(app), keyed_gateway(system.new_client) as gateway:
+        keys = []
+        for name in ("ann", "bob"):
+            http = holder(gateway, name, read=["*"], write=["*"])
+            keys.append((await http("POST", "actor/Account/a/key", {}, idempotency_key="k")).json)
+        first, _ = await system.client.history("Account/a")
+    assert len({*keys}) == 2
+    assert all(key.startswith("bank/Account/a/c") for key in keys)
+    assert "trilogue-key" in first.headers.keys() - unpack_headers(marked(pack_headers(first.headers))).keys()
 
 
 def test_a_resumed_call_keeps_its_key(system):

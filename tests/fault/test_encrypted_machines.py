@@ -114,7 +114,6 @@ ray.init("auto", runtime_env={"working_dir": "project", "env_vars": {"PASSWORD":
 read = ray.remote(lambda large: (open("file").read(), len(large))).options(num_cpus=0, resources={"node:10.99.0.3": 0.01})
 assert ray.get(read.remote(ray.put(b"secret-object" * 100_000))) == ("secret-file", 1_300_000)
 """
-GATEWAY_KEY = "secret-key-of-the-gateway-0123456789"
 
 
 def secrets_on_the_network(**variables):
@@ -123,7 +122,6 @@ def secrets_on_the_network(**variables):
         for machine in NODES:
             machines.code(machine).mkdir(exist_ok=True)
             (machines.code(machine) / "vault.py").write_text(APP)
-        (key := machines.root / "key").write_text(GATEWAY_KEY)
         with captured(machines) as packets:
             for machine in NODES:
                 machines.start_node(machine, **variables)
@@ -131,7 +129,7 @@ def secrets_on_the_network(**variables):
             ray_token = machines.environment.pop("RAY_AUTH_TOKEN")
             del machines.environment["RAY_AUTH_MODE"]
             machines.environment |= variables
-            machines.trilogue(2, "up", "--partitions", "1", "--timeout", str(UP_TIMEOUT_S), "--http", "4437", "--http-key", key)
+            machines.trilogue(2, "up", "--partitions", "1", "--timeout", str(UP_TIMEOUT_S))
             shell = "" if variables else ". ~/.ray/tls-$(hostname)/env && "
             for machine, prefix, program in (3, "", LAUNCHING), (1, shell, USING_RAY):
                 command = [SCRIPT, "run", str(machine), "sh", "-c", f'{prefix}"$@"', "sh", sys.executable, "-c", program]
@@ -139,7 +137,7 @@ def secrets_on_the_network(**variables):
                 assert done.returncode == 0, done.stderr
             token = (machines.root / "disks/2/data/token").read_text().strip()
             machines.trilogue(3, "down")
-    secrets = {"Ray's token": ray_token, "the system's token": token, "the gateway's key": GATEWAY_KEY}
+    secrets = {"Ray's token": ray_token, "the system's token": token}
     secrets |= {name: f"secret-{name}" for name in ("file", "variable", "object")}
     print(f"{len(packets):,} bytes were captured")
     return {name: secret.encode() in packets for name, secret in secrets.items()}

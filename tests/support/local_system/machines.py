@@ -169,11 +169,12 @@ class Machines:
 
     def node_log(self, machine: int, head: str = "") -> str:
         """Return the output of all runs of `trilogue node` on the machine."""
-        return (self.root / f"node-{machine}{head}.log").read_text()
+        path = self.root / f"node-{machine}{head}.log"
+        return path.read_text() if path.exists() else ""
 
     def has_joined(self, machine: int, head: str = "") -> bool:
         """Return whether `trilogue node` has ever started Ray on the machine."""
-        return (self.root / f"node-{machine}{head}.log").exists() and "Ray runtime started" in self.node_log(machine, head)
+        return "Ray runtime started" in self.node_log(machine, head)
 
     def pids(self, machine: int, name: str) -> list[int]:
         """Return the machine's live processes whose name matches this regular expression."""

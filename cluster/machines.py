@@ -57,7 +57,7 @@ from trilogue.cluster.ray_support.ray_internals import private_name
 from trilogue.cluster.restoring import first_start
 from trilogue.cluster.restoring.manifest import FOLDER
 from trilogue.cluster.restoring.places import Directory
-from trilogue.cluster.restoring.unpacking import restore_in_place
+from trilogue.cluster.restoring.unpacking import check_no_backup
 from trilogue.cluster.running.outside_stores import note_home
 
 RESTORE_WAIT_MS: Final = 24 * 3_600_000
@@ -262,7 +262,7 @@ def adopt(data: Path, nodes: Sequence[RayNode]) -> None:
     newest = max(candidates, key=lambda system: system.rank)
     own = system_in(str(data))
     if own is None or own.rank < newest.rank or _copy_of(own.record) != _copy_of(newest.record):
-        restore_in_place(data)  # A backup's files must not change before they are checked.
+        check_no_backup(data)
         _write_system(str(data), newest)
 
 
@@ -393,8 +393,8 @@ def placing_restored_store(
     )
     if not holder:
         raise LaunchError(f"{data} is from a backup, but no machine that responds has its {FOLDER}: restore the backup again")
-    if not (settings.data / FOLDER).exists():  # The backup is on another machine.
-        on_each(holder[:1], restore_backup_in, data, timeout_ms=RESTORE_WAIT_MS)
+    if not (settings.data / FOLDER).exists():  # The restored store is on another machine.
+        on_each(holder[:1], check_restored, data, timeout_ms=RESTORE_WAIT_MS)
     arguments = data, record, credentials, settings.allow_tmpfs
     if not on_each(holder[:1], first_start.copy_restored_store, *arguments, timeout_ms=RESTORE_WAIT_MS):
         raise LaunchError(f"{holder[0].host}, which has the restored store, does not respond: start the system again")
@@ -450,10 +450,10 @@ def _directories(record: ClusterRecord, data: Path) -> dict[str, str]:
     return {name: own_directory(record, name, data) for name in store_names(record)}
 
 
-def restore_backup_in(data: str) -> None:
-    """Turn a backup in this machine's data directory into live data."""
+def check_restored(data: str) -> None:
+    """Raise `DirectoryUnusable` if this machine's data directory is a backup, or a restore that is not whole."""
     with Directory(Path(data)).lock():
-        restore_in_place(Path(data))
+        check_no_backup(Path(data))
 
 
 def stores_in(directories: Mapping[str, str], cluster: str) -> list[str]:

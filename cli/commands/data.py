@@ -191,7 +191,10 @@ def restore(
     ] = None,
     later: Annotated[
         list[str] | None,
-        option("PLACE", "A newer backup or data directory, whose erasures and revocations are applied too; repeatable."),
+        option("PLACE", "A newer backup or data directory, whose removals are repeated too; repeatable."),
+    ] = None,
+    revive: Annotated[
+        list[str] | None, option("PATTERN", "Bring these sessions back, although they were forgotten since; repeatable.")
     ] = None,
 ) -> None:
     from trilogue.data_tools.backups.restore import restore_backup
@@ -199,7 +202,8 @@ def restore(
 
     until = datetime.now(UTC) - at if isinstance(at, timedelta) else at
     with long_work("restoring", "the backup is intact: repeat the command") as bars:
-        report = restore_backup(open_place(source), absolute_data_path(data), bars, until, [*map(open_place, later or ())])
+        places = [*map(open_place, later or ())]
+        report = restore_backup(open_place(source), absolute_data_path(data), bars, until, places, revive or ())
     _print_warnings(report)
     end_with(report, json, _print_restored)
 

@@ -39,7 +39,7 @@ from trilogue.cluster.config.lasting_nodes import marked
 from trilogue.cluster.config.partitions import partitions_for
 from trilogue.cluster.config.placement import RayNode, check_on, homes_for, own_directory, plan, spot_warning
 from trilogue.cluster.config.ports import check_host, choose_ports, listening
-from trilogue.cluster.config.settings import Settings, applied, open_data, redis_credentials, split_listen
+from trilogue.cluster.config.settings import Settings, open_data, redis_credentials, split_listen
 from trilogue.cluster.control.register_keeper import SILENT
 from trilogue.cluster.directory_owners import owners_in
 from trilogue.cluster.file_owners import RECORD_MARKER, refuse_root
@@ -61,7 +61,7 @@ from trilogue.cluster.on_ray.head import AUTO, alive, boot_mark, end_head, keep_
 from trilogue.cluster.ray_support.node_tasks import wait_until_installed
 from trilogue.cluster.restoring import first_start
 from trilogue.cluster.restoring.manifest import FOLDER
-from trilogue.cluster.restoring.unpacking import restore_in_place
+from trilogue.cluster.restoring.unpacking import check_no_backup
 from trilogue.cluster.running.locate import LocatedSystem, first_responding_address, stop_workers, wait_for
 from trilogue.cluster.running.outside_stores import check_new_servers, former_directory, note_home, refuse_copy, retire
 from trilogue.cluster.running.setbacks import noting_copy, witness
@@ -203,12 +203,12 @@ def _advice_for(running: RunFile) -> str:
 def check_free(settings: Settings) -> None:
     """Raise if a running system uses the data, or if an address, a directory or a Redis server is unusable.
 
-    Also cleans up after a dead system, restores a backup in place, and applies ``migration`` if it is needed. Only this machine
+    Also cleans up after a dead system, refuses a backup, and applies ``migration`` if it is needed. Only this machine
     is checked: stores on other machines check their own directories when they start.
     """
     if (known := find_alive(settings.data)) is not None:
         raise DirectoryInUse(f"{settings.data} is in use by the running system at {known.addresses[0]}: {_advice_for(known)}")
-    restore_in_place(settings.data, lambda record: _check_start(settings, applied(settings, record)))
+    check_no_backup(settings.data)
     recorded, stores = owners_in(str(settings.data))
     if recorded and (error := files.overwritten_error(str(settings.data), recorded, stores)):
         raise error
@@ -237,7 +237,7 @@ def _check_copy(settings: Settings) -> None:
 
 
 def _check_start(settings: Settings, record: ClusterRecord) -> None:
-    """Raise for the usual mistakes in the settings. A backup's directory is checked while it is still a backup."""
+    """Raise for the usual mistakes in the settings."""
     if settings.listen is not None:
         host, first = split_listen(settings.listen)
         check_host(host)

@@ -1,10 +1,10 @@
-"""Builds a data directory from a backup: for `trilogue restore`, and for a start on the backup's own directory. Rules:
+"""Builds a data directory from a backup, for `trilogue restore`. Rules:
 
 1. The result has one store. Its metadata quorum supersedes the original one (``protocol.register.voter_set``), so a restored
    system never waits for the original system's stores, and ignores their votes.
 2. Each partition's replicas are that store and a placeholder. Nothing is acked until a real store replaces the placeholder.
-3. Everything is built in the subdirectory `BUILDING`, which is renamed to `BUILT` once it is whole. Until then, a backup in
-   the directory is unchanged, and a directory without one does not start. From then on, any start finishes the move.
+3. Everything is built in the subdirectory `BUILDING`, which is renamed to `BUILT` once it is whole. Until then, the
+   directory does not start. From then on, any start finishes the move.
 """
 
 import asyncio
@@ -35,20 +35,18 @@ from trilogue.actors.protocol.replication.partition_record import (
 )
 from trilogue.actors.runtime.system_calls import sync_path
 from trilogue.actors.store.acceptor import Acceptor
-from trilogue.cluster.files import ClusterRecord, make_directory, store_name, write_whole
+from trilogue.cluster.files import make_directory, store_name, write_whole
 from trilogue.cluster.restoring.manifest import (
     APPS,
     FOLDER,
-    FOREVER_S,
     RECORD,
     TOKEN,
     BackupManifest,
     ChainEnd,
     LogCopy,
-    newest_manifest,
 )
-from trilogue.cluster.restoring.pieces import bad_copies, bad_pieces, read_piece
-from trilogue.cluster.restoring.places import BackupPlace, Directory, is_backup, read_manifest
+from trilogue.cluster.restoring.pieces import read_piece
+from trilogue.cluster.restoring.places import BackupPlace, Directory, is_backup
 from trilogue.cluster.terminal import run, shell_command_line
 
 BUILDING, BUILT = ".restoring", ".restored"
@@ -66,28 +64,17 @@ class Amendments(Protocol):
     def last_frames(self, log: LogCopy) -> Iterator[tuple[ChainEnd, bytes]]: ...
 
 
-def restore_in_place(data: Path, check: Callable[[ClusterRecord], object] = lambda _: None) -> None:
-    """If `data` is a backup, turn it into live data, unless `check` raises for its record. The caller locks `data`.
+def check_no_backup(data: Path) -> None:
+    """Raise `DirectoryUnusable` if `data` is a backup, which a start would consume, or a restore that is not whole.
 
-    Raises `Corrupt`, `DirectoryUnusable` or `NewerFormat`; the backup is then unchanged.
+    A whole restore is moved into place. The caller locks `data`.
     """
     finish_move(data)
     place = Directory(data)
-    files = place.files()
-    if is_backup(place, files):
-        try:
-            manifest = read_manifest(place, newest_manifest(files))
-        except Corrupt as error:
-            raise not_whole(place, [str(error)]) from None
-        if manifest.earlier or 0 < manifest.keep_s < FOREVER_S:
-            command = shell_command_line("restore", data, "--data", "DIR")
-            raise DirectoryUnusable(f"{data} keeps earlier states, which a start there would destroy: run `{command}`")
-        if problems := [*bad_copies(place, manifest), *bad_pieces(manifest, files)]:
-            raise not_whole(place, [f"{path} {problem}" for path, problem in problems])
-        check(manifest.record)
-        with building(data) as directory:
-            unpack(place, manifest, directory, lambda *_: None, None)
-    elif BUILDING in files:
+    if is_backup(place, files := place.files()):
+        command = shell_command_line("restore", data, "--data", "DIR")
+        raise DirectoryUnusable(f"{data} is a backup, which a start there would destroy: run `{command}`, and start DIR")
+    if BUILDING in files:
         command = shell_command_line("restore", "FROM", "--data", data)
         raise DirectoryUnusable(f"the restore into {data} was interrupted: repeat `{command}`")
 
@@ -131,7 +118,7 @@ def _empty(directory: Path) -> None:
 
 
 def finish_move(data: Path) -> None:
-    """Move the content of `BUILT`, if any, into the locked directory `data`. It replaces a backup there."""
+    """Move the content of `BUILT`, if any, into the locked directory `data`. It replaces an earlier attempt there."""
     built = data / BUILT
     if not built.is_dir():
         return
@@ -150,7 +137,7 @@ def finish_move(data: Path) -> None:
         raise DirectoryUnusable(f"cannot finish the restore into {data}: {error}") from None
 
 
-def unpack(place: BackupPlace, manifest: BackupManifest, data: Path, on_bytes: OnBytes, amendments: Amendments | None) -> None:
+def unpack(place: BackupPlace, manifest: BackupManifest, data: Path, on_bytes: OnBytes, amendments: Amendments) -> None:
     """Write the backup's data into the empty directory `data`. Raises `Corrupt` if a piece is damaged."""
     record, directory = manifest.record, data / FOLDER
     make_directory(directory)
@@ -167,11 +154,11 @@ def unpack(place: BackupPlace, manifest: BackupManifest, data: Path, on_bytes: O
                 except Corrupt as error:
                     problems.append(str(error))
                 if not problems:
-                    journal.copy([*(map(amendments.without_erased, frames) if amendments else frames)])
+                    journal.copy([*map(amendments.without_erased, frames)])
                 done += piece.size
                 on_bytes(done, total)
             epochs[log.log] = max(log.writer_epoch, log.end.epoch)
-            for end, frame in () if problems or not amendments else amendments.last_frames(log):
+            for end, frame in () if problems else amendments.last_frames(log):
                 journal.copy([frame])
                 epochs[log.log] = end.epoch
     if problems:

@@ -22,7 +22,7 @@ from trilogue.cluster.restoring.pieces import read_piece
 from trilogue.cluster.restoring.places import BackupPlace, Directory, is_backup, read_manifest
 from trilogue.cluster.terminal import Bars
 from trilogue.cluster.verify.stopped_system import ScannedStore, chain_of, copies_of, scan_store
-from trilogue.data_tools.backups.later_removals import LaterRemovals
+from trilogue.data_tools.backups.later_removals import Forgetting, LaterRemovals, forgotten_since
 
 _UNREADABLE = DataError, Unavailable, ProtocolError, OSError
 
@@ -63,6 +63,14 @@ class LaterStates:
         if host == socket.gethostname() and home and Path(home).resolve() not in known:
             found += self._in_directory(Path(home))
         return [state for _, state in sorted(found, key=lambda one: -one[0])]
+
+    def forgotten(self, own: BackupPlace, states: Sequence[LaterRemovals]) -> dict[str, Forgetting]:
+        """Return the sessions that were forgotten after the restored state. The result of `read` says which ever were."""
+        restored = LaterRemovals("the restored state")
+        if not forgotten_since(restored, states):
+            return {}
+        self._read_pieces(own, self._restored, restored)  # If it is damaged, the restore fails later.
+        return forgotten_since(restored, states)
 
     def _in_backup(self, place: BackupPlace) -> Iterator[tuple[int, LaterRemovals]]:
         copies: set[str] = set()

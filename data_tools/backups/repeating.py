@@ -1,42 +1,69 @@
-"""Repeats later erasures and revocations (``later_removals``) in the frames that a restore writes. Pure. Rules:
+"""Repeats later erasures, revocations and forgettings (``later_removals``) in the frames that a restore writes. Pure. Rules:
 
-1. An erased body is removed before its frame is written, so the restored directory never has it.
-2. Further frames at the end of each log have the erasures and revocations as ordinary records. Their epoch is that of a restore
-   (``marks``), so no reader takes them for the lost frames at those indexes.
+1. An erased or forgotten body is removed before its frame is written, so the restored directory never has it.
+2. Further frames at the end of each log have the removals as ordinary records. Their epoch is that of a restore (``marks``), so
+   no reader takes them for the lost frames at those indexes.
 3. A member's grants are compared with the newest state that knows the member. No grant is added or raised.
-4. Deletions are only reported, because undoing one is what a restore is for. Nor could they be repeated safely: an actor that
-   has forgotten itself since may have unfinished work in the restored state.
+4. Deletions are only reported, because undoing one is what a restore is for.
+5. A forgetting leaves the same records as in a running system (``forgetting``), so that later restores recognize it. It cannot
+   be refused: work that the restored state has begun in that session ends without a compensation.
 """
 
 import secrets
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 from trilogue.actors.protocol.format.compacted_frame import compact_frame, header_of, items_of, last_stored
 from trilogue.actors.protocol.format.frames import ANY_FRAME_BYTES, encode_frame
 from trilogue.actors.protocol.format.grants import GRANTS, change_bodies, shown
+from trilogue.actors.protocol.format.handler_sessions import (
+    COMMITS,
+    RESULTS,
+    STATES,
+    VALUES,
+    described_by,
+    plain_name,
+    values_of,
+)
 from trilogue.actors.protocol.format.marks import EPOCH_STEP, SET_BACK_EPOCH
 from trilogue.actors.protocol.format.records import (
     CLEARED,
     EDIT,
     FOLD,
+    KEYED,
     KIND,
     REVISED,
+    RUN,
     SESSION,
     STORED_AT_US,
     TRIM,
     Properties,
     pack_records,
 )
-from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RELAYED, RESERVED, sender_id_of
+from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, RELAYED, RESERVED, sender_id_of
+from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Edit
-from trilogue.actors.protocol.sequencing.mutations import APPEND, REPLACE, Mutation, decide
+from trilogue.actors.protocol.sequencing.mutations import APPEND, DELETE, REPLACE, Mutation, decide
+from trilogue.client.commits.commit_codec import pack_commit
+from trilogue.client.commits.commits import WRITER, GroupSessionNames, HandlerCommit
+from trilogue.client.connection.queries import SEQ_MAX
+from trilogue.client.direct.mutation_requests import forgetter_id
 from trilogue.cluster.restoring.manifest import ChainEnd, LogCopy
-from trilogue.data_tools.backups.later_removals import RUNS, LaterRemovals, StoredGrants, among, properties_of, seqs_of
+from trilogue.data_tools.backups.later_removals import (
+    RUNS,
+    Forgetting,
+    LaterRemovals,
+    StoredGrants,
+    among,
+    group_of,
+    properties_of,
+    seqs_of,
+)
 
 SENDER: Final = "restore"
+_VALUES_CHARACTERS: Final = len(values_of(""))
 _OF_A_SESSION: Final = frozenset({*RUNS, EDIT, REVISED, CLEARED, TRIM, FOLD})
 
 
@@ -57,11 +84,17 @@ class Repetition:
     Attributes:
         erased: {session: seqs} of the repeated erasures.
         revoked: {member: {session: None, or "read" if only writing was revoked}} of the repeated revocations.
+        forgotten: The sessions whose forgetting is repeated.
         undeleted: The sessions that have messages which were deleted later.
     """
 
-    def __init__(self, later: Sequence[LaterRemovals] = ()) -> None:
-        """`later` has the newest state first."""
+    def __init__(self, later: Sequence[LaterRemovals], forgotten: Mapping[str, Forgetting], layout: Layout) -> None:
+        """`later` has the newest state first. `layout` is that of the restored state."""
+        self.forgotten: list[str] = []
+        self._forgettings = forgotten
+        self._layout = layout
+        self._by_plain_name = {plain_name(session): session for session in forgotten}
+        self._by_values = {values_of(session): session for session, one in forgotten.items() if one.is_whole}
         self.erased: dict[str, list[int]] = {}
         self.revoked: dict[str, dict[str, object]] = {}
         self.undeleted: list[str] = []
@@ -74,7 +107,7 @@ class Repetition:
             for session, erased in state.erased.items():
                 for seq, stored_at_us in erased.items():
                     self._erasures.setdefault(session, {}).setdefault(seq, set()).add(stored_at_us)
-        self._changed = {*self._erasures, *self._deleted, *self._grants}
+        self._changed = {*self._erasures, *self._deleted, *self._grants, *forgotten}
         self._sessions: dict[str, _RestoredSession] = {}  # Of the current log.
         self._last_us = 0
         self._log_id = 0
@@ -86,11 +119,26 @@ class Repetition:
             return frame
         self._log_id = header_of(frame, ANY_FRAME_BYTES).log_id
         self._last_us = max(self._last_us, last_stored(frame) or 0)
-        items = [item for item, _, _ in items_of(frame) if item[KIND] in _OF_A_SESSION and item[SESSION] in self._changed]
+        items = [item for item, _, _ in items_of(frame) if item[KIND] in _OF_A_SESSION and self._concerns(item[SESSION])]
         for item in items:
             self._note(item)
-        has_erased = any(item[KIND] in (*RUNS, EDIT) and self._erased_in(item) for item in items)
+        has_erased = any(item[KIND] in (RUN, KEYED, EDIT) and self._erased_in(item) for item in items)
         return compact_frame(frame, lambda _: False, 0, self._erased_in) if has_erased else frame
+
+    def _concerns(self, name: str) -> bool:
+        if name in self._changed:
+            return True
+        return bool(self._forgettings) and (name.startswith(GRANTS) or self._forgotten_upto(name) > 0)
+
+    def _forgotten_upto(self, name: str) -> int:
+        """Return the seq up to which a forgetting deletes a session, which may be an internal one of the forgotten session."""
+        if (forgetting := self._forgettings.get(name)) is not None:
+            return forgetting.upto
+        if name.startswith(VALUES):
+            return SEQ_MAX * (name[:_VALUES_CHARACTERS] in self._by_values)
+        if name.startswith((COMMITS, RESULTS, STATES)) and (session := self._by_plain_name.get(described_by(name))):
+            return SEQ_MAX * (self._forgettings[session].is_whole or group_of(name) in self._forgettings[session].groups)
+        return 0
 
     def _note(self, item: list[Any]) -> None:
         name = item[SESSION]
@@ -109,15 +157,18 @@ class Repetition:
             session.erased.add(edit.seq)
 
     def _erased_in(self, item: list[Any]) -> list[int]:
-        if not (erasures := self._erasures.get(item[SESSION])):
+        erasures, upto = self._erasures.get(item[SESSION], {}), self._forgotten_upto(item[SESSION])
+        if not (erasures or upto):
             return []
         seqs = range(seq := Edit._make(item).seq, seq + 1) if item[KIND] == EDIT else seqs_of(item)
-        return [seq for seq in among(seqs, erasures) if seq not in self._sessions[item[SESSION]].others]
+        others = self._sessions[item[SESSION]].others
+        erased = [seq for seq in among(seqs, erasures) if seq > upto and seq not in others]
+        return [*range(seqs.start, min(seqs.stop, upto + 1)), *erased]
 
     def last_frames(self, log: LogCopy) -> Iterator[tuple[ChainEnd, bytes]]:
-        """Yield further frames with the later erasures and revocations, each with the log's new end."""
+        """Yield further frames with the later removals, each with the log's new end."""
         end = log.end._replace(epoch=max(max(log.writer_epoch, log.end.epoch) + EPOCH_STEP, SET_BACK_EPOCH))
-        for records in self._in_frames():
+        for records in self._in_frames(log.log):
             frame, crc = encode_frame(
                 log_id=self._log_id,
                 partition=log.log,
@@ -131,27 +182,55 @@ class Repetition:
             yield (end := end._replace(frame=end.frame + 1, crc=crc)), frame
         self._sessions, self._last_us = {}, 0
 
-    def _in_frames(self) -> Iterator[list[Any]]:
+    def _in_frames(self, log: int) -> Iterator[list[Any]]:
         records: list[Any] = []
         size_bytes = 0
-        for name, session in sorted(self._sessions.items()):
-            for n, mutation in enumerate(self._mutations_of(name, session), 1):
-                numbered = mutation._replace(sender_id=self._sender_id, n=n, sent_at_us=self._last_us)
-                result, some = decide(numbered, session.head, n - 1, session.properties, self._last_us)
-                assert some, result
-                session.head, session.properties = result.head, result.properties
-                records += some
-                if (size_bytes := size_bytes + len(pack_records(some))) >= DEFAULT_LIMITS.frame_bytes_target // 2:
-                    yield records
-                    records, size_bytes = [], 0
+        for some in self._records(log):
+            records += some
+            if (size_bytes := size_bytes + len(pack_records(some))) >= DEFAULT_LIMITS.frame_bytes_target // 2:
+                yield records
+                records, size_bytes = [], 0
         if records:
             yield records
 
+    def _records(self, log: int) -> Iterator[list[Any]]:
+        """Yield the log's further records, in groups that must share a frame."""
+        commits: dict[str, bytes] = {}
+        for name in self._forgettings.keys() & self._sessions.keys():
+            upto, groups, _ = self._forgettings[name]
+            commit = pack_commit(HandlerCommit(min(upto, self._sessions[name].head)))
+            partition, partitions = self._layout.logs.index(log), self._layout.partitions
+            commits |= {GroupSessionNames(group, partition, partitions).commits(name): commit for group in groups}
+            self.forgotten.append(name)
+        for name in sorted(self._sessions.keys() | commits.keys()):
+            session, n = self._sessions.get(name) or _RestoredSession(), 0
+            upto, head, properties = self._forgotten_upto(name), session.head, session.properties
+            if upto > properties.after and properties.exists_at(head):
+                is_marked = upto == SEQ_MAX and not name.startswith(HIDDEN)
+                sender_id, n = (forgetter_id(properties.life), 0) if is_marked else (self._sender_id, 1)
+                yield self._applied(Mutation(name, DELETE, sender_id, 1, seq=min(upto, head)), session)
+            for number, mutation in enumerate(self._mutations_of(name, session), n + 1):
+                yield self._applied(mutation._replace(sender_id=self._sender_id, n=number), session)
+            if name in commits:  # Its cursor tells those who await the forgotten calls that these have no result.
+                seq = session.head + 1
+                yield [(RUN, name, WRITER, seq, seq, self._last_us, [self._last_us], [commits[name]])]
+
+    def _applied(self, mutation: Mutation, session: _RestoredSession) -> list[Any]:
+        """Apply the mutation to the session, and return its records."""
+        mutation = mutation._replace(sent_at_us=self._last_us)
+        result, records = decide(mutation, session.head, mutation.n - 1, session.properties, self._last_us)
+        assert records, result
+        session.head, session.properties = result.head, result.properties
+        return records
+
     def _mutations_of(self, name: str, session: _RestoredSession) -> list[Mutation]:
+        """Return a session's revocations or erasures."""
         if name.startswith(GRANTS):
-            if changes := self._grants[name].taken_from(session.grants):
+            changes = self._grants[name].taken_from(session.grants) if name in self._grants else {}
+            changes |= dict.fromkeys(session.grants.levels().keys() & self._forgettings.keys())
+            if changes:
                 self.revoked[name[len(GRANTS) : -1]] = {one: left and shown(left) for one, left in changes.items()}
-            return [Mutation(name, APPEND, body=body) for body in change_bodies(changes)]
+            return [] if name in self._forgettings else [Mutation(name, APPEND, body=body) for body in change_bodies(changes)]
         stored = range(session.properties.after + 1, session.head + 1)
         if stored and self._deleted.get(name, 0) >= stored.start:
             self.undeleted.append(name)

@@ -8,6 +8,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import Corrupt, DataError, DirectoryInUse, DirectoryUnusable, UsageError, counted
+from trilogue.actors.protocol.globs import matches
+from trilogue.actors.protocol.layout import Layout
 from trilogue.cluster.config.settings import FILE
 from trilogue.cluster.file_owners import other_owner, refuse_root, user_word
 from trilogue.cluster.files import read_record, store_name
@@ -19,7 +21,7 @@ from trilogue.cluster.restoring.unpacking import OF_A_REFUSED_START, building, f
 from trilogue.cluster.terminal import Bars, shell_word
 from trilogue.data_tools.backups import old_backups
 from trilogue.data_tools.backups.checking import verify_backup
-from trilogue.data_tools.backups.later_removals import LaterRemovals
+from trilogue.data_tools.backups.later_removals import Forgetting, LaterRemovals
 from trilogue.data_tools.backups.later_states import LaterStates, RotatedToken
 from trilogue.data_tools.backups.repeating import Repetition
 
@@ -31,11 +33,17 @@ MAY_RUN_TWICE: Final = (
 
 
 def restore_backup(
-    place: BackupPlace, data: Path, bars: Bars, at: datetime | None = None, later: Sequence[BackupPlace] = ()
+    place: BackupPlace,
+    data: Path,
+    bars: Bars,
+    at: datetime | None = None,
+    later: Sequence[BackupPlace] = (),
+    revive: Sequence[str] = (),
 ) -> dict[str, Any]:
     """Restore the newest state up to `at` into the new or empty directory `data`. Return the `--json` report.
 
-    Later erasures, revocations and rotations are repeated (``later_states``). `later` has further places that know them.
+    Later erasures, revocations, forgettings and rotations are repeated (``later_states``). `later` has further places that know
+    them. `revive` has patterns of the sessions whose forgetting is undone.
     If `data` has just that state, from an attempt that was killed at its end, this succeeds too. Raises `DataError`.
     """
     files = place.files()
@@ -48,6 +56,7 @@ def restore_backup(
     size = manifest.size if manifest is not None else old_backups.size_of(files)
     target = Directory(data)
     states: list[LaterRemovals] = []
+    forgotten: dict[str, Forgetting] = {}
     token: RotatedToken | None = None
     with target.lock():
         finish_move(data)
@@ -59,10 +68,12 @@ def restore_backup(
         if manifest is not None:
             reader = LaterStates(manifest, bars)
             states = reader.read(place, later, data)
+            forgotten = reader.forgotten(place, states)
             warnings += (warning for warning in reader.warnings if warning not in warnings)
             if (token := reader.token) is not None:
                 manifest = _with_token(manifest, token)
-        repetition = Repetition(states)
+        layout = manifest.record.layouts.serving if manifest is not None else Layout(1)
+        repetition = Repetition(states, _without_revived(forgotten, revive), layout)
         if states or token or not is_restored:  # They may know more than at the earlier attempt.
             with building(data) as directory:
                 if manifest is None:
@@ -82,11 +93,22 @@ def restore_backup(
         "later_states": [state.name for state in states],
         "erased": repetition.erased,
         "revoked": repetition.revoked,
+        "forgotten": sorted(repetition.forgotten),
         "token_from": token.state if token is not None else None,
         "undeleted": sorted(repetition.undeleted),
         "may_run_twice": [*MAY_RUN_TWICE],
         "warnings": [*filter(None, warnings)],
     }
+
+
+def _without_revived(forgotten: dict[str, Forgetting], revive: Sequence[str]) -> dict[str, Forgetting]:
+    """Raises `UsageError` for a pattern that matches nothing."""
+    revived: set[str] = set()
+    for pattern in revive:
+        if not (sessions := {session for session in forgotten if session == pattern or matches(session, pattern)}):
+            raise UsageError(f"--revive {pattern!r} matches no session that was forgotten since: nothing was restored")
+        revived |= sessions
+    return {session: one for session, one in forgotten.items() if session not in revived}
 
 
 def repetition_lines(report: dict[str, Any]) -> list[str]:
@@ -112,11 +134,8 @@ def repetition_lines(report: dict[str, Any]) -> list[str]:
         f"it was compared with {' and '.join(report['later_states'])}:",
         f"  repeated {_listed(erased, 'erasure')}",
         f"  repeated {_listed(revoked, 'revocation')}",
-        *(
-            [f"  undid the deletion or forgetting of {_listed(deleted, 'session')}; repeat those that were meant"]
-            if deleted
-            else []
-        ),
+        f"  repeated the forgetting of {_listed([*map(repr, report['forgotten'])], 'session')}",
+        *([f"  undid the deletion of {_listed(deleted, 'session')}; repeat those that were meant"] if deleted else []),
         f"  whatever was removed after that is unknown, and is back: {again}",
     ]
 

@@ -371,10 +371,13 @@ def test_a_new_system_can_be_started_from_the_backup_of_a_running_system(running
     """Messages sent during the backup may be missing. All earlier ones are present, and seqs continue after them."""
     running.fill("kept", 3)
     copy = ("--data", str(tmp_path / "copy"))
-    assert "`trilogue restore " in running("backup", "--to", copy[1]).stdout
+    backup = str(tmp_path / "backup")
+    assert "`trilogue restore " in running("backup", "--to", backup).stdout
     running("send", "kept", "later")
     assert "this system's data" in running("backup", "--to", str(running.data), code=1).stderr
-    assert json.loads(running("verify", *copy, "--json").stdout)["ok"]
+    assert f"run `trilogue restore {backup} --data DIR`" in running("up", "--data", backup, "--allow-tmpfs", code=1).stderr
+    assert json.loads(running("verify", "--data", backup, "--json").stdout)["ok"]
+    running("restore", backup, *copy)
     running("up", *copy, "--allow-tmpfs")
     try:
         lines = running("tail", "kept", *copy, "--json").stdout.splitlines()

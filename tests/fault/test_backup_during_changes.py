@@ -4,6 +4,7 @@ import random
 import signal
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -11,9 +12,10 @@ from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
 from trilogue.client import SyncClient
 from trilogue.cluster import launch
+from trilogue.cluster.restoring.places import Directory
 from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import run
-from trilogue.data_tools.backups.restore import verify_place
+from trilogue.data_tools.backups.restore import restore_backup, verify_place
 from trilogue.data_tools.backups.writing import open_place, write_backup
 
 pytestmark = pytest.mark.long
@@ -56,8 +58,9 @@ def test_a_backup_continues_when_the_stores_restart_and_when_partitions_are_adde
         assert len(back_up(system, kill_stores)["partitions"]) == 2
         fill()
         assert len(back_up(system, divide)["partitions"]) == 4
+        restore_backup(Directory(system.root / "backup"), system.root / "restored", Mock())
         with (
-            launch(data=system.root / "backup", in_process=True, allow_tmpfs=True) as restored,
+            launch(data=system.root / "restored", in_process=True, allow_tmpfs=True) as restored,
             SyncClient(address=restored.address, token=restored.token) as client,
         ):
             for session, bodies in sent.items():

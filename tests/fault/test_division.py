@@ -95,7 +95,8 @@ def test_a_backup_of_a_divided_system_is_restored_and_grows_again_at_a_launch() 
         system.up("--partitions", "2")
         assert system.run("backup", "--to", str(system.root / "backup")).returncode == 0
         system.down()
-        system.data, system.partitions = system.root / "backup", 6
+        system.data, system.partitions = system.root / "restored", 6
+        assert system.run("restore", str(system.root / "backup")).returncode == 0
         done = subprocess.run(
             [sys.executable, "-c", LAUNCH, system.data], env=system.environment, capture_output=True, text=True
         )

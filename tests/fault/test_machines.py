@@ -134,7 +134,8 @@ def test_a_backup_taken_under_load_is_restored_completely_on_other_machines(mach
     for machine in machines.addresses:
         machines.on(machine, f"10.99.0.{20 + machine}", is_new=True)
         machines.start_ray(machine)
-    backup.rename(machines.root / "disks" / "3" / "data")
+    backup.rename(machines.root / "disks" / "3" / "backup")
+    machines.trilogue(3, "restore", str(machines.root / "disk" / "backup"))
     machines.up(3)
     until_apart(machines, 3)
     verify = ("-m", "trilogue.cluster", "verify", "--data", str(machines.data))

@@ -196,7 +196,8 @@ def test_a_system_with_one_copy_gets_more_copies_and_partitions_at_once(by: str)
             assert system.run("backup", "--to", str(system.root / "backup")).returncode == 0
         system.down()
         if by == "up on a backup":
-            system.data = system.root / "backup"
+            system.data = system.root / "restored"
+            assert system.run("restore", str(system.root / "backup")).returncode == 0
         system.partitions = 2
         if "launch" in by:
             command = [sys.executable, "-c", LAUNCH, str(system.data), by]

@@ -13,7 +13,7 @@ from backed_up import in_process
 from backed_up.in_process import NO_BARS, bodies_of, contents, fill, flip, restored, started
 from local_system.waiting import eventually
 from s3_server import PREFIX
-from trilogue.client import Corrupt, DirectoryUnusable, HistoryTrimmed, InvalidSettings, SettingsDiffer
+from trilogue.client import DirectoryUnusable, HistoryTrimmed, InvalidSettings
 from trilogue.client.direct.write_requests import Writes
 from trilogue.cluster.restoring import first_start, unpacking
 from trilogue.cluster.restoring.places import Directory
@@ -170,7 +170,7 @@ def test_verify_restore_and_a_start_name_any_missing_or_damaged_file(trilogue, b
         else:  # The manifest has the content of the other files.
             assert name in trilogue("restore", copy, "--data", f"without-{name}")["warnings"][0]
             assert (tmp_path / f"without-{name}" / "token").read_text() == (tmp_path / "data" / "token").read_text()
-        with pytest.raises((Corrupt, DirectoryUnusable), match=name), started(copy):
+        with pytest.raises(DirectoryUnusable, match="is a backup"), started(copy):
             pass
         assert contents(copy) == before
         shutil.rmtree(copy)
@@ -221,10 +221,7 @@ def test_a_run_that_is_killed_at_any_step_leaves_a_whole_backup(trilogue, back_u
             back_up(again, keep_for="none")
             assert trilogue("verify", "--data", again)["ok"]
             assert len([*tmp_path.glob(f"{again}/store-1/[cm]*")]) == 1
-    found = []
-    for copy in copies:
-        with started(copy) as client:
-            found.append(bodies_of(client, "room"))
+    found = [restored(trilogue, copy) for copy in copies]
     assert found == [old] * found.count(old) + [new] * found.count(new)
     assert (found[0], found[-1]) == (old, new)
 
@@ -251,10 +248,11 @@ def test_a_place_with_anything_else_is_refused_and_left_unchanged(trilogue, back
         back_up("of-other", "other")
     with started("data") as client:
         fill(client, "room", 1)
-        for name in ("older", "started", "mixed"):
+        for name in ("older", "mixed"):
             back_up(name)
         fill(client, "room", 1)
         back_up("newer")
+    trilogue("restore", "older", "--data", "started")
     with started("started"):
         pass
     (tmp_path / "mixed" / "notes.txt").write_text("mine")
@@ -291,15 +289,6 @@ def test_a_system_that_was_restored_from_a_backup_continues_it(trilogue, back_up
         sent += fill(client, "room", 3)
         back_up(data="second")
     assert restored(trilogue, "backup") == sent
-
-
-def test_a_start_with_wrong_settings_leaves_a_backup_as_it_is(back_up, tmp_path):
-    with started("data", partitions=2):
-        back_up()
-    before = contents(tmp_path / "backup")
-    with pytest.raises(SettingsDiffer), started("backup", partitions=3):
-        pass
-    assert contents(tmp_path / "backup") == before
 
 
 def test_restore_refuses_wrong_directories(trilogue, back_up):
@@ -356,15 +345,14 @@ def test_restored_data_starts_only_after_a_decision_on_what_retention_would_dele
     monkeypatch.setattr(first_start, "wall_us", lambda: time.time_ns() // 1000 + 2 * 86_400 * 10**6)
     [warning] = trilogue("restore", "backup", "--data", "new")["warnings"]
     assert "`--keep 'room=forever' --keep-for forever`" in warning
-    before = contents(tmp_path / "backup")
-    for data, settings in (("new", {}), ("new", retention), ("new", {"keep_for": "forever"}), ("backup", {})):
-        with pytest.raises(InvalidSettings, match="older than 2h"), started(data, **settings):
+    for settings in ({}, retention, {"keep_for": "forever"}):
+        with pytest.raises(InvalidSettings, match="older than 2h"), started("new", **settings):
             pass
-    assert contents(tmp_path / "backup") == before
     with started("new", keep_for="forever", keep={"room": "forever"}) as client:
         assert client.retention() == ((("room", 0, 0), ("bills", 365 * 86_400, 0)), 0, 0)
+    trilogue("restore", "backup", "--data", "expiring")
     for settings in ({"expire_restored": True}, {}):
-        with started("backup", **settings) as client:
+        with started("expiring", **settings) as client:
             assert client.retention().keep_s == 86_400
 
 

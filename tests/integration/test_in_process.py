@@ -106,7 +106,8 @@ def test_a_backup_of_three_copies_is_restored_in_one_process(scripts, tmp_path):
     with start(tmp_path, copies=3), SyncClient("ann") as client:
         client.send("room", b"kept")
         scripts.command("backup", "--data", "data", "--to", "backup").finish()
-    with launch(data=tmp_path / "backup", in_process=True, allow_tmpfs=True), SyncClient() as client:
+    scripts.command("restore", "backup", "--data", "restored").finish()
+    with launch(data=tmp_path / "restored", in_process=True, allow_tmpfs=True), SyncClient() as client:
         assert [one.body for one in client.history("room")] == [b"kept"]
 
 

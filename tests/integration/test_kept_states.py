@@ -50,7 +50,7 @@ def test_each_kept_state_is_restored_by_its_time_and_omitting_the_option_loses_n
     assert report["states"][0] in trilogue("restore", "backup", "--data", "x", "--at", too_early, fails=True)
     assert [state["ok"] for state in trilogue("verify", "--backup", "backup")["states"]] == [True] * 3
     before = contents(tmp_path / "backup")
-    with pytest.raises(DirectoryUnusable, match="earlier states"), started("backup"):
+    with pytest.raises(DirectoryUnusable, match="is a backup"), started("backup"):
         pass
     assert contents(tmp_path / "backup") == before
 

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
@@ -16,6 +17,8 @@ from members import begun, keyed_gateway, member
 from trilogue.actors.protocol.limits import tuned
 from trilogue.client import Client
 from trilogue.cluster import App, Context, launch
+from trilogue.cluster.restoring.places import Directory
+from trilogue.data_tools.backups.restore import restore_backup
 from trilogue.testing import at_every_crash_point
 
 pytestmark = pytest.mark.part("web")
@@ -110,7 +113,7 @@ def test_a_running_gateway_gets_the_grants_of_a_restored_backup(tmp_path):
     def restore() -> None:
         clusters.pop().shutdown()
         shutil.rmtree(data)
-        shutil.copytree(backup, data)
+        restore_backup(Directory(backup), data, Mock())
         clusters.append(start())
 
     async def run() -> None:

@@ -4,6 +4,7 @@ import asyncio
 import json
 import re
 from dataclasses import dataclass, field
+from unittest.mock import Mock
 
 import pytest
 
@@ -11,6 +12,8 @@ from local_system.waiting import eventually
 from trilogue.cli import main as cli
 from trilogue.client import CallFailed, SyncClient
 from trilogue.cluster import App, Context, launch
+from trilogue.cluster.restoring.places import Directory
+from trilogue.data_tools.backups.restore import restore_backup
 
 pytestmark = pytest.mark.part("programs")
 
@@ -134,7 +137,8 @@ def test_a_restored_system_continues_the_sleeps_signals_and_stops_of_its_backup(
         assert handles["stopped"].cancel(running=True)
         assert trilogue("backup", "--to", str(tmp_path / "backup"))[0] == 0
         assert client.actor(Order, "child").approve.handle(1).signal("approval", "lost", key="once")
-    with start(tmp_path / "backup"), app.start(), SyncClient("ann") as client:
+    restore_backup(Directory(tmp_path / "backup"), tmp_path / "restored", Mock())
+    with start(tmp_path / "restored"), app.start(), SyncClient("ann") as client:
         assert client.actor(Order, "signalled").approve.handle(1).result() == "before"
         with pytest.raises(CallFailed, match="stopped"):
             client.actor(Order, "stopped").approve.handle(1).result()

@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -23,6 +24,8 @@ from trilogue.client import Client, InvalidRange, ProofOfLoss, SyncClient, Unsen
 from trilogue.cluster import App, launch
 from trilogue.cluster.gateway import Gateway
 from trilogue.cluster.on_ray import launcher
+from trilogue.cluster.restoring.places import Directory
+from trilogue.data_tools.backups.restore import restore_backup
 
 pytestmark = pytest.mark.guarantee("G17")
 
@@ -107,7 +110,7 @@ class Site:
         """Replace the system by the backup. This blocks the event loop, so the parties reconnect only afterwards."""
         self.stop()
         shutil.rmtree(self.root / "data")
-        shutil.copytree(self.root / "backup", self.root / "data")
+        restore_backup(Directory(self.root / "backup"), self.root / "data", Mock())
         self._cluster = self._launch()
         if self.is_reused:
             with SyncClient("other", **self.options) as other:

@@ -5,7 +5,7 @@ import shutil
 import pytest
 
 from backed_up import in_process
-from backed_up.in_process import bodies_of, contents, fill, started
+from backed_up.in_process import bodies_of, fill, started
 from local_system.ports import unused_port
 from trilogue.client import DirectoryInUse, TrilogueError
 from trilogue.cluster.in_process import startup
@@ -35,12 +35,9 @@ def test_a_restore_gets_new_stores_and_refuses_the_former_ones(trilogue, back_up
         client.delete("room")
     shutil.rmtree("data")
     assert former[0] in trilogue("restore", "backup", "--data", "data")["warnings"][0]
-    backup = contents(tmp_path / "backup")
-    for data in ("data", "backup"):
-        for stores in (former, [*new[:2], former[2]]):
-            with pytest.raises(DirectoryInUse, match="former stores"), started(data, stores=stores):
-                pass
-    assert contents(tmp_path / "backup") == backup
+    for stores in (former, [*new[:2], former[2]]):
+        with pytest.raises(DirectoryInUse, match="former stores"), started("data", stores=stores):
+            pass
     with monkeypatch.context() as patch:  # This start fails after it has copied the store.
         patch.setattr(startup, "choose_ports", lambda *_: 1 / 0)
         with pytest.raises(ZeroDivisionError), started("data", stores=new):
@@ -54,19 +51,18 @@ def test_a_restore_gets_new_stores_and_refuses_the_former_ones(trilogue, back_up
         assert trilogue("verify", "--data", "data")["ok"]
 
 
-def test_a_start_that_fails_does_not_use_up_a_backups_directory(back_up, tmp_path):
+def test_a_start_that_fails_does_not_use_up_a_restored_directory(trilogue, back_up, tmp_path):
     with started("data") as client:
         sent = fill(client, "room", 3)
         back_up()
-    before = contents(tmp_path / "backup")
+    trilogue("restore", "backup", "--data", "new")
     (tmp_path / "file").touch()
     for wrong in (
         {"stores": [f"redis://127.0.0.1:{unused_port()}/0"]},
         {"stores": [f"file://{tmp_path}/file/store"]},
         {"tls": tmp_path / "missing"},
     ):
-        with pytest.raises(TrilogueError), started("backup", **wrong):
+        with pytest.raises(TrilogueError), started("new", **wrong):
             pass
-        assert contents(tmp_path / "backup") == before
-    with started("backup", stores=[f"file://{tmp_path}/disk"]) as client:
+    with started("new", stores=[f"file://{tmp_path}/disk"]) as client:
         assert bodies_of(client, "room") == sent

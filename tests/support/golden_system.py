@@ -118,7 +118,7 @@ def started(release, directory, *other_parts, in_process=False, up=()):
             system.data.mkdir(mode=0o700)
             (system.data / "token").touch(mode=0o600)
             (system.data / "token").write_text(golden.TOKEN)
-        if directory == "backup" and "earlier_state" in files.features:  # No system starts in a backup with earlier states.
+        if directory == "backup":
             system.data = system.root / "restored"
             done = system.run("restore", str(files.backup))
             assert done.returncode == 0, done.stdout + done.stderr

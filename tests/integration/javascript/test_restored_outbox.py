@@ -1,6 +1,7 @@
 """After a restore, the JavaScript client gets back the messages that were lost, and none that were removed on purpose."""
 
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -35,5 +36,7 @@ def test_only_lost_messages_return_to_the_outbox(tmp_path: Path) -> None:
             host.erase("erased", 1)
         subprocess.run([sys.executable, "-m", "trilogue.cluster", "backup", "--data", data, "--to", backup], check=True)
         run_device(gateway, "after")
-    with launch(data=backup, in_process=True, allow_tmpfs=True), gateway_of(backup) as gateway:
+    shutil.rmtree(data)
+    subprocess.run([sys.executable, "-m", "trilogue.cluster", "restore", backup, "--data", data], check=True)
+    with launch(data=data, in_process=True, allow_tmpfs=True), gateway_of(data) as gateway:
         run_device(gateway, "restored")

@@ -1,4 +1,4 @@
-"""A read model in SQL: what each customer has spent. Several processes keep it, and each event takes effect once.
+"""A read model in SQL: what each customer has spent. Several processes keep it equal to the log, through edits and deletions.
 
     python examples/read_model.py
 
@@ -22,7 +22,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from trilogue import Message, SyncClient, TrilogueError, launch, reshare
+from trilogue import HistoryTrimmed, Message, SyncClient, TrilogueError, launch, reshare
 
 PATTERNS = ["customer-*", "order-*"]
 DATA = Path("example-data/read-model")
@@ -71,36 +71,52 @@ def event_of(message: Message) -> Any:
 
 
 def apply(db: Database, model: str, batch: list[Message]) -> None:
-    rows: list[tuple[str, str | None, int, int]] = []
+    rows: dict[tuple[str, int], tuple[str | None, str | None, int | None]] = {}
     for message in batch:
-        match event_of(message):
+        key = message.session, message.seq
+        match None if message.edit == "erased" else event_of(message):
+            case None:
+                rows[key] = None, None, None
             case {"type": "registered", "name": name}:
-                rows.append((message.session.removeprefix("customer-"), name, 0, 0))
+                rows[key] = message.session.removeprefix("customer-"), name, None
             case {"type": "paid", "customer": customer, "cents": cents}:
-                rows.append((customer, None, 1, cents))
+                rows[key] = customer, None, cents
             case event:
                 raise ValueError(f"{message.session}, seq {message.seq}: unknown event {event}")
-    # Whichever event comes first creates the customer's row. Sorting gives all processes one order of locks.
-    db.run_many(
-        f"""INSERT INTO {model} AS old VALUES (?, ?, ?, ?) ON CONFLICT (customer) DO UPDATE SET
-            name = coalesce(excluded.name, old.name),
-            payments = old.payments + excluded.payments,
-            cents = old.cents + excluded.cents""",
-        sorted(rows, key=lambda row: row[0]),
+    db.run_many(  # An edited event arrives again, and overwrites its row.
+        f"""INSERT INTO {model}_events VALUES (?, ?, ?, ?, ?) ON CONFLICT (session, seq) DO UPDATE SET
+            customer = excluded.customer, name = excluded.name, cents = excluded.cents""",
+        [key + row for key, row in rows.items()],
     )
+
+
+def create(db: Database, model: str) -> None:
+    db.run(f"""CREATE TABLE {model}_events (
+        session TEXT, seq BIGINT, customer TEXT, name TEXT, cents BIGINT, PRIMARY KEY (session, seq))""")
+    db.run(f"CREATE INDEX {model}_customers ON {model}_events (customer)")
+    db.run(f"""CREATE VIEW {model} AS SELECT
+        customer,
+        (SELECT name FROM {model}_events WHERE customer = own.customer AND name IS NOT NULL ORDER BY seq DESC LIMIT 1) AS name,
+        count(cents) AS payments,
+        CAST(coalesce(sum(cents), 0) AS BIGINT) AS cents
+        FROM {model}_events AS own WHERE customer IS NOT NULL GROUP BY customer""")
 
 
 def work(client: SyncClient, db: Database, model: str, share: tuple[int, int]) -> None:
     while found := db.run("SELECT cursor FROM cursors WHERE model = ? AND share = ?", model, share[0]):
         [[saved]] = found
-        with client.follow(PATTERNS, saved, share=share) as messages:
+        with client.follow(PATTERNS, saved, share=share, changes=True) as messages:
             while True:
-                batch = messages.batch()
+                try:
+                    batch, gone = messages.batch(timeout_s=5), {}
+                except HistoryTrimmed as removal:
+                    batch, gone = [], removal.gone
                 with db.transaction():
                     move = "UPDATE cursors SET cursor = ? WHERE model = ? AND cursor = ? RETURNING share"
                     if not db.run(move, messages.cursor, model, saved):
                         break  # Another process has changed the cursor. Drop the batch, and look again.
                     apply(db, model, batch)
+                    db.run_many(f"DELETE FROM {model}_events WHERE session = ? AND seq < ?", [*gone.items()])
                 saved = messages.cursor
     sys.exit(f"{model} has no share {share[0]}")
 
@@ -109,7 +125,7 @@ def set_shares(db: Database, model: str, shares: int) -> None:
     with db.transaction():
         old = db.run("DELETE FROM cursors WHERE model = ? RETURNING cursor", model)
         if not old:
-            db.run(f"CREATE TABLE {model} (customer TEXT PRIMARY KEY, name TEXT, payments BIGINT, cents BIGINT)")
+            create(db, model)
         new = reshare([cursor for [cursor] in old] or [None], shares)
         db.run_many("INSERT INTO cursors VALUES (?, ?, ?)", [(model, *pair) for pair in enumerate(new)])
 
@@ -130,7 +146,8 @@ def switch(client: SyncClient, db: Database, model: str, lag_s_max: float = 1) -
 def drop(db: Database, model: str) -> None:
     with db.transaction():
         db.run("DELETE FROM cursors WHERE model = ?", model)
-        db.run(f"DROP TABLE {model}")
+        db.run(f"DROP VIEW {model}")
+        db.run(f"DROP TABLE {model}_events")
 
 
 def open_database() -> Database:
@@ -190,9 +207,13 @@ def demonstrate(client: SyncClient, address: str, token: str) -> None:
     print(f"the model is {lag_s(client, db, 'demo_1'):.1f} s behind", flush=True)
     show("two processes", "demo_1")
 
-    start("demo_1", 3)  # The first two are still running. They end when they next try to store a batch.
+    start("demo_1", 3)  # The first two are still running. They end when they next try to store their cursors.
     pay({"cents": 250})
     show("three processes and a new schema", "demo_1")
+
+    client.erase("customer-0", (client.heads(["customer-0"]))["customer-0"])
+    client.delete("order-0")
+    show("after an erasure and a deletion", "demo_1")
 
     start("demo_2", 1)
     show("rebuilt beside the live model", "demo_2")

@@ -38,7 +38,8 @@ def test_the_demonstration_has_exact_totals(scripts):
     assert re.findall(r".*EUR", output) == [
         "two processes: 10 customers, 1000 payments, 3000 EUR",
         "three processes and a new schema: 10 customers, 2000 payments, 5500 EUR",
-        "rebuilt beside the live model: 10 customers, 2000 payments, 5500 EUR",
+        "after an erasure and a deletion: 9 customers, 1998 payments, 5494 EUR",
+        "rebuilt beside the live model: 9 customers, 1998 payments, 5494 EUR",
     ]
     assert "Traceback" not in output
 
@@ -76,6 +77,35 @@ def test_neither_a_twin_nor_a_stale_process_applies_an_event_twice_and_an_unknow
             assert db.execute("SELECT payments, cents FROM model").fetchall() == [(300, 300)]
             lags = [client.lag_s("order-*", cursor) for [cursor] in db.execute("SELECT cursor FROM cursors ORDER BY share")]
             assert [lag_s > 0 for lag_s in lags] == [one is stopped for one in new]
+
+
+def test_a_model_applies_the_edits_and_deletions_that_happened_while_it_was_stopped(scripts, tmp_path):
+    with launch(in_process=True, data=tmp_path / "data", allow_tmpfs=True) as cluster, SyncClient("shop") as client:
+        scripts.environment |= {"TRILOGUE_ADDRESS": cluster.address, "TRILOGUE_TOKEN_FILE": str(tmp_path / "data/token")}
+
+        def pay(order, customer, cents):
+            client.send(order, json.dumps({"type": "paid", "customer": customer, "cents": cents}).encode())
+
+        def caught_up(model):
+            worker = scripts.python(PROGRAM, "work", model, 0, 1)
+            with closing(sqlite3.connect(tmp_path / "example-data/read-model/models.db", timeout=DEADLINE_S)) as db:
+                saved = f"SELECT cursor FROM cursors WHERE model = '{model}'"
+                eventually(lambda: not client.lag_s("*", db.execute(saved).fetchone()[0]), DEADLINE_S, lambda: worker.output)
+                worker.kill()
+                return db.execute(f"SELECT * FROM {model} ORDER BY customer").fetchall()
+
+        for name in "ann", "bob":
+            client.send(f"customer-{name}", json.dumps({"type": "registered", "name": name.title()}).encode())
+        for order, customer, cents in ("order-1", "ann", 1), ("order-2", "bob", 10), ("order-3", "bob", 100):
+            pay(order, customer, cents)
+        for model in "live", "rebuilt":
+            scripts.python(PROGRAM, "shares", model, 1).finish()
+        assert caught_up("live") == [("ann", "Ann", 1, 1), ("bob", "Bob", 2, 110)]
+        client.erase("customer-ann", 1)
+        client.replace("order-2", 1, b'{"type": "paid", "customer": "bob", "cents": 20}')
+        pay("order-3", "bob", 1000)
+        client.delete("order-3")
+        assert caught_up("live") == caught_up("rebuilt") == [("ann", None, 1, 1), ("bob", "Bob", 1, 20)]
 
 
 @pytest.mark.part("programs")

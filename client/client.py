@@ -46,9 +46,8 @@ from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import ActorId
 from trilogue.client.calls.references import ActorRef, new_reference
 from trilogue.client.calls.unfinished import ClientExpressions
-from trilogue.client.commits.forgetting import check_not_own_session, forget
+from trilogue.client.commits.forgetting import check_not_own_session, delete, forget
 from trilogue.client.commits.stored_calls import CommittedCalls
-from trilogue.client.commits.unfinished_work import check_deletable
 from trilogue.client.commits.value_review import freeing_values
 from trilogue.client.connection.discovery import DiscoveredSystem, find
 from trilogue.client.connection.links import Links
@@ -490,8 +489,8 @@ class Client:
         `after`, a deleted session is read from its first new message. Any `after` in the deleted part raises, even 0.
 
         `since` leaves out the messages that were stored before a given time. Pass a `datetime` with a time zone, or a
-        `timedelta` to mean that long ago. `since` applies in addition to `after` or `last`. With `since` but no `after`,
-        trimmed messages are omitted.
+        `timedelta` to mean that long ago. `since` applies in addition to `after` or `last`. Without `last`, it raises
+        `HistoryTrimmed` if a message since that time was trimmed or deleted.
 
         `before` leaves out the messages from that seq on. To page backwards, pass `last=50, before=page[0].seq`.
         """
@@ -587,7 +586,7 @@ class Client:
         `cursor`. With `live=False`, the iteration ends after the messages that were stored when it started.
 
         `since` moves the start to the first message stored at or after a `datetime` with a time zone, or a `timedelta` ago. It
-        must not lie in the future, and a cursor's saved position overrides it.
+        must not lie in the future, and a cursor's saved position overrides it. Messages since then that are gone are reported.
 
         With ``share=(2, 8)``, the reader gets only the third of eight shares of the sessions, so eight processes divide the
         work. Its cursor is valid only for that share: any other raises `UsageError`. `reshare` changes the number of shares.
@@ -615,7 +614,8 @@ class Client:
         """Return the age in seconds of the oldest matching message after a cursor of `follow`, or 0 if there is none.
 
         A share's cursor counts only its own sessions. The servers are asked each time, and the log's clock measures the age, so
-        the result is true also if the reader is stuck or dead. Removed messages and edits do not count.
+        the result is true also if the reader is stuck or dead. An unread gap counts as a message, and so does an unread
+        change if the cursor is from a reader with `changes=True`.
 
         Raises the errors of `follow`, and `Unavailable` if a partition does not respond.
         """
@@ -680,17 +680,16 @@ class Client:
     async def delete(self, session: str, *, expected_seq: int | None = None, sender: str | None = None) -> bool:
         """Permanently delete the session's messages and properties, as HTTP's DELETE does. Returns False if it does not exist.
 
-        Afterwards the session is open, its grants have ended, and nothing in it is unread. Only the idempotency keys of
-        calls still hold. Later
-        messages get later seqs. The stores remove the bodies from their files within about `erase_every_ms`. Handlers skip the
-        deleted messages and keep their states; use `forget` to delete those too. The deletion needs the right to trim. It takes
-        effect after the messages that this client has already posted to the session.
+        Afterwards the session is open, its grants have ended, and nothing in it is unread. Later messages get later seqs. The
+        stores remove the bodies from their files within about `erase_every_ms`. Handlers skip the deleted messages. The
+        deletion needs the right to trim. It takes effect after the messages that this client has already posted to the session.
 
-        Raises `UsageError` if the session is an actor with a schedule or a call that has begun, or if its handler has an
-        unfinished child, and `UnexpectedSeq` if `expected_seq` is not the last seq. Nothing was deleted then.
+        Raises `UsageError` if the session is an actor, or if a handler has a state, a timer or a begun event for it: use
+        `forget` or `trim`. With a restricted token, raises `Forbidden` if any app handles the session. Raises `UnexpectedSeq`
+        if `expected_seq` is not the last seq. Nothing was deleted in these cases.
 
-        After `Unavailable` the deletion may still take effect. A repeated call also deletes the messages that have arrived
-        since, unless it has `expected_seq`.
+        After `Unavailable` or a crash, the deletion may still take effect, and the session's handlers may be paused. Repeat the
+        call, which also deletes the messages that have arrived since, unless it has `expected_seq`.
         """
         check_write("delete")
         self._owner.check_open()
@@ -698,9 +697,10 @@ class Client:
             sender = rights.name if (rights := self._outbox.rights()) is not None else "operator"
         parts, session = parts_of(self), plain_text(session)
         try:
-            await check_deletable(parts, check_writable(session))
-            async with freeing_values(parts, session):
-                return await parts.batches.delete(session, self._outbox.name(sender), expected_seq)
+            async with freeing_values(parts, check_writable(session)):
+                return await parts.batches.delete(
+                    session, expected_seq, partial(delete, parts, sender=self._outbox.name(sender))
+                )
         finally:
             parts.caller.originals.drop_session(session)
 
@@ -708,12 +708,12 @@ class Client:
         """Permanently delete the session's messages, and its states, timers, results and old commits in every app.
 
         Returns the last deleted seq, or 0 if the session never had a message. Later messages get later seqs and start from a
-        new state. A running handler and a suspended call are cancelled; sends that were already committed are still delivered.
+        new state. Calls that have not begun never run; sends that were already committed are still delivered.
         The stores remove the bodies from their files within about `erase_every_ms`. No worker is needed, but the token must be
         unrestricted.
 
-        Raises `UsageError`, and changes nothing, if an actor is running a call, or if a call has an unfinished child. Stop that
-        call first.
+        Raises `UsageError`, and changes nothing, if a call or an event has begun and not ended, or if a failed call has an
+        unfinished child. Stop that call first.
 
         The session may also be a member's read positions, `~read/NAME`, or its grants, `$trilogue/grants/NAME~`.
 
@@ -721,11 +721,7 @@ class Client:
         """
         check_not_own_session(session := plain_text(session))
         check_write("forget")
-        parts = parts_of(self)
-        try:
-            return await forget(parts, session)
-        finally:
-            parts.caller.originals.drop_session(session)
+        return await forget(parts_of(self), session)
 
     async def edits(self, session: str, after: int = 0) -> list[Edit]:
         """Return the session's current edits after revision `after`, in order, for readers that cache messages.

@@ -36,7 +36,7 @@ class ClientParts:
         self.values = ValueStore(links)
         self.bulk = BulkReader(self.history)
         self.grants = Grants(self.history, self.mutations, tasks)
-        self.batches = Batches(links, outbox, self.mutations, self.grants)
+        self.batches = Batches(links, outbox, self.mutations)
         self.caller = Caller(links, outbox, sender, self.values, tasks)
         self.positions = Positions(self.history, self.mutations)
         self.subscriptions = SubscriptionManager(self.history, tasks, owner, file)

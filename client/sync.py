@@ -832,17 +832,20 @@ class SyncPatternSubscription(Iterator[Message]):
                 return message
         raise StopIteration
 
-    def batch(self) -> list[Message]:
+    def batch(self, *, timeout_s: float | None = None) -> list[Message]:
         """See `PatternSubscription.batch`. Raises `StopIteration` at the end."""
-        return self._next_batch(messages_in)
+        return self._next_batch(messages_in, timeout_s)
 
-    def table(self) -> "pyarrow.Table":  # noqa: UP037
+    def table(self, *, timeout_s: float | None = None) -> "pyarrow.Table":  # noqa: UP037
         """See `PatternSubscription.table`. Raises `StopIteration` at the end."""
-        return self._next_batch(table_in)
+        return self._next_batch(table_in, timeout_s)
 
-    def _next_batch[Result](self, convert: Convert[Result]) -> Result:
+    def _next_batch[Result](self, convert: Convert[Result], timeout_s: float | None) -> Result:
         """The batch is taken in the caller's thread, so that an interrupted wait loses no message."""
-        while self._client._call(self._source._fill):
+        end_s = self._source._end_of(timeout_s)
+        while (is_filled := self._client._call(lambda: self._source._fill_until(end_s))) is not False:
+            if is_filled is None:
+                return convert(())[0]
             if (batch := self._source._take_batch(convert)) is not None:
                 return batch
         raise StopIteration

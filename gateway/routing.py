@@ -622,14 +622,13 @@ class Gateway:
             raise HistoryTrimmed(session, query.after + 1, hidden_upto + 1)
         after = {FIRST: state.properties.after, NOW: state.head}.get(query.after, query.after)
         if query.since is not None:
-            position = (await self._parts.history.seek([session], query.since))[session]
-            after = min(max(after, position.start(0)), state.head)
+            after = min((await self._parts.history.seek([session], query.since, with_gone=True))[session].start(0), state.head)
         after = max(after, hidden_upto)
         while True:
             try:
                 return await self._page(session, state, after, query.limit)
             except HistoryTrimmed as trimmed:
-                if query.after != FIRST:
+                if query.after != FIRST or query.since is not None:
                     raise
                 after = trimmed.first_available - 1
 

@@ -5,8 +5,8 @@
 2. A session is listed if it exists (rule 1 of ``protocol.sequencing.mutations``), even if all of its messages are trimmed.
 3. The index holds the time of a session's last message, so a listing rarely reads the journal. To find a message by its time, a
    binary search is used. This works because log time never decreases. Each step of the search reads one record.
-4. The records of trimmed messages are never read. Compaction may have moved such a record within its frame, so the whole frame
-   would have to be decoded to find it.
+4. The records of trimmed messages are read only on request. Compaction may have moved such a record within its frame, so the
+   whole frame may have to be decoded to find it. Folded records are gone, but the trimmed run after them stays (``folds``).
 """
 
 from collections.abc import Iterable
@@ -61,11 +61,12 @@ def _describe(index: PartitionIndex, session: str, segments: list[int], read: Re
 
 
 def find_times(
-    index: PartitionIndex, sessions: Iterable[str], time_us: int, may_continue: MayContinue, read: ReadRecord
+    index: PartitionIndex, sessions: Iterable[str], time_us: int, with_gone: bool, may_continue: MayContinue, read: ReadRecord
 ) -> list[list[int]]:
     """Build the TIMES response: for each session, [first available seq, first seq stored since `time_us`, last seq].
 
-    The first session is always included. The response ends early once `may_continue` returns False.
+    The second seq is an available one, unless `with_gone` is set. The first session is always included.
+    The response ends early once `may_continue` returns False.
     """
     found: list[list[int]] = []
     for session in sessions:
@@ -74,7 +75,10 @@ def find_times(
         part = index.newest_part(session)
         first_seq = index.first_available(session)
         last_seq = part.last_seq if part is not None else 0
-        found.append([first_seq, _first_since(index, session, first_seq, last_seq + 1, time_us, read), last_seq])
+        seq = _first_since(index, session, first_seq, last_seq + 1, time_us, read)
+        if with_gone and seq == first_seq > 1:
+            seq = min(seq, _first_since(index, session, max(1, index.folded_before(session)), seq, time_us, read))
+        found.append([first_seq, seq, last_seq])
     return found
 
 

@@ -306,8 +306,11 @@ class HistoryTrimmed(TrilogueError):
     first_available: int
     gone: dict[str, int]
 
-    def __init__(self, session: str, first_gone: int, first_available: int, gone: Mapping[str, int] | None = None) -> None:
+    def __init__(
+        self, session: str, first_gone: int, first_available: int, gone: Mapping[str, int] | None = None, *, advice: str = ""
+    ) -> None:
         super().__init__(session, first_gone, first_available)
+        self._advice = advice or f"read on with after={first_available - 1}"
         self.session = session
         self.first_gone = first_gone
         self.first_available = first_available
@@ -317,7 +320,7 @@ class HistoryTrimmed(TrilogueError):
         last = self.first_available - 1
         which = f"message {last} is" if last == self.first_gone else f"messages {self.first_gone} to {last} are"
         others = f"; so are messages of {counted(len(self.gone) - 1, 'other session')}" if len(self.gone) > 1 else ""
-        return f"{which} gone from session {self.session!r}: read on with after={last}{others}"
+        return f"{which} gone from session {self.session!r}: {self._advice}{others}"
 
 
 class SessionClosed(TrilogueError):

@@ -95,7 +95,7 @@ class Rights:
                 return self._refusal("read", [session])
             case [MessageType.LIST, _, _, _, _, _, _, _, _]:
                 return ""  # The SessionActor lists only what the token may read.
-            case [MessageType.HEADS | MessageType.EXTENTS, _, [*sessions]] | [MessageType.SEEK, _, _, [*sessions], _, _]:
+            case [MessageType.HEADS | MessageType.EXTENTS, _, [*sessions]] | [MessageType.SEEK, _, _, [*sessions], _, _, _]:
                 return self._refusal("read", sessions)
             case (
                 [MessageType.SUBSCRIBE, _, _, [*items], _, _, *_]

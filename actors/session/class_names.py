@@ -1,4 +1,4 @@
-"""Tells which sessions belong to durable actors, for the checks of tokens with rights.
+"""Tells which sessions belong to durable actors or have handlers, for the checks of tokens with rights.
 
 Workers keep a list of the system's actor classes in each partition (`CLASS_NAMES`). It is read when a token with rights first
 writes to a name like an actor's, and again after each change. If no store responds, the last known list applies. That endangers
@@ -10,8 +10,15 @@ from collections.abc import Callable, Iterable
 
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.handler_sessions import CLASS_NAMES, class_names_in, name_in_partition
+from trilogue.actors.protocol.format.handler_sessions import (
+    CHECKPOINTS,
+    CLASS_NAMES,
+    class_names_in,
+    is_handled,
+    name_in_partition,
+)
 from trilogue.actors.protocol.format.records import run_of
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.session.open_partition import OpenPartition
@@ -59,11 +66,29 @@ class ClassNames:
             connection.owes(-len(requests))
 
     async def _load(self) -> None:
-        while (head := (await self._partition.heads([self._session]))[0]) != self._number:
-            page = await self._partition.page(self._session, head - 1, 1, 1) if head else 0
-            if not isinstance(page, int):  # Otherwise there is no list, or a newer one has just replaced it.
+        while (await self._partition.heads([self._session]))[0] != self._number:
+            self._number, body = await self._newest(self._session)
+            self._names = class_names_in(body) if body else self._names
+
+    async def is_handled(self, session: str) -> bool:
+        """Return whether any app handles the session. Raises `Unavailable` or `Refused`."""
+        log, above = self._partition.log, CHECKPOINTS
+        while above.startswith(CHECKPOINTS):
+            found, above = await log.ask(MessageType.SESSIONS, log.partition, log.committed, above)
+            for name, *_ in found:
+                if name.startswith(CHECKPOINTS) and is_handled(session, (await self._newest(name))[1]):
+                    return True
+        return False
+
+    async def _newest(self, session: str) -> tuple[int, bytes]:
+        """Return the seq and the body of the session's last message. The body is empty if there is none."""
+        seen = 0
+        while (head := (await self._partition.heads([session]))[0]) != seen:
+            page = await self._partition.page(session, head - 1, 1, 1)
+            if not isinstance(page, int):  # Otherwise a newer message may just have replaced it.
                 if not page:
-                    raise Unavailable(f"a store did not return message {head} of session {self._session!r}")
+                    raise Unavailable(f"a store did not return message {head} of session {session!r}")
                 run = run_of(page[0])
-                self._names = class_names_in(run.bodies[head - run.first_seq])
-            self._number = head
+                return head, run.bodies[head - run.first_seq]
+            seen = head
+        return head, b""

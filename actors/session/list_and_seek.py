@@ -59,8 +59,8 @@ class SessionSearch:
     def seek(self, connection: Connection, request: int, arguments: list[Any]) -> None:
         """Serve SEEK."""
         match self._after_partition(arguments):
-            case [[*sessions], int(time_us), bool(is_age)]:
-                respond_later(connection, request, lambda: self._seek(sessions, time_us, is_age))
+            case [[*sessions], int(time_us), bool(is_age), bool(with_gone)]:
+                respond_later(connection, request, lambda: self._seek(sessions, time_us, is_age, with_gone))
             case _:
                 raise UnknownShape
 
@@ -92,12 +92,12 @@ class SessionSearch:
             self._tickets.popitem(last=False)
         return [found, ticket]
 
-    async def _seek(self, sessions: list[Any], time_us: int, is_age: bool) -> list[Any]:
+    async def _seek(self, sessions: list[Any], time_us: int, is_age: bool, with_gone: bool) -> list[Any]:
         if not 0 < len(sessions) <= self._limits.subscribe_sessions_max or time_us < 0:
             raise InvalidRange(f"SEEK needs 1 to {self._limits.subscribe_sessions_max} sessions, and a time of 0 or more")
         names = [*map(check_session, sessions)]
         time_us = max(0, self._partition.time.now_us() - time_us) if is_age else time_us
-        return [time_us, await self._ask(MessageType.TIMES, names, time_us)]
+        return [time_us, await self._ask(MessageType.TIMES, names, time_us, with_gone)]
 
     async def _ask(self, message_type: MessageType, *items: Any) -> Any:
         log = self._partition.log

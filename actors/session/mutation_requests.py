@@ -71,9 +71,6 @@ class MutationRequests:
         has_call = any(is_call(session, body) for body in mutation.bodies)
         if self._classes.is_guarded(asker.connection, session):
             asker.connection.refuse(asker.request, Code.FORBIDDEN, only_calls_text(session))
-        elif mutation.action == DELETE and self._classes.is_actor(session):
-            text = f"a token with rights cannot delete the actor {session!r}, whose unfinished calls it cannot see"
-            asker.connection.refuse(asker.request, Code.FORBIDDEN, f"{text}: use the system's token, or a gateway")
         elif has_call and (refusal := name_refusal(sender_of(mutation.sender_id))):
             asker.connection.refuse(asker.request, Code.FORBIDDEN, refusal)
         else:
@@ -84,7 +81,26 @@ class MutationRequests:
             return
         if mutation.action == REPLACE:
             spawn(self._replace(asker, mutation), "an edit")
-        elif mutation.action == DELETE and (wait_s := self._partition.lease_left_s()) > 0:
+        elif mutation.action == DELETE and asker.connection.principal is not None:
+            spawn(self._delete_restricted(asker, mutation), "a deletion")
+        else:
+            self._submit_in_time(asker, mutation)
+
+    async def _delete_restricted(self, asker: _Asker, mutation: Mutation) -> None:
+        """A token with rights can neither see nor hold the states that would outlast its deletion (``forgetting``)."""
+        session = mutation.session
+        try:
+            if not (self._classes.is_actor(session) or await self._classes.is_handled(session)):
+                self._submit_in_time(asker, mutation)
+                return
+            text = f"a token with rights cannot delete {session!r}, because an app may keep a state for it"
+            asker.connection.refuse(asker.request, Code.FORBIDDEN, f"{text}: use the system's token, or a gateway")
+        except (Unavailable, Refused) as error:
+            asker.connection.refuse(asker.request, Code.UNAVAILABLE, str(error))
+        asker.connection.owes(-1)
+
+    def _submit_in_time(self, asker: _Asker, mutation: Mutation) -> None:
+        if mutation.action == DELETE and (wait_s := self._partition.lease_left_s()) > 0:
             asyncio.get_running_loop().call_later(wait_s, guarded(self._submit), asker, mutation)
         else:
             self._submit(asker, mutation)

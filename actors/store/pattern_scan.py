@@ -32,7 +32,7 @@ from trilogue.actors.protocol.delivery.pattern_pages import (
     unpack_arrays,
 )
 from trilogue.actors.protocol.delivery.slotted_runs import SlottedCache
-from trilogue.actors.protocol.format.compacted_frame import payload_of_records
+from trilogue.actors.protocol.format.compacted_frame import last_stored, payload_of_records
 from trilogue.actors.protocol.format.frames import SPAN_VERSION, version_in
 from trilogue.actors.protocol.format.inherited_frames import counted_runs
 from trilogue.actors.protocol.format.records import (
@@ -209,6 +209,7 @@ class PatternScan:
         ranges = expired_frames(before, now)
         began, swept = changes.sweep_began or last, changes.swept
         reported: set[str] = set()
+        expired_at_us = cache(lambda: last_stored(read_frame(changes.expiry_known + 1)) or 0)  # At the earliest.
         for frames in ranges:
             while (number := max(frames.start, swept + 1)) < frames.stop:
                 frame = read_frame(number)
@@ -216,7 +217,7 @@ class PatternScan:
                 for session in {run.session for run in counted_runs(unpack_records(payload_of_records(frame)))} - reported:
                     if session and builder.matches(session) and has_expired(session, number, before, now):
                         reported.add(session)
-                        if (removal := self._removal(session)) is not None:
+                        if (removal := self._removal(session, expired_at_us())) is not None:
                             builder.entries.append((*builder.position, removal))
                             builder.size_bytes += MESSAGE_OVERHEAD_BYTES
                 if builder.is_full or not builder.has_time():
@@ -225,19 +226,19 @@ class PatternScan:
         builder.changes = ChangePosition(*changes.key, expiry_known=began if ranges else last)
         return bool(ranges)
 
-    def _removal(self, session: str) -> RemovedMessages | None:
+    def _removal(self, session: str, at_us: int) -> RemovedMessages | None:
         """Return a gap that counts no messages, and only says where the session now begins."""
-        return gap_of(session, 1, 0, first) if (first := self._first_available(session)) > 1 else None
+        return gap_of(session, 1, 0, first, at_us) if (first := self._first_available(session)) > 1 else None
 
     def _changed(self, last: int, record: Edit | TrimRecord) -> Run | RemovedMessages | None:
         session = record.session
         if isinstance(record, TrimRecord) or record.seq < self._first_available(session):
-            return self._removal(session)
+            return self._removal(session, record.stored_at_us)
         newest = self._index.edit_in_force(session, record.seq)
         if newest is not None and newest.revision > record.revision and newest.frame_index <= last:
             return None
         runs = self._index.runs(session, record.seq - 1, 1, 1, self._read)
-        return gap_of(session, 1, 0, runs) if isinstance(runs, int) else runs[0]
+        return gap_of(session, 1, 0, runs, record.stored_at_us) if isinstance(runs, int) else runs[0]
 
     def _current(self, frame: int, run: Run | TrimmedRun, skip: int) -> Iterable[Run | RemovedMessages | int]:
         if isinstance(run, TrimmedRun) and not run.session:
@@ -255,7 +256,7 @@ class PatternScan:
             omitted = min(kept, first_kept(*self._removed_at_baseline(session))) if frame <= self._baseline_frame else first
             yield omitted - first
             if omitted < kept:
-                yield gap_of(session, omitted, kept - omitted, self._first_available(session))
+                yield gap_of(session, omitted, kept - omitted, self._first_available(session), run.stored_at_us)
         if isinstance(run, Run) and kept < end:
             rest = part_of(run, kept, end - kept)
             if kept <= self._last_edited(session):

@@ -265,9 +265,12 @@ class StoreReader:
                 return lambda: self._ask(
                     partition, upto, lambda index, read: valid_keys(index, *keys, _size_and_time_limit(most), read)
                 )
-            case MessageType.TIMES, [int(partition), int(upto), sessions, int(time_us)] if _are_strings(sessions):
+            case MessageType.TIMES, [int(partition), int(upto), sessions, int(time_us), bool(with_gone)] if _are_strings(
+                sessions
+            ):
+                asked = sessions, time_us, with_gone
                 return lambda: self._ask(
-                    partition, upto, lambda index, read: find_times(index, sessions, time_us, _size_and_time_limit(most), read)
+                    partition, upto, lambda index, read: find_times(index, *asked, _size_and_time_limit(most), read)
                 )
             case MessageType.DELETED, [int(partition), int(upto), sessions] if _are_strings(sessions):
                 return lambda: self._ask(

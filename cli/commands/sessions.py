@@ -225,7 +225,7 @@ def erase(
     end_with({"session": session, "seq": seq}, json, summary)
 
 
-@app.command(help="Permanently delete a session's messages; handler states are kept. Exit code 1: the outcome may be unknown.")
+@app.command(help="Permanently delete a session that has no state: see `forget`. Exit code 1: the outcome may be unknown.")
 def delete(
     session: Session, expected_seq: ExpectedSeq = None, json: Json = False, address: Address = None, data: Data = None
 ) -> None:

@@ -170,8 +170,10 @@ async def tail(
     Skip the messages up to seq `after`, and those stored before the time `since`. If neither is given, pass the newest
     messages.
 
-    With `follow`, wait for new messages too. If some of the newest messages were trimmed, call `on_trimmed` with the first
-    remaining seq. An `after` of 0 means the session's start, which follows its deleted messages. `on_empty` is called if the
+    With `follow`, wait for new messages too. If some of the newest messages, or of those since the time, are gone, call
+    `on_trimmed` with the first remaining seq.
+
+    An `after` of 0 means the session's start, which follows its deleted messages. `on_empty` is called if the
     newest messages are wanted once, and the session has never had any.
     """
     check_session(session)
@@ -195,11 +197,19 @@ async def tail(
                 on_trimmed(page[0].seq if page else after + 1)
             on_page(page)
         else:
-            while left and (page := await client.history(session, after=after, limit=min(left, PAGE_MESSAGES), since=since)):
+            while left:
+                try:
+                    page = await client.history(session, after=after, limit=min(left, PAGE_MESSAGES), since=since)
+                except HistoryTrimmed as trimmed:
+                    if since is None or after is not START:
+                        raise
+                    on_trimmed(trimmed.first_available)
+                    after, since = trimmed.first_available - 1, None
+                    continue
+                if not page:
+                    break
                 on_page(page)
-                after = page[-1].seq
-                left = left - len(page)
-                since = None
+                after, left, since = page[-1].seq, left - len(page), None
         if follow and left:
             async with client.subscribe(session, after=after, since=since) as messages:
                 async for message in messages:

@@ -1,4 +1,4 @@
-"""Forgets a session: deletes its messages, and its commits, states, results and failed calls. No worker is needed. Rules:
+"""Forgets or deletes a session, so that the next owner of its name inherits nothing. No worker is needed. Rules:
 
 1. Each group's commit is first replaced by an empty, paused one, the *hold*. After the hold, no commit can build on the old
    state. The hold also keeps workers from reading the session while its messages are deleted.
@@ -7,36 +7,43 @@
    the deletion.
 3. Messages, results, chunks and commits are *deleted* (``protocol.sequencing.mutations``), which makes the stores erase their
    bodies. The next chunks' numbers are taken first, so that a slow worker cannot add a chunk afterwards (``state_io``).
+   The messages go after the results and the state, so a session that looks deleted has neither, even after a crash.
 4. A last commit ends the hold. Its state is empty, and its cursor is the session's last deleted seq. Commit numbers do not
    restart. The handler's sender id is derived from a commit number, so no sender id is reused.
 5. If anything else commits between the hold and the last commit, a new group appears, or the partitions are divided,
-   everything is repeated.
+   the forgetting is repeated.
 6. A member's grants and read positions have no handlers, but caches, which notice only new messages. So messages first remove
    all entries, and the session is deleted only at a seq at which it has none. A cache that is behind that seq begins again.
 7. The grants of the session end before its messages are deleted, but after its committed sends, which may be grants.
-8. Nothing is changed if the session's work would go on afterwards (``unfinished_work``).
+8. A refused removal (``unfinished_work``) changes nothing: the holds that it has written are taken back.
+9. `delete` finds no state, so it deletes only messages. It needs the holds all the same, because a worker may be about to
+   commit a state from those messages. Only a forgetting deletes all commits, by which a restore recognizes it.
 """
 
 import asyncio
 import contextlib
+from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from functools import partial
+from typing import Final, Literal
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import InvalidSender, SessionClosed, Unavailable, UsageError
 from trilogue.actors.protocol.format.grants import GRANTS, GrantTable
-from trilogue.actors.protocol.format.handler_sessions import LogKind, values_of
+from trilogue.actors.protocol.format.handler_sessions import LogKind, is_handled, values_of
 from trilogue.actors.protocol.format.stored_kinds import COMMIT_KIND, Eraser, kinds_of_groups
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, POSITIONS, check_session, check_writable, sender_id_of
-from trilogue.actors.protocol.sequencing.mutations import ANY, MutationOutcome
+from trilogue.actors.protocol.sequencing.mutations import ANY, Mutation, MutationOutcome, MutationResult
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.commits.amending import Amendment, NumberedCommit, amend_commit
 from trilogue.client.commits.chunked_log import CHUNKS_AT_ONCE_MAX, states_of
-from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, ParkCause, Parked, Send
+from trilogue.client.commits.commit_codec import commit_of
+from trilogue.client.commits.commits import REMOVED, GroupSessionNames, HandlerCommit, ParkCause, Parked, Send
 from trilogue.client.commits.failures.notes import kept_sessions
 from trilogue.client.commits.partition_io import PartitionAccess, access_to
-from trilogue.client.commits.unfinished_work import check_commit, check_forgettable
+from trilogue.client.commits.unfinished_work import check_no_actor, removable_commit
 from trilogue.client.commits.value_review import review_for
+from trilogue.client.direct.mutation_requests import IMPOSSIBLE_HEAD
 from trilogue.client.parts import ClientParts
 
 running_session: ContextVar[str | None] = ContextVar("running_session", default=None)
@@ -57,9 +64,30 @@ async def forget(parts: ClientParts, session: str) -> int:
     await links.layout()
     links.routes.trust.need_all_rights("forget a session")
     try:
-        return await retry_until(links.deadline(), partial(links.across, lambda _: _Forgetting(parts, session).attempt()))
+        return await _patiently(parts, _Removal(parts, session, "forgotten").forget)
     except Unavailable as error:
         raise Unavailable(f"session {session!r} may be partly forgotten, and paused: repeat the call ({error})") from None
+    finally:
+        parts.caller.originals.drop_session(session)
+
+
+async def delete(parts: ClientParts, deletion: Mutation, sender: str) -> MutationResult:
+    """Apply a DELETE, and end the session's grants. Raises `UsageError`. After `Unavailable`, repeat the call."""
+    session = deletion.session
+    await parts.links.layout()
+    if parts.links.routes.trust.rights is not None:
+        # Such a token reads no commits, so the SessionActor decides. A trial shows its refusal before the grants end.
+        await parts.mutations.once(deletion._replace(if_head=IMPOSSIBLE_HEAD), sender)
+        return await parts.grants.delete_with_grants(deletion, sender)
+    removal = _Removal(parts, session, "deleted")
+    await _patiently(parts, partial(removal.begin_deletion, deletion.if_head))
+    result = await parts.grants.delete_with_grants(deletion, sender)
+    await _patiently(parts, partial(removal.end_deletion, result.properties.after))
+    return result
+
+
+async def _patiently[T](parts: ClientParts, work: Callable[[], Awaitable[T]]) -> T:
+    return await retry_until(parts.links.deadline(), partial(parts.links.across, lambda _: work()))
 
 
 async def delete_past(access: PartitionAccess, names: GroupSessionNames, session: str, cursor: int, number: int) -> None:
@@ -85,20 +113,54 @@ def _beside_commits(names: GroupSessionNames, session: str) -> list[str]:
     return [name for kind in kinds for name in names.sessions_of(kind, session)]
 
 
-class _Forgetting:
-    """The steps of forgetting one session."""
+class _Removal:
+    """The steps of forgetting or deleting one session. Each public one raises `Unavailable` if it must be repeated."""
 
-    def __init__(self, parts: ClientParts, session: str) -> None:
+    def __init__(self, parts: ClientParts, session: str, verb: Literal["deleted", "forgotten"]) -> None:
+        self._parts = parts
         self._session = session
+        self._verb: Final = verb
+        self._groups: list[str] = []  # Those that a deletion concerns.
+        self._replaced: dict[str, bytes | None] = {}  # By group: the commit before the first hold.
         self.access = access_to(parts, session)
 
-    async def attempt(self) -> int:
-        """Run all steps, and return the last forgotten seq. Raises `Unavailable` if they must be repeated."""
-        access, session = self.access, self._session
+    async def begin_deletion(self, if_head: int) -> None:
+        """Check the deletion, and hold the groups that handle the session, or have handled it."""
+        session = self._session
+        access = self.access = access_to(self._parts, session)
+        if not (head := (await access.heads([session]))[session]):
+            return
+        await check_no_actor(self._parts, session)
+        checkpoints = {group: body for group, body in (await access.checkpoints()).items() if body != REMOVED}
+        commits = await access.heads(access.names_of(group).commits(session) for group in checkpoints)
+        self._groups = [
+            group
+            for group, body in checkpoints.items()
+            if commits[access.names_of(group).commits(session)] or is_handled(session, body)
+        ]
+        if if_head in (ANY, head):
+            await self._hold_all(self._groups)
+
+    async def end_deletion(self, upto: int) -> None:
+        """End each hold, also that of an interrupted call. `upto` is the session's last deleted seq."""
+        access = self.access = access_to(self._parts, self._session)
+
+        async def end(newest: NumberedCommit) -> HandlerCommit | None:
+            return HandlerCommit(upto) if _is_hold(newest.commit) and newest.commit.cursor <= upto else None
+
+        for group in self._groups:
+            if _is_hold((await amend_commit(access, access.names_of(group), self._session, end)).commit):
+                await self._take_back(group)
+
+    async def forget(self) -> int:
+        """Run all steps, and return the last forgotten seq."""
+        session = self._session
+        access = self.access = access_to(self._parts, session)
         # Without messages, no group can have a state. The session may still have properties to delete.
         if not (await access.heads([session]))[session]:
             await access.parts.grants.end(session)
-            await self._delete(session, if_head=0)
+            if (await access.parts.mutations.delete_as_forgotten(session, 0)).outcome == MutationOutcome.OVERTAKEN:
+                raise Unavailable(f"session {session!r} was changed concurrently")
             await self._delete_values()
             return 0
         if session.startswith(GRANTS):
@@ -106,20 +168,19 @@ class _Forgetting:
         if session.startswith(POSITIONS):
             with contextlib.suppress(InvalidSender, SessionClosed):  # It is no member's, or cannot be changed.
                 return await self._delete(session, await access.parts.positions.clear(session.removeprefix(POSITIONS)))
-        await check_forgettable(access, session)
         groups = await access.groups()
         names = {group: access.names_of(group) for group in groups}
-        holds = {
-            group: await retry_until(access.links.deadline(), partial(self._hold, names[group]))
-            for group, exists in groups.items()
-            if exists
-        }
-        await access.parts.grants.end(session)
-        upto = (await access.parts.mutations.delete_as_forgotten(session)).properties.after
+        holds = await self._hold_all([group for group, exists in groups.items() if exists])
+        self._replaced.clear()  # Their chunks are deleted next.
         for group, one in names.items():
             growing = [states_of(one, session, kind) for kind in LogKind] if group in holds else []
             for name in _beside_commits(one, session):
                 await self._delete_chunks(name, may_grow=name in growing)
+            if group in holds and (last := holds[group].number - 1):
+                await access.delete(one.commits(session), IMPOSSIBLE_HEAD, last)
+        await access.parts.grants.end(session)
+        upto = (await access.parts.mutations.delete_as_forgotten(session)).properties.after
+        for group, one in names.items():
             await self._delete(one.commits(session), holds[group].number if group in holds else ANY)
             heads = await access.heads(kept_sessions(one, session))  # These follow the commits, which a slow worker checks.
             for kept in filter(heads.get, heads):
@@ -143,24 +204,51 @@ class _Forgetting:
             await grants.change(member, dict.fromkeys(table.levels))
         return table.upto
 
-    async def _hold(self, names: GroupSessionNames) -> Amendment:
-        """Write the group's hold, and return it."""
+    async def _hold_all(self, groups: list[str]) -> dict[str, Amendment]:
+        """Write a hold for each group, or raise `UsageError`."""
         access = self.access
-        session = self._session
+        for group in groups[1:]:  # A hold checks its own group.
+            await removable_commit(access, access.names_of(group), self._session, self._verb)
+        try:
+            return {group: await retry_until(access.links.deadline(), partial(self._hold, group)) for group in groups}
+        except UsageError:
+            for group in groups:
+                await self._take_back(group)
+            raise
+
+    async def _take_back(self, group: str) -> None:
+        """Store the commit again that the group's hold has replaced."""
+        if group not in self._replaced:
+            return
+        access, names = self.access, self.access.names_of(group)
+        number, commit = await access.newest_commit(names, self._session)
+        if not _is_hold(commit):
+            return
+        if (body := self._replaced[group]) is None:
+            await access.history.trim(names.commits(self._session), number + 1)
+        elif not await access.write_next(names.commits(self._session), number + 1, body):
+            raise Unavailable(f"{group} changed the session concurrently")
+        await access.wake(names, self._session)
+
+    async def _hold(self, group: str) -> Amendment:
+        """Write the group's hold, and return it."""
+        access, session = self.access, self._session
+        names = access.names_of(group)
+        _, body = newest = await removable_commit(access, names, session, self._verb)
+        if group not in self._replaced or not (body and _is_hold(commit_of(body))):  # A lost response may hide a hold.
+            self._replaced[group] = body
 
         async def change(newest: NumberedCommit) -> HandlerCommit:
             commit = newest.commit.renamed(names)
-            if commit.claim is not None or commit.call_seqs:  # A call may have begun since the first check.
-                await check_commit(access, names, session, commit, "forgotten")
             sends = [*commit.writes(names, session), *(commit.parked.refused if commit.parked is not None else ())]
             sends = [(*numbers, contents) for (*numbers, _), contents in zip(sends, commit.contents_of(sends), strict=True)]
             await asyncio.gather(*(self._send(names.sender(session), send) for send in sends))
             head = (await access.heads([session]))[session]
-            reason = "it is being forgotten: if that was interrupted, repeat `trilogue forget`"
+            reason = f"it is being {self._verb}: if that was interrupted, repeat the command"
             return HandlerCommit(head, parked=Parked(reason, wall_us(), head, is_paused=True, cause=ParkCause.FORGETTING))
 
-        hold = await amend_commit(access, names, session, change)  # Its wake-up cancels a running call.
-        # List the session as parked, so that the group's status shows the hold if forgetting is interrupted.
+        hold = await amend_commit(access, names, session, change, newest=newest)  # Its wake-up cancels a running call.
+        # List the session as parked, so that the group's status shows the hold if the removal is interrupted.
         await access.note(names.parked, session.encode())
         return hold
 
@@ -184,6 +272,10 @@ class _Forgetting:
         if result.outcome not in (MutationOutcome.DONE, MutationOutcome.MISSING):
             raise Unavailable(f"session {session!r} was changed concurrently")
         return result.properties.after
+
+
+def _is_hold(commit: HandlerCommit) -> bool:
+    return commit.parked is not None and commit.parked.cause == ParkCause.FORGETTING
 
 
 async def _end_hold(group: str, hold: Amendment, upto: int, newest: NumberedCommit) -> HandlerCommit:

@@ -8,22 +8,35 @@ import asyncio
 import logging
 import math
 import secrets
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing
 from typing import Any
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.feeds import in_feed
 from trilogue.actors.protocol.errors import ConflictingRetry, NumberTooHigh, TrilogueError, Unavailable
-from trilogue.actors.protocol.format.compacted_frame import is_compacted, payload_of_records
+from trilogue.actors.protocol.format.compacted_frame import header_of, is_compacted, payload_of_records
+from trilogue.actors.protocol.format.frames import ANY_FRAME_BYTES
 from trilogue.actors.protocol.format.handler_sessions import CHECKPOINTS
-from trilogue.actors.protocol.format.records import KEYED, RUN, Run, size_of, unpack_items
+from trilogue.actors.protocol.format.records import (
+    GONE,
+    KEYED,
+    KIND,
+    RUN,
+    SENT_AT_US,
+    SESSION,
+    Run,
+    TrimmedRun,
+    size_of,
+    unpack_items,
+)
 from trilogue.actors.protocol.format.spans import last_index_in
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.ids import RESERVED, check_session, partition_of, sender_of
+from trilogue.actors.protocol.ids import HIDDEN, RESERVED, check_session, is_imported_id, partition_of, sender_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
 from trilogue.actors.protocol.sequencing.mutations import ANY, DELETE, Mutation, MutationResult
+from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER
 from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
 from trilogue.actors.status import BlockingCall
 from trilogue.client.commits.commit_codec import commit_of
@@ -152,14 +165,26 @@ class PartitionAccess:
 
         return await self._bulk.stores_of(self.log).ask(read, MessageType.STATES, [[session, [sender_id], []]])
 
-    async def frames(self, above: int, upto: int) -> tuple[int, list[Any]]:
-        """Read the feed's runs from a store, from frame `above` + 1 to at most `upto`. Return (last frame read, runs)."""
+    async def frames(self, above: int, upto: int, gone_above: float = math.inf) -> tuple[int, list[Any]]:
+        """Read the feed's runs from a store, from frame `above` + 1 to at most `upto`. Return (last frame read, runs).
+
+        After the frame `gone_above`, this includes trimmed runs that are compacted, so that a worker finds the gap.
+        """
+
+        def runs_in(frame: bytes) -> Iterator[Any]:
+            for item in unpack_items(payload_of_records(frame)):
+                if item[KIND] in (RUN, KEYED):
+                    yield item
+                elif item[KIND] == GONE and header_of(frame, ANY_FRAME_BYTES).index > gone_above:
+                    gone = TrimmedRun._make(item)
+                    is_imported = is_imported_id(gone.sender_id) or sender_of(gone.sender_id) == IMPORT_SENDER
+                    if not (gone.session.startswith(HIDDEN) or is_imported):  # An import may skip any number of seqs.
+                        yield [RUN, *item[SESSION:SENT_AT_US], [0] * gone.messages, [b""] * gone.messages]
 
         def read(frames: list[bytes]) -> tuple[int, list[Any]]:
             if not frames:
                 raise Unavailable(f"a store did not return frame {above + 1}")
-            items = (item for frame in frames for item in unpack_items(payload_of_records(frame)))
-            runs = in_feed(item for item in items if item[0] in (RUN, KEYED))
+            runs = in_feed(run for frame in frames for run in runs_in(frame))
             if any(map(is_compacted, frames)):
                 for run in runs:
                     bodies = Run._make(run[: len(Run._fields)]).bodies
@@ -168,6 +193,10 @@ class PartitionAccess:
 
         last = min(upto, above + self.limits.page_messages_max)
         return await self._bulk.stores_of(self.log).ask(read, MessageType.FRAMES, above + 1, last)
+
+    async def heads_at(self, sessions: list[str], frame: int) -> list[int]:
+        """Return each session's last seq in the frames up to `frame`."""
+        return await self._bulk.heads_at(self._bulk.stores_of(self.log), sessions, frame)
 
     async def workers(self) -> dict[str, dict[str, bool]]:
         """Return the workers that poll this partition, as {group: {worker: whether it owns the partition}}."""
@@ -228,9 +257,13 @@ class PartitionAccess:
 
     async def groups(self) -> dict[str, bool]:
         """Return {group: whether it still exists} for every group that was ever created in this partition."""
+        return {group: body != REMOVED for group, body in (await self.checkpoints()).items()}
+
+    async def checkpoints(self) -> dict[str, bytes | None]:
+        """Return the newest checkpoint of each of those groups."""
         sessions = [one.session async for one in self.named(CHECKPOINTS)]
         found = zip(sessions, await self.newest(sessions), strict=True)
-        return {session.removeprefix(CHECKPOINTS).rpartition("~")[0]: body != REMOVED for session, (_, body) in found}
+        return {session.removeprefix(CHECKPOINTS).rpartition("~")[0]: body for session, (_, body) in found}
 
     async def named(self, prefix: str, above: str = "", *, reserved: bool = True) -> AsyncGenerator[SessionBounds]:
         """Yield the sessions whose names are `prefix` plus a suffix, and sort after `above`.

@@ -1,66 +1,79 @@
-"""Refuses to forget or delete a session whose work would go on afterwards. Rules:
+"""Refuses to forget or delete a session whose work would go on, or would stay half done. Rules:
 
-1. Neither may leave an unfinished child behind, be it of the session's present event or of a failed call.
-2. Nor may an actor's call be running, because its step cannot be taken back. `forget` ends a call that only waits.
-3. `delete` keeps an actor's commit, so that may have neither a call that has begun nor a schedule.
+1. Neither may end a call or an event that has begun, because only its own code can compensate for its steps. A handler's event
+   that is running gets a moment to end.
+2. Neither may leave an unfinished child of a failed call behind.
+3. `delete` removes only messages. So it refuses an actor, and a session for which a handler keeps a state or a timer, which the
+   next owner of the name would inherit.
 """
 
+import asyncio
 import shlex
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final, Literal
 
-from trilogue.actors.protocol.errors import Unavailable, UsageError
+from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.format.handler_sessions import class_of
-from trilogue.actors.protocol.ids import CATALOGUE, RESERVED
+from trilogue.actors.protocol.ids import CATALOGUE
 from trilogue.client.commits.commit_codec import commit_of
-from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, listed_seqs, unpack
+from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, ParkCause, listed_seqs, pack, unpack
 from trilogue.client.commits.failures.kept import failures_of, read_work
 from trilogue.client.commits.partition_io import PartitionAccess, access_to
-from trilogue.client.commits.record_io import journal_of
 from trilogue.client.parts import ClientParts
 
+_NO_STATES: Final = b"", pack({})
+EVENT_WAIT_S: Final = 2.0
+EVENT_POLL_S: Final = 0.02
 # See ``replay.journal`` and ``replay.inline_form``.
 _RETURNED, _CALLED, _STORED = 2, 7, 8
 _INLINE_CALLS: Final = "\0awaited calls"
 
 
-async def check_deletable(parts: ClientParts, session: str) -> None:
-    """Raise `UsageError` if the rules forbid `delete`. SessionActors refuse a restricted token, which reads no commits."""
-
-    async def check(_: object) -> None:
-        access = access_to(parts, session)
-        async for names, commit in _commits_of(access, session):
-            await check_commit(access, names, session, commit, "deleted")
-            if (commit.steps or commit.has_begun(commit.cursor + 1) or commit.timers) and await _is_actor(
-                parts, names, session
-            ):
-                if commit.steps or commit.has_begun(commit.cursor + 1):
-                    raise await _refusal(parts, names, session, commit, "deleted", "it has a call that has begun")
-                advice = "cancel them first, or use `forget`, which also deletes them and the state"
-                raise UsageError(f"{session!r} cannot be deleted, because its schedules would go on: {advice}")
-
-    await parts.links.layout()
-    if parts.links.routes.trust.rights is None and not session.startswith(RESERVED):
-        await parts.links.across(check)
+async def check_no_actor(parts: ClientParts, session: str) -> None:
+    """Raise `UsageError` if `delete` was called for an actor."""
+    if "/" in session and class_of(session) in await _groups_by_class(parts):
+        raise _kept(session, "it is an actor, whose state and results would stay")
 
 
-async def check_forgettable(access: PartitionAccess, session: str) -> None:
-    """Raise `UsageError` if the rules forbid `forget`."""
-    async for names, commit in _commits_of(access, session):
-        await check_commit(access, names, session, commit, "forgotten")
+def _kept(session: str, reason: str) -> UsageError:
+    advice = "use `forget` to remove everything (over HTTP, DELETE with ?forget=true), or `trim` to remove only messages"
+    return UsageError(f"{session!r} cannot be deleted, because {reason} for the next owner of its name: {advice}")
 
 
-async def check_commit(
+async def removable_commit(
+    access: PartitionAccess, names: GroupSessionNames, session: str, verb: Literal["deleted", "forgotten"]
+) -> tuple[int, bytes | None]:
+    """Return the number and the body of the group's newest commit. Raises `UsageError` if the rules forbid the removal."""
+    clock = asyncio.get_running_loop().time
+    end_s = clock() + EVENT_WAIT_S
+    while True:
+        [(number, body)] = await access.newest([names.commits(session)])
+        if not body:
+            return number, body
+        commit = commit_of(body)
+        is_placed = commit.parked is not None and commit.parked.cause == ParkCause.MOVING
+        if verb == "deleted" and (commit.state not in _NO_STATES or commit.timers or commit.is_forgotten or is_placed):
+            raise _kept(session, f"what the app {names.group} has stored for it would stay")
+        if commit.claim is None or clock() >= end_s or await _is_actor(access.parts, names, session):
+            await _check_work(access, names, session, commit, verb)
+            return number, body
+        await asyncio.sleep(EVENT_POLL_S)
+
+
+async def _check_work(
     access: PartitionAccess, names: GroupSessionNames, session: str, commit: HandlerCommit, verb: str
 ) -> None:
-    """Raise `UsageError` if this commit has an actor's running call, or if a call or a failed call has an unfinished child."""
-    if commit.call_seqs:
-        if (entries := await journal_of(access, names, session, commit)) is None and commit.claim is not None:
-            raise Unavailable(f"a worker kept changing {session!r} concurrently")
-        if (child := await _unfinished_child(access.parts, commit.steps, entries or (), commit.call_seqs)) is not None:
-            raise await _refusal(access.parts, names, session, commit, verb, f"its call to {child!r} would go on")
-    if commit.claim is not None and await _is_actor(access.parts, names, session):
-        raise await _refusal(access.parts, names, session, commit, verb, "it is running a call")
+    has_worked = bool(commit.steps or commit.call_seqs) or commit.claim is not None
+    if has_worked or commit.has_begun(commit.cursor + 1):
+        if is_actor := await _is_actor(access.parts, names, session):
+            reason, target = "it has a call that has begun", shlex.quote(session)
+        else:
+            reason, target = f"the app {names.group} has begun an event of it", shlex.join([names.group, session])
+        remedy = f"stop it with `trilogue handlers skip --stop {target}` or `cancel(running=True)`"
+        if commit.unfinished_timer:
+            remedy = f"a scheduled call cannot be stopped, so stop its children, and use `trilogue handlers skip {target}`"
+        if has_worked or is_actor:
+            raise UsageError(f"{session!r} cannot be {verb}, because {reason}: {remedy}, and repeat this once it has ended")
     actor = await failures_of(access, names, session)
     for failure in filter(None, map(actor.newest_failure, actor.chains())):
         work = await read_work(access, names, session, failure) if failure.has_children else None
@@ -69,23 +82,6 @@ async def check_commit(
             stop = f"`handle({failure.seq}).cancel(running=True)`, or the child with `{skip}`"
             text = f"{session!r} cannot be {verb}, because the child that a failed call has started in {child!r} would go on"
             raise UsageError(f"{text}: stop the failed call with {stop}")
-
-
-async def _refusal(
-    parts: ClientParts, names: GroupSessionNames, session: str, commit: HandlerCommit, verb: str, reason: str
-) -> UsageError:
-    target = shlex.join([session] if await _is_actor(parts, names, session) else [names.group, session])
-    remedy = f"stop the call with `trilogue handlers skip --stop {target}` or `cancel(running=True)`"
-    if commit.unfinished_timer:
-        remedy = f"a scheduled call cannot be stopped, so stop its children, and use `trilogue handlers skip {target}`"
-    return UsageError(f"{session!r} cannot be {verb}, because {reason}: {remedy}, and repeat this once it has ended")
-
-
-async def _commits_of(access: PartitionAccess, session: str) -> AsyncIterator[tuple[GroupSessionNames, HandlerCommit]]:
-    groups = [access.names_of(group) for group, exists in (await access.groups()).items() if exists]
-    for names, (_, body) in zip(groups, await access.newest([one.commits(session) for one in groups]), strict=True):
-        if body:
-            yield names, commit_of(body)
 
 
 async def _groups_by_class(parts: ClientParts) -> dict[str, str]:

@@ -5,9 +5,8 @@
    partition and retries.
 3. If the first message of a page was trimmed, `HistoryTrimmed` is raised and earlier pages are discarded. A request for the
    newest messages (`last=`) omits trimmed messages instead.
-4. A read from a time (`since=`) starts at the first available message that is not older than that time. If `after` is given
-   too, the message must also follow `after`. In that case, `HistoryTrimmed` is raised if a requested message may have been
-   trimmed, so that a caller who reads page by page misses nothing.
+4. A read from a time (`since=`) starts at the first message that is not older than that time, and that follows `after`. If
+   that message is trimmed or deleted, `HistoryTrimmed` is raised.
 5. A read without a position (`START`) begins after the session's deleted messages, so that a deleted session reads like a new
    one. Trimmed messages still raise `HistoryTrimmed`.
 6. While the client yields to light users (``bulk_work``), it reads small pages, and few at a time.
@@ -88,7 +87,7 @@ def check_since(since: object) -> tuple[int, bool]:
 
 
 class TimePosition(NamedTuple):
-    """The position of the log time `time_us` in a session. `seq` is the first available message at or after that time."""
+    """The position of the log time `time_us` in a session. `seq` is the first message at or after that time."""
 
     time_us: int
     first_available: int
@@ -97,7 +96,7 @@ class TimePosition(NamedTuple):
 
     def start(self, after: int) -> int:
         """Combine this position with the caller's `after`, and return the seq after which to start reading (rule 4)."""
-        return after if after and self.seq == self.first_available else max(after, self.seq - 1)
+        return max(after, self.seq - 1)
 
 
 class Extent(NamedTuple):
@@ -164,9 +163,9 @@ class History:
         if limit is not None and last is None and since is None and isinstance(after, Start):
             raise InvalidRange(f"limit= does not say which end: pass last={limit} for the newest messages, or after=0 too")
         head, deleted_upto = await self.extent(session)
-        upto, may_omit = min(upto, head), last is not None or (since is not None and not after)
+        upto = min(upto, head)
         if since is not None:
-            after = (await self.seek([session], since))[session].start(int(after))
+            after = (await self.seek([session], since, with_gone=True))[session].start(int(after))
         elif isinstance(after, Start):
             after = deleted_upto
         if last is not None:
@@ -174,7 +173,7 @@ class History:
         elif limit is not None:
             upto = min(upto, after + limit)
         is_whole = limit is None and last is None
-        if may_omit or after >= upto:
+        if last is not None or after >= upto:
             return await self.left(session, after, upto, is_whole=is_whole)
         return await (self._whole(session, after, upto) if is_whole else self._pages(session, after, upto - after))
 
@@ -190,18 +189,13 @@ class History:
                 after = deleted_upto
 
     async def _since(self, session: str, after: int, limit: int | None, since: Since) -> list[Message]:
-        position = (await self.seek([session], since))[session]
-        while (start := position.start(after)) < position.last_seq:
-            try:
-                return await self._pages(session, start, limit and min(limit, position.last_seq - start))
-            except HistoryTrimmed:  # The messages may have been trimmed since the seek, so seek again.
-                position = (await self.seek([session], since))[session]
-                if position.start(after) == start:
-                    raise
-        return []
+        position = (await self.seek([session], since, with_gone=True))[session]
+        if (start := position.start(after)) >= position.last_seq:
+            return []
+        return await self._pages(session, start, limit and min(limit, position.last_seq - start))
 
-    async def seek(self, sessions: Iterable[str], since: Since) -> dict[str, TimePosition]:
-        """Find the position of the time `since` in each session.
+    async def seek(self, sessions: Iterable[str], since: Since, *, with_gone: bool = False) -> dict[str, TimePosition]:
+        """Find the position of the time `since` among each session's available messages, or with `with_gone` among all.
 
         A `timedelta` is measured in log time, so this machine's clock does not matter.
         """
@@ -212,7 +206,7 @@ class History:
             found: list[TimePosition] = []
             while some := names[len(found) : len(found) + self.links.limits.subscribe_sessions_max]:
                 read = partial(_read_positions, some, self.links.heads.of_all(some))
-                found += await self.links.ask(log, read, MessageType.SEEK, log, some, *time)
+                found += await self.links.ask(log, read, MessageType.SEEK, log, some, *time, with_gone)
             return found
 
         return await self._of_each(sessions, seek_in)

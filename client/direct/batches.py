@@ -10,7 +10,7 @@
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Iterable, Mapping, Set
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Set
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -52,7 +52,6 @@ from trilogue.actors.protocol.sequencing.mutations import (
 from trilogue.client.calls import tracer
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.queries import SEQ_MAX, check_count
-from trilogue.client.direct.grants import Grants
 from trilogue.client.direct.mutation_requests import Channel, MutationSender
 from trilogue.client.outbox.outbox import Outbox, as_bytes
 
@@ -89,11 +88,10 @@ def _if_head(expected_seq: int | None) -> int:
 class Batches:
     """Sends the batches and deletions of one client."""
 
-    def __init__(self, links: Links, outbox: Outbox, mutations: MutationSender, grants: Grants) -> None:
+    def __init__(self, links: Links, outbox: Outbox, mutations: MutationSender) -> None:
         self._links = links
         self._outbox = outbox
         self._mutations = mutations
-        self._grants = grants
         self._unanswered = deque[_Unanswered](maxlen=UNANSWERED_BATCHES_MAX)
 
     async def send(
@@ -144,14 +142,16 @@ class Batches:
             for k in range(len(batch))
         ]
 
-    async def delete(self, session: str, sender: str, expected_seq: int | None) -> bool:
-        """Implement `Client.delete`."""
+    async def delete(
+        self, session: str, expected_seq: int | None, apply: Callable[[Mutation], Awaitable[MutationResult]]
+    ) -> bool:
+        """Implement `Client.delete`. `apply` sends the deletion."""
         if check_writable(session).startswith(POSITIONS):
             raise InvalidSession(f"session {session!r} holds read positions: remove them with read(session, None)")
         mutation = Mutation(session, DELETE, if_head=_if_head(expected_seq))
         await self._await_earlier_posts(session)
         try:
-            result = await self._grants.delete_with_grants(mutation, sender)
+            result = await apply(mutation)
         except Unavailable as error:
             raise Unavailable(f"the session may have been deleted (repeat the call): {error}") from None
         if result.outcome == MutationOutcome.OVERTAKEN:

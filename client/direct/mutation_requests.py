@@ -9,7 +9,7 @@
    generation (`life`).
 4. A batch's idempotency key is a producer name, so a new generation frees it. A partial deletion keeps the generation. If it
    has removed the key's batch, the key's next batch uses the producer's next epoch.
-5. The DELETE of a `forget` is sent under the reserved producer name `_FORGETTER`, so that an import can tell it from others.
+5. The DELETE of a `forget` is sent under the reserved producer name `_FORGETTER`, so that imports and restores recognize it.
    If the session is deleted already, an APPEND without a body leaves the same mark for the life that has ended.
 """
 
@@ -45,7 +45,7 @@ from trilogue.client.connection.queries import History, check_head
 _CREATOR: Final = "\N{CROWN} creator"  # Outside Latin-1, so no Producer-Id header can name it. Never change it.
 _FORGETTER: Final = "\N{WASTEBASKET} forgetter"  # Likewise.
 _CHANNEL_BYTES: Final = (OUTBOX_ID_HEX_DIGITS - len(RELAYED)) // 2
-_IMPOSSIBLE_HEAD: Final = 2**63 - 1
+IMPOSSIBLE_HEAD: Final = 2**63 - 1
 _OF_CREATE: Final[dict[int, int]] = {
     MutationOutcome.DUPLICATE: MutationOutcome.DONE,
     MutationOutcome.STALE: MutationOutcome.EXISTS,
@@ -129,9 +129,9 @@ class MutationSender:
                 return result._replace(outcome=_OF_CREATE.get(result.outcome, result.outcome))
             properties = result.properties
 
-    async def delete_as_forgotten(self, session: str) -> MutationResult:
+    async def delete_as_forgotten(self, session: str, if_head: int = ANY) -> MutationResult:
         """Send a DELETE, and record that the session was forgotten."""
-        result = await self.of_producer(Mutation(session, DELETE, n=1), "operator", _FORGETTER)
+        result = await self.of_producer(Mutation(session, DELETE, n=1, if_head=if_head), "operator", _FORGETTER)
         if result.outcome == MutationOutcome.MISSING and result.properties.life:
             await self.numbered(Mutation(session, APPEND), forgetter_id(result.properties.life - 1), 1)
         return result
@@ -140,7 +140,7 @@ class MutationSender:
         """Return the session's current generation (`life`) if `sender` created the session, and otherwise None."""
         # Send a mutation that is certain to be refused. The refusal has the last number that this sender used under the
         # producer name `_CREATOR`. That number is 0 unless the sender created the session (rule 3).
-        result = await self.of_producer(Mutation(session, APPEND, n=1, if_head=_IMPOSSIBLE_HEAD), sender, _CREATOR)
+        result = await self.of_producer(Mutation(session, APPEND, n=1, if_head=IMPOSSIBLE_HEAD), sender, _CREATOR)
         return result.properties.life if result.last_n else None
 
     async def replace(self, session: str, seq: int, body: bytes | None, sender: str, form: BodyForm = BodyForm.UNKNOWN) -> None:

@@ -19,7 +19,7 @@ import inspect
 import random
 from collections import deque
 from collections.abc import Callable, Coroutine
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from itertools import compress, groupby
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol
@@ -82,6 +82,7 @@ class PatternSubscription:
             raise UsageError(f"changes={changes!r:.60}: pass True or False. The changes arrive in the iteration")
         if on_trimmed is not None and (not callable(on_trimmed) or inspect.iscoroutinefunction(on_trimmed)):
             raise UsageError(f"on_trimmed={on_trimmed!r}: pass a plain function that takes a HistoryTrimmed")
+        self._loop = asyncio.get_running_loop()
         self._links = parts.links
         self._bulk = parts.bulk
         self._tasks = parts.tasks
@@ -147,22 +148,26 @@ class PatternSubscription:
                 return message
         raise StopAsyncIteration
 
-    async def batch(self) -> list[Message]:
+    async def batch(self, *, timeout_s: float | None = None) -> list[Message]:
         """Wait for a message, and return it together with some that have arrived after it, typically up to a thousand.
 
-        Raises `StopAsyncIteration` at the end.
+        After `timeout_s` without a message, the list is empty. `cursor` still moves past the messages of other sessions, so
+        store it then too. Raises `StopAsyncIteration` at the end.
         """
-        return await self._next_batch(messages_in)
+        return await self._next_batch(messages_in, timeout_s)
 
-    async def table(self) -> pyarrow.Table:
+    async def table(self, *, timeout_s: float | None = None) -> "pyarrow.Table":  # noqa: UP037
         """Like `batch`, but return the messages as the rows of an Arrow table, which is faster, and has many more.
 
-        The table has at least one row, and the columns of `Client.table`. Its names are plain strings, not dictionaries.
+        The table has the columns of `Client.table`. Its names are plain strings, not dictionaries.
         """
-        return await self._next_batch(table_in)
+        return await self._next_batch(table_in, timeout_s)
 
-    async def _next_batch[Batch](self, convert: Convert[Batch]) -> Batch:
-        while await self._fill():
+    async def _next_batch[Batch](self, convert: Convert[Batch], timeout_s: float | None) -> Batch:
+        end_s = self._end_of(timeout_s)
+        while (is_filled := await self._fill_until(end_s)) is not False:
+            if is_filled is None:
+                return convert(())[0]
             if (batch := self._take_batch(convert)) is not None:
                 return batch
         raise StopAsyncIteration
@@ -225,6 +230,24 @@ class PatternSubscription:
         self._positions[lane] = position
         self._steps[left:] = rest
         return batch
+
+    def _end_of(self, timeout_s: float | None) -> float | None:
+        """Return the loop's time at which a wait ends. Any thread may call this."""
+        if timeout_s is None:
+            return None
+        if not isinstance(timeout_s, int | float) or not timeout_s > 0:
+            raise UsageError(f"timeout_s={timeout_s!r:.60}: pass a positive number of seconds, or None")
+        return self._loop.time() + timeout_s
+
+    async def _fill_until(self, end_s: float | None) -> bool | None:
+        """Like `_fill`, but return None if there are no steps by this time of `_end_of`."""
+        if end_s is None or self._steps:
+            return await self._fill()
+        await self._started()  # Otherwise the cursor may have no position yet.
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(end_s):
+                return await self._fill()
+        return None
 
     async def _fill(self) -> bool:
         """Wait until there are steps, and return False at the end of the iteration."""

@@ -18,7 +18,7 @@ from trilogue.actors.protocol.ids import SLOTS
 from trilogue.actors.protocol.layout import Layout
 from trilogue.client.connection.links import Links
 from trilogue.client.reading.bulk import BulkReader
-from trilogue.client.reading.cursors import START, check_fit
+from trilogue.client.reading.cursors import START, SavedPosition, check_fit
 from trilogue.client.reading.pattern_search import PROBE_BYTES, all_of, first_match, from_time
 from trilogue.client.reading.pattern_source import LogSpan, MarkedSpan, PatternSource, sources_in
 from trilogue.client.reading.shared_cursors import CursorPiece, SharedCursor, common, slots_of
@@ -126,10 +126,14 @@ async def _lag_in(links: Links, bulk: BulkReader, filters: Filters, cursor: Shar
     async def lag_s(lane: Lane) -> float:
         source = sources.of(lane.partition, lane.slots)
         found = await first_match(source, lane.marked.span)
-        return 0.0 if found is None else max(1, await source.now_us() - found.stored_at_us) / 1e6
+        if found is None:
+            return 0.0
+        now_us = await source.now_us()
+        return max(1, now_us - (found.stored_at_us or now_us)) / 1e6  # A lost frame has no time.
 
     slots = slots_of(*cursor.share)
     parts = [*_by_partition(slots, layout)]
     sources = LaneSources(links, bulk, layout, filters, slots, PROBE_BYTES * len(parts))
     await all_of(sources.of(*part).marks.confirm_writer() for part in parts)  # A replaced writer would hide new messages.
-    return max(await all_of(map(lag_s, await sources.open(cursor))))
+    changes = any(isinstance(piece.start, SavedPosition) and piece.start.changes is not None for piece in cursor.pieces)
+    return max(await all_of(map(lag_s, await sources.open(cursor, changes=changes))))

@@ -21,6 +21,7 @@ PIECE_BYTES: Final = 128 * 1024
 """Runs become messages in pieces of about this size, which fit the processor's cache. A whole page takes twice as long."""
 BATCH_MESSAGES: Final = 500
 """A list of messages gets no further piece once it has this many."""
+_ADVICE: Final = "catch this error, and continue with the same reader"
 
 
 class Stretch(NamedTuple):
@@ -89,7 +90,7 @@ def steps_of(partition: int, page: PackedPage) -> list[Step]:
             _, runs, places = item
             steps.append((partition, start, Stretch(runs, start, places)))
         elif item[KIND] == EDIT:
-            _, key, changed = item
+            _, key, changed, _ = item
             position = frame, passed, *ChangePosition(*changes).at(key)
             if changed[KIND] == GONE:
                 _add_gap(steps, partition, position, RemovedMessages(*changed))
@@ -111,7 +112,7 @@ def _add_gap(steps: list[Step], partition: int, position: Position, gap: Removed
         error.gone[gap.session] = gap.first_available
         steps.pop()
     else:
-        error = HistoryTrimmed(gap.session, gap.first_seq, gap.first_available)
+        error = HistoryTrimmed(gap.session, gap.first_seq, gap.first_available, advice=_ADVICE)
     steps.append((partition, position, error))
 
 
@@ -173,14 +174,14 @@ def messages_in(items: Iterable[Stretch | Message]) -> tuple[list[Message], int,
 
 def table_in(items: Iterable[Stretch | Message]) -> tuple[pa.Table, int, None]:
     """A `Convert` that returns all messages as a table."""
-    from trilogue.client.reading.packed_tables import table_of  # Imported lazily, because Arrow is slow to load.
+    from trilogue.client.reading.packed_tables import PLAIN_SCHEMA, table_of  # Arrow is slow to load.
 
     packed: list[bytes] = []
     parts: list[Any] = [item.runs if isinstance(item, Stretch) else [_run_of(item)] for item in items]
     for kind, same in groupby(parts, type):
         group = [*same]
         packed += group if kind is bytes else [pack_records([*chain.from_iterable(group)])]
-    return table_of(packed), len(parts), None
+    return table_of(packed) if packed else PLAIN_SCHEMA.empty_table(), len(parts), None
 
 
 def _run_of(message: Message) -> Sequence[Any]:

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import aclosing
 from functools import partial
 from heapq import merge
@@ -77,27 +77,30 @@ async def cursor_before(links: Links, bulk: BulkReader, patterns: list[str], tim
 
 
 async def from_time(links: Links, bulk: BulkReader, log: int, marked: MarkedSpan, time_us: int) -> MarkedSpan:
-    """Return the part of a span that begins with its first message stored at or after `time_us`. It may be empty."""
+    """Return the part of the log up to the span's end that begins with the first message stored at or after `time_us`.
+
+    That message may be removed. The result has no baseline, so its reader is told of every gap.
+    """
     probes = PatternSource(links, bulk, log, [["*"]], PROBE_BYTES)  # Any session tells a frame's time.
-    low, high = marked.span.start.frame, marked.span.last  # The messages in frames up to `low` are older.
+    low, high = 0, marked.span.last  # The messages in frames up to `low` are older.
     while high - low > 1:
         middle = (low + high) // 2
-        found = await first_match(probes, LogSpan(LogPosition(middle), high))
+        found = await first_match(probes, LogSpan(LogPosition(middle), high), bool)  # A lost frame has the time 0.
         low, high = (found.position.frame, high) if found is not None and found.stored_at_us < time_us else (low, middle)
     pages = PatternSource(links, bulk, log, [["*"]], links.limits.page_bytes_max)
-    found = await first_match(pages, LogSpan(LogPosition(low), marked.span.last), time_us)
+    found = await first_match(pages, LogSpan(LogPosition(low), marked.span.last), lambda at_us: not 0 < at_us < time_us)
     start = LogPosition(marked.span.last) if found is None else found.position
     mark = await probes.marks.at(start.last_frame_read, marked.last_mark)
-    return MarkedSpan(marked.span._replace(start=start), mark, marked.last_mark)
+    return MarkedSpan(marked.span._replace(start=start, baseline=()), mark, marked.last_mark)
 
 
-async def first_match(source: PatternSource, span: LogSpan, since_us: int = 0) -> Match | None:
-    """Find the span's first matching message that is stored at or after `since_us`, and is not removed."""
+async def first_match(source: PatternSource, span: LogSpan, accepts: Callable[[int], bool] = lambda _: True) -> Match | None:
+    """Find the span's first matching message, gap or change whose time is accepted."""
     async with aclosing(source.stored(span)) as pages:
         async for page in pages:
-            for frame, passed, run in page.entries:
-                if not isinstance(run, RemovedMessages) and run.stored_at_us >= since_us:
-                    return Match(LogPosition(frame, passed), run.stored_at_us)
+            for frame, passed, item in page.entries:
+                if accepts(item.stored_at_us):
+                    return Match(LogPosition(frame, passed), item.stored_at_us)
     return None
 
 

@@ -15,7 +15,7 @@ from contextlib import aclosing
 from itertools import islice
 from typing import Any, NamedTuple
 
-from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition
+from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition, PageChange
 from trilogue.actors.protocol.delivery.pattern_pages import (
     FILTER_CHARACTERS_MAX,
     PATTERNS_MAX,
@@ -28,7 +28,7 @@ from trilogue.actors.protocol.delivery.pattern_pages import (
 )
 from trilogue.actors.protocol.errors import InvalidSession, ProtocolError
 from trilogue.actors.protocol.format.marks import NO_MARK, Mark
-from trilogue.actors.protocol.format.records import GONE, KIND, Run, run_of
+from trilogue.actors.protocol.format.records import EDIT, GONE, KIND, Run, run_of
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.globs import literal_parts
 from trilogue.actors.protocol.ids import HIDDEN
@@ -199,13 +199,16 @@ class PatternSource:
         return await stores.ask(_origin_of, MessageType.ORIGIN)
 
     async def stored(self, span: LogSpan) -> AsyncGenerator[PatternPage[Run]]:
-        """Read the frames of `span` from a store, and yield the matching runs in pages."""
-        position = span.start
+        """Read the frames of `span` from a store, and yield the matching runs in pages. Each change is a `PageChange`."""
+
+        def parsed(item: Any) -> Any:
+            return item if type(item) is not list else PageChange(*item) if item[KIND] == EDIT else run_of(item)
+
+        position, changes = span.start, span.changes
         while position.frame < span.last:
-            page = await self._scan(self._query(position, None), span.last, span.baseline)
-            position = page.end
-            entries = unpacked_entries(page.entries)
-            yield page._replace(entries=[(*at, one if type(one) is not list else run_of(one)) for *at, one in entries])  # type: ignore[misc]
+            page = await self._scan(self._query(position, changes), span.last, span.baseline)
+            position, changes = page.end, page.changes
+            yield page._replace(entries=[(*at, parsed(item)) for *at, item in unpacked_entries(page.entries)])  # type: ignore[misc]
 
     async def stored_pages(self, span: LogSpan, last_mark: Mark) -> AsyncGenerator[PackedPage]:
         """Read the frames of `span` from a store, and yield at least one page. `last_mark` must vouch for `span.last`."""

@@ -808,7 +808,7 @@ class SubscriptionManager:
         """Return each session's starting seq, which `since` may move forward."""
         if since is None or not wanted:
             return wanted
-        positions = await retry_until(math.inf, partial(self._history.seek, wanted, since))
+        positions = await retry_until(math.inf, partial(self._history.seek, wanted, since, with_gone=True))
         not_before.update((session, one.time_us) for session, one in positions.items() if one.seq > one.last_seq)
         return {session: positions[session].start(after or 0) for session, after in wanted.items()}
 

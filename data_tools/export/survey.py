@@ -32,7 +32,7 @@ class Surveyed(NamedTuple):
 
 async def begin_round(parts: ClientParts, layout: Layout, closing: str) -> Round:
     """Describe the system as a run begins."""
-    responses = [await parts.links.ask(log, list, MessageType.SEEK, log, [CATALOGUE], 0, True) for log in layout.logs]
+    responses = [await parts.links.ask(log, list, MessageType.SEEK, log, [CATALOGUE], 0, True, False) for log in layout.logs]
     times_us = [now_us for now_us, _ in responses]
     began_us = min(max(times_us), min(times_us) + CLOCK_SPREAD_US_MAX) + 1
     return Round(began_us, parts.links.routes.restores.restore_id or "", closing)

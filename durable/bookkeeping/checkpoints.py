@@ -51,6 +51,8 @@ class Checkpoint(NamedTuple):
     bookmarked_span: int = 0  # No later span has bookmarks that this checkpoint needs.
     listed_since: int = 0  # From this checkpoint on, all writers have kept the ``suspended_list``. 0 if this one's has not.
     fired_before_us: int = 0  # The alarms up to `frame` that are due before this time have fired. 0 if that is unknown.
+    started: int = 0  # In later frames, workers notice even messages that are trimmed and compacted.
+    accepts_gaps: bool = False  # Whether a handler may begin after removed messages in the frames up to `started`.
 
     def parts_for(self, shares: int, number: int) -> list[CheckpointPart]:
         """Return the parts that have any of these shares. `number` is this checkpoint's."""
@@ -78,6 +80,8 @@ class Checkpoint(NamedTuple):
             max(self.bookmarked_span, own.bookmarked_span),
             self.listed_since or number + 1,
             min(part.fired_before_us for part in parts),
+            max(self.started, own.started),
+            self.accepts_gaps,
         )
 
 

@@ -782,7 +782,7 @@ class _PartitionWorker:
             )
             self._now().past_deleted(handled)
         elif isinstance(effect, ReadFramesEffect):
-            upto, runs = await retry_forever(partial(self._access.frames, *effect))
+            upto, runs = await retry_forever(partial(self._access.frames, *effect, self._dispatcher.progress.started))
             self._now().frames_read(effect, upto, runs)
         elif isinstance(effect, LoadCheckpointEffect):
             [newest] = await retry_forever(partial(self._access.newest, [effect.session]))
@@ -856,14 +856,23 @@ class _PartitionWorker:
         gaps = (
             one for one, runs in zip(ranges, found, strict=True) if isinstance(one, ReadMessagesEffect) and _has_gap(one, runs)
         )
-        extents = await access.history.extents(one.handled.session for one in gaps)
+        passed = await self._passed_upto(access, [one.handled for one in gaps])
         for effect, runs in zip(ranges, found, strict=True):
             if isinstance(effect, SearchMessagesEffect):
                 self._now().searched(effect, runs)
             else:
-                extent = extents.get(effect.handled.session)
-                self._now().read(effect, runs, extent.deleted_upto if extent is not None else 0)
+                self._now().read(effect, runs, passed.get(effect.handled.session, 0))
         return len(found)
+
+    async def _passed_upto(self, access: PartitionAccess, sessions: list[HandledSession]) -> dict[str, int]:
+        """Return the seq up to which each session's missing messages are skipped without being reported."""
+        extents = await access.history.extents(one.session for one in sessions)
+        passed = {session: extent.deleted_upto for session, extent in extents.items()}
+        if (progress := self._dispatcher.progress).accepts_gaps:
+            new = [one.session for one in sessions if one.is_new and one.handler.runner is None]
+            for session, head in zip(new, await access.heads_at(new, progress.started), strict=True):
+                passed[session] = max(passed[session], head)
+        return passed
 
     async def _to_end_of_trim(self, read: _Read) -> _Read:
         """Extend a read that found only trimmed messages to the end of the trimmed range.

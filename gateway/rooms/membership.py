@@ -52,7 +52,7 @@ async def seq_at_joining(parts: ClientParts, member: str, session: str, since: d
     if positions.has(session) and session in positions.changes:
         ages_us.append(now_us - 1000 * positions.changes[session].at_ms)
     at_us = max(0, room_us - max(0, min(age_us_max, max(ages_us, default=age_us_max))))
-    seq = (await history.seek([session], EPOCH + at_us * MICROSECOND))[session].start(0)
+    seq = (await history.seek([session], EPOCH + at_us * MICROSECOND, with_gone=True))[session].start(0)
     if grant is not None and grant.sender.startswith("@"):
         earlier = reversed(await history.left(session, max(0, seq - COMMIT_MESSAGES_MAX), seq))
         seq -= len([*takewhile(lambda one: one.sender == grant.sender and at_us - one.stored_at_us < COMMIT_US_MAX, earlier)])

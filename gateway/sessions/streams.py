@@ -102,6 +102,8 @@ _PROTOCOL_PARAMETERS: Final = "offset", "live", "cursor"
 _OWN_PARAMETERS: Final = "view", "limit", "before", "last", "since", "joined", "revision"
 _IGNORED_PARAMETERS_MAX: Final = 16
 _KEY_PRODUCER: Final = "\N{OLD KEY} "  # Outside Latin-1, so no Producer-Id header can name it. Never change it.
+FORGETS: Final = "\N{WASTEBASKET}"
+"""Takes the place of the producer of a DELETE that forgets its session."""
 # These headers stop a browser from running a session's content as a page of this origin.
 _NO_PAGE: Final = (b"content-security-policy", b"sandbox"), (b"cross-origin-resource-policy", b"same-origin")
 _NUMBER: Final = re.compile(rb"0|[1-9][0-9]{0,15}")
@@ -146,13 +148,15 @@ def _number(name: str, text: bytes, most: int, least: int = 0) -> int:
 def change_of(request: Request) -> tuple[Mutation, str]:
     """Parse a PUT, POST or DELETE of a session into (mutation, producer id or ""). Raises `BadRequest`."""
     method, session, _, headers, raw = request
-    query_of(request, ())
+    query = query_of(request, ["forget"] if method == "DELETE" else ())
     for name in NOT_BUILT.keys() & headers.keys():
         raise BadRequest(*NOT_BUILT[name], kind=ProblemType.NOT_SUPPORTED)
     closes = headers.get(b"stream-closed", b"").lower() == b"true"
     if_head = if_head_of(headers)
     if method == "DELETE":
-        return Mutation(session, DELETE, if_head=if_head), ""
+        if query and (query != [("forget", "true")] or if_head != ANY):
+            raise BadRequest(400, "forget must be true, and must not be combined with If-Match")
+        return Mutation(session, DELETE, if_head=if_head), FORGETS if query else ""
     if method == "PUT":
         kind = content_type_of(headers[b"content-type"]) if b"content-type" in headers else BYTES
         body = (raw and _stored(kind, raw)) or None

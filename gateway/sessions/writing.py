@@ -9,7 +9,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from trilogue.actors.protocol.errors import MessageTooLarge
-from trilogue.actors.protocol.ids import POSITIONS
+from trilogue.actors.protocol.format.records import Properties
+from trilogue.actors.protocol.ids import POSITIONS, check_writable
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.sequencing.mutations import (
@@ -22,7 +23,7 @@ from trilogue.actors.protocol.sequencing.mutations import (
     MutationResult,
     split_number,
 )
-from trilogue.client.commits.unfinished_work import check_deletable
+from trilogue.client.commits.forgetting import delete, forget
 from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.client.outbox.outbox import check_size
 from trilogue.client.parts import ClientParts
@@ -140,8 +141,11 @@ class Writer:
 
     async def _submit(self, mutation: Mutation, sender: str, producer: str) -> MutationResult:
         if mutation.action == DELETE:
-            await check_deletable(self._parts, mutation.session)
-            return await self._parts.grants.delete_with_grants(mutation, sender)
+            check_writable(mutation.session)
+            if producer != streams.FORGETS:
+                return await delete(self._parts, mutation, sender)
+            upto = await forget(self._parts, mutation.session)
+            return MutationResult(MutationOutcome.DONE, 0, upto, 0, Properties(after=upto))
         mutations = self._parts.mutations
         return await (mutations.of_producer(mutation, sender, producer) if producer else mutations.once(mutation, sender))
 

@@ -53,6 +53,7 @@ class PageChange(NamedTuple):
     kind: int
     key: ChangeKey
     item: Any
+    stored_at_us: int  # The time of the change.
 
 
 def changes_in(records: Iterable[object], matches: Callable[[str], object]) -> list[tuple[ChangeKey, Edit | TrimRecord]]:

@@ -91,13 +91,17 @@ class LogPosition(NamedTuple):
 
 
 class RemovedMessages(NamedTuple):
-    """Stands for `messages` removed messages from `first_seq` onward. The session now begins at `first_available`."""
+    """Stands for `messages` removed messages from `first_seq` onward. The session now begins at `first_available`.
+
+    `stored_at_us` is their time, or 0 if that is lost. If there are none, it is the time of the removal.
+    """
 
     kind: int
     session: str
     first_seq: int
     messages: int
     first_available: int
+    stored_at_us: int
 
 
 class ScatteredRuns(NamedTuple):
@@ -253,9 +257,9 @@ def _compiled(filters: FilterKey) -> list[Globs]:
     return [compile_globs(patterns) for patterns in filters if "*" not in patterns]
 
 
-def gap_of(session: str, first_seq: int, messages: int, first_available: int) -> RemovedMessages:
+def gap_of(session: str, first_seq: int, messages: int, first_available: int, stored_at_us: int) -> RemovedMessages:
     """Return a `RemovedMessages` for these messages. Its `first_available` always lies after the gap."""
-    return RemovedMessages(GONE, session, first_seq, messages, max(first_available, first_seq + messages))
+    return RemovedMessages(GONE, session, first_seq, messages, max(first_available, first_seq + messages), stored_at_us)
 
 
 def _unchanged(run: Run | TrimmedRun, skip: int) -> tuple[Run]:
@@ -380,7 +384,7 @@ class PageBuilder:
             if key <= after:
                 continue
             if (item := changed(record)) is not None:
-                self.entries.append((*before, PageChange(EDIT, key, item)))
+                self.entries.append((*before, PageChange(EDIT, key, item, record.stored_at_us)))
                 self.size_bytes += MESSAGE_OVERHEAD_BYTES + (size_of(item) if isinstance(item, Run) else 0)
             if self.is_full or not self.has_time():
                 self.position = before

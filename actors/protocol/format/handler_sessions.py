@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from trilogue.actors.protocol.errors import TerminalError
+from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, RESERVED, SLOTS, partition_of
 
 COMMITS: Final = f"{RESERVED}commits/"
@@ -232,6 +233,15 @@ def class_names_in(body: bytes) -> frozenset[str]:
         return frozenset(msgpack.unpackb(body))
     except ValueError, TypeError, msgpack.UnpackException:
         return frozenset()
+
+
+def is_handled(session: str, checkpoint: bytes | None) -> bool:
+    """Return whether any worker of the group with this checkpoint handles the session. A removed group's is empty."""
+    if not checkpoint:
+        return False
+    _frame, _span, _busy, patterns, _begin, *later = msgpack.unpackb(checkpoint, strict_map_key=False)
+    patterns += (pattern for _, _, _, _, some, *_ in (later[0] if later else ()) for pattern in some)
+    return any(matches(session, pattern) for pattern in patterns)
 
 
 def identity_of(sender_id: str) -> int:

@@ -201,14 +201,14 @@ class MessageType(IntEnum):
     # lists the sessions whose names sort after `after`. `pattern`, `prefix` and `readable` filter the names (`NameFilter`). The
     # ticket tells the SessionActor where to resume its scan. It is 0 in the first request, and None in the last response
     LIST = 113
-    # [id, partition, [session …], time_us, is_age] -> [time_us, the response to TIMES]: a client looks up each session's seq at
-    # the log time `time_us`. If `is_age` is true, the request's `time_us` is an age instead of a time
+    # [id, partition, [session …], time_us, is_age, with_gone] -> [time_us, the response to TIMES]: a client looks up each
+    # session's seq at the log time `time_us`. If `is_age` is true, the request's `time_us` is an age instead
     SEEK = 114
     # [id, partition, upto, pattern, prefix, readable or None, start, count] -> [[`SessionInfo` …], the next `start` or None]:
     # a SessionActor queries a store to serve LIST
     NAMES = 115
-    # [id, partition, upto, [session …], time_us] -> [[first_available, seq, last_seq] …], for as many sessions as fit. `seq` is
-    # the first available message that was stored at or after the time, or last_seq + 1
+    # [id, partition, upto, [session …], time_us, with_gone] -> [[first_available, seq, last_seq] …], for as many sessions as
+    # fit. `seq` is the first message stored at or after the time, or last_seq + 1. It is available unless `with_gone` is set
     TIMES = 116
 
     # ---------------------------------------------------------------- following a pattern

@@ -6,7 +6,7 @@ from datetime import datetime
 from itertools import starmap
 from typing import Final, NamedTuple
 
-from trilogue.actors.protocol.delivery.pattern_pages import LogPosition, RemovedMessages
+from trilogue.actors.protocol.delivery.pattern_pages import LogPosition
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.pattern_relations import covers, may_overlap
 from trilogue.actors.protocol.retention_policy import policy_in
@@ -48,6 +48,8 @@ async def begin_group(client: Client, group: Group, warn: Callable[[str, str], N
             else:
                 frame, busy = await _beginning(group, access, time_us)
             first = Checkpoint(frame, wall_us() // SPAN_US, busy, group.patterns, frame, listed_since=ALWAYS_LISTED)
+            started = await access.committed() if group.begin in (None, "first") else frame
+            first = first._replace(started=started, accepts_gaps=group.begin == "first")
             await access.write_next(names.checkpoints, number + 1, pack(first))
         elif time_us is not None and body and await _has_begun_elsewhere(group, access, checkpoint_of(body, 0), time_us):
             text = f"begin={group.begin} applies only to an app's first start, so {group.name} continues where it stopped"
@@ -64,7 +66,7 @@ async def _beginning(group: Group, access: PartitionAccess, time_us: int) -> _Be
     last, busy = start.last_frame_read, dict[str, int]()
     async for page in source.stored(LogSpan(start, last)):
         for *_, run in page.entries:
-            if not isinstance(run, RemovedMessages) and group.handler_of(run.session) is not None:
+            if group.handler_of(run.session) is not None:
                 busy.setdefault(run.session, run.first_seq - 1)
     # If no checkpoint can list those sessions, handling the frame's few older messages is better than losing newer ones.
     return _Beginning(last, busy) if 2 * len(pack(busy)) <= CHECKPOINT_BYTES_MAX else _Beginning(last - 1)
@@ -97,7 +99,7 @@ async def retention_warnings(client: Client, group: Group) -> list[str]:
     rules = policy_in(status).rules
     return [
         f"retention keeps only the last {rule.last} messages of {rule.pattern}, even if {group.name} has not handled the "
-        f"others: a session that falls further behind is parked, or starts late. Allow time with 1h+last:{rule.last}"
+        f"others: a session that falls further behind is parked. Allow time with 1h+last:{rule.last}"
         for k, rule in enumerate(rules)
         if rule.last and not rule.keep_s
         if any(

@@ -18,9 +18,9 @@ and each of them may stop at any point. Work is then duplicated, but takes effec
    are committed with an alarm. After the last attempt, one commit skips the event, and also sends a dead letter or answers the
    caller. If there is no dead-letter session and no caller, the session is parked instead. A session is also parked if its next
    message was trimmed, or if its event needs other code. Messages that were deleted with their session are skipped.
-7. A session without a commit starts at its first untrimmed message, or at the first message after the group's starting frame.
-   An actor whose first calls were trimmed is parked instead. If this worker is the first to see the session's message 1, no
-   commit can exist yet, so none is loaded. Only an import writes a commit before the messages.
+7. A session without a commit starts at its first message after the group's starting frame, and is parked if that was trimmed.
+   If this worker is the first to see the session's message 1, no commit can exist yet, so none is loaded. Only an import
+   writes a commit before the messages.
 8. Only commits below the newest one are trimmed. They are trimmed from time to time, and at once when a handler clears its
    `dict` state. A commit keeps its predecessor's results, unless the predecessor has archived them.
 
@@ -591,7 +591,7 @@ class Dispatcher:
     def read(self, effect: ReadMessagesEffect, runs: Sequence[Sequence[Any]], deleted_upto: int = 0) -> None:
         """Handle the result of a `ReadMessagesEffect`: the first untrimmed messages of the requested seq range.
 
-        If messages are missing, `deleted_upto` is the seq up to which the session was deleted.
+        If messages are missing, `deleted_upto` is the seq up to which the session was deleted, or the group accepts a gap.
         """
         handled, commit = effect.handled, effect.handled.commit
         assert commit is not None
@@ -602,7 +602,9 @@ class Dispatcher:
         last_gone = named_run(runs[0]).first_seq - 1 if runs else effect.upto
         if not runs and effect.upto < handled.head:
             self._read_after(handled, effect.upto)
-        elif handled.is_new and not self._lacks_first_calls(handled, commit, last_gone, deleted_upto):
+        elif handled.is_new and (
+            last_gone <= max(commit.cursor, deleted_upto) or pause_before(handled.waiting, last_gone, self.now_us)
+        ):  # What precedes imported messages was never in this system.
             handled.commit = starting_after(last_gone, commit)
         elif last_gone > commit.cursor >= deleted_upto and (kept := kept_message(commit)) is not None:
             handled.waiting, handled.waiting_bytes = [], 0
@@ -616,12 +618,6 @@ class Dispatcher:
             reason = f"messages {commit.cursor + 1} to {last_gone} were trimmed before they were handled"
             self._commit(handled, commit._replace(parked=Parked(reason, self.now_us, last_gone), claim=None))
         self._advance(handled)
-
-    def _lacks_first_calls(self, handled: HandledSession, commit: HandlerCommit, last_gone: int, deleted_upto: int) -> bool:
-        """Return whether a new actor's calls were trimmed before they ran. Imported calls have a pause of their own."""
-        if handled.handler.runner is None or handled.number or last_gone <= max(commit.cursor, deleted_upto):
-            return False
-        return pause_before(handled.waiting, last_gone, self.now_us) is None
 
     def delay_ended(self, handled: HandledSession) -> None:
         """Resume the session after its delay."""

@@ -99,6 +99,7 @@ class PartitionProgress:
         # checkpoints
         self.frame: int | None = None  # The last frame consumed from the feed, or None until a checkpoint is loaded.
         self.begin = 0  # The group ignores all frames up to this one.
+        self.started, self.accepts_gaps = 0, False  # As in `Checkpoint`.
         self._checkpoints = 0  # The number of the checkpoint that this worker has last resumed from or written.
         self._checkpoint_us = 0
         self._interval_us = 1000 * limits.checkpoint_ms
@@ -244,9 +245,10 @@ class PartitionProgress:
         # Delay the next checkpoint. Otherwise two competing workers would keep rewriting the same list of busy sessions.
         self._checkpoints = number
         self._checkpoint_us = self._sessions.now_us
-        self.begin = newest.begin
+        self.begin, self.started, self.accepts_gaps = newest.begin, newest.started, newest.accepts_gaps
         self._listed_since = newest.listed_since or number + 1
         self.frame = min(part.frame if {*self._patterns} <= {*part.patterns} else self.begin for part in parts)
+        self.started = max([self.started, *(part.frame for part in parts if not {*self._patterns} <= {*part.patterns})])
         span = min(part.span for part in parts)
         self._load_alarms(span, span)
         for session, begins_after in newest.busy.items():
@@ -311,7 +313,7 @@ class PartitionProgress:
         fired_before_us = min((self._span + 1) * SPAN_US, self._alarms[0].due_us if self._alarms else NEVER)
         checkpoint = Checkpoint(
             frame, self._span, busy, self._patterns, self.begin, (), bookmarked_span, self._listed_since, fired_before_us
-        )
+        )._replace(started=self.started, accepts_gaps=self.accepts_gaps)
         if newest is not None:
             checkpoint = newest.merged(checkpoint, sessions.shares, number)
         self._checkpoint_us = sessions.now_us

@@ -85,8 +85,13 @@ export async function fetchSeqAtJoining(gateway, room, absentAt, joinedAt) {
   /** @param {number} time */
   async function seqAt(time, more = "") {
     const query = `view=messages&since=${new Date(time).toISOString()}${more}&limit=1`
-    const { json, headers } = await gateway.ask("GET", `${pathOf("stream", room)}?${query}`)
-    return json.length ? json[0].seq - 1 : Number(headers.get("stream-next-offset"))
+    try {
+      const { json, headers } = await gateway.ask("GET", `${pathOf("stream", room)}?${query}`)
+      return json.length ? json[0].seq - 1 : Number(headers.get("stream-next-offset"))
+    } catch (error) {
+      if (!(error instanceof ResponseError) || error.type !== "trimmed") throw error
+      return lastGoneSeq(error)
+    }
   }
   const seq = await seqAt(absentAt, "&joined=true")
   return seq && joinedAt ? Math.min(seq, await seqAt(gateway.clock.timeOf(joinedAt))) : seq

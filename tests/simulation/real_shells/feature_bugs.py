@@ -47,7 +47,10 @@ class _KeepsOneLess(ExpiryRule):
 
 FEATURE_BUGS: dict[str, tuple[str, Patch]] = {
     "a cursor lies before its message": ("repeated", (page_steps, "count", lambda first: itertools.count(first - 1))),
-    "a store reports no gap": ("skipped", (pattern_scan, "gap_of", lambda _session, _first, messages, _available: messages)),
+    "a store reports no gap": (
+        "skipped",
+        (pattern_scan, "gap_of", lambda _session, _first, messages, _available, _at: messages),
+    ),
     "a pattern matches every session": ("foreign", (pattern_pages, "_compiled", lambda _: [])),
     "a read to the end omits the last frames": ("incomplete", (PatternSource, "stored", _ends_early)),
     "a store ignores edits": ("body", (PartitionIndex, "last_edited", lambda *_: 0)),

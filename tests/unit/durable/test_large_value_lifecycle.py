@@ -199,7 +199,7 @@ async def test_after_its_lease_a_value_is_kept_by_a_committed_send_and_then_by_a
 
 
 @pytest.mark.parametrize("is_handled", [True, False])
-@pytest.mark.parametrize("how", ["forget", "delete", "erase"])
+@pytest.mark.parametrize("how", ["forget", "erase"])
 @in_system
 async def test_removing_a_call_needs_no_worker_and_takes_its_arguments_off_the_disk(system, how, is_handled):
     def is_on_disk() -> bool:
@@ -277,7 +277,7 @@ async def test_a_full_system_refuses_a_value_and_still_frees_values(system):
             patch.setattr(space, "refusal", property(lambda _: "the disk is full", lambda *_: None), raising=False)
             with pytest.raises(Unavailable, match="the disk is full"):
                 await parts_of(system.client).values.write_arguments("Box/b", VALUE)
-            await system.client.delete("Box/a")
+            await system.client.erase("Box/a", 1)
             await trim_all(system, "Box/b")
             await until_stored(system, 0)
 

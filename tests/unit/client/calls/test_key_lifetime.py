@@ -75,7 +75,6 @@ MEANWHILE = {
     "many calls": keep_busy,
     "forget": lambda system: system.client.forget("Account/ann"),
     "ctx.forget": lambda system: ann(system).close(),
-    "delete": lambda system: system.client.delete("Account/ann"),
     "trim": lambda system: system.client.trim("Account/ann", before=2),
     "crash": lambda system: (system.crash(), keep_busy(system)),
 }
@@ -134,7 +133,7 @@ def test_another_apps_handler_does_not_end_a_call_that_waits_for_its_worker(syst
     assert ann(system).pay.options(key="7").send().seq == seq
 
 
-@pytest.mark.parametrize("meanwhile", ["many calls", "forget", "ctx.forget", "delete"])
+@pytest.mark.parametrize("meanwhile", ["many calls", "forget", "ctx.forget"])
 def test_a_key_holds_after_a_move(system, meanwhile, tmp_path):
     seq = ann(system).pay.options(key="7").send(60).seq
     system.advance(hours=61)

@@ -66,11 +66,12 @@ def test_the_lifetime_of_a_long_calls_key_starts_at_its_end(system, hours, expir
     assert fire.options(key="x").start(hours).seq == 3
 
 
-def test_the_key_of_a_forgotten_unfinished_call_holds_for_a_day(system):
+def test_the_key_of_a_skipped_and_forgotten_call_holds_for_a_day(system):
     system.start(app)
     fire = system.client.actor(Kiln, "a").fire.options(key="x")
     fire.start(100)
     system.advance(hours=25)
+    system.skip("Kiln/a")
     system.client.forget("Kiln/a")
     system.advance(hours=23.9)
     assert fire.start(100).seq == 1

@@ -160,7 +160,8 @@ async def test_no_pipelined_chunk_follows_forgetting(system, method, kind):
             await getattr(system.client.actor(Model, "a"), method).start(1)
             await held.wait()
             if method == "step":  # A running step cannot be forgotten.
-                await operator_commands.order(system.client, "large", "Model/a", "pause")
+                for order in "pause", "skip":
+                    await operator_commands.order(system.client, "large", "Model/a", order)
             await system.client.forget("Model/a")
             released.set()
             await ended.wait()

@@ -274,7 +274,8 @@ async def test_the_chunks_of_steps_are_deleted_with_their_call(system, how):
     if how == "remove":
         await operator_commands.remove(system.client, "jobs")
     elif how == "forget":
-        await jobs.order("pause")  # A running call cannot be forgotten.
+        for order in "pause", "skip":  # A call that has begun cannot be forgotten.
+            await jobs.order(order)
         await system.client.forget("Job/a")
     else:
         await (jobs.order("pause") if how == "skip" else jobs.parts.history.trim(chunk.session, 2))

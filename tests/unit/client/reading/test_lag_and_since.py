@@ -134,13 +134,15 @@ async def test_an_age_counts_on_the_logs_clock_and_a_saved_position_overrides_it
         await fill(client, body)
         await asyncio.sleep(60)
     await client.delete("order-0")
-    messages = client.follow("order-*", since=timedelta(seconds=90))
+    gaps = []
+    messages = client.follow("order-*", since=timedelta(seconds=90), on_trimmed=gaps.append)
     with pytest.raises(UsageError, match="not started"):
         _ = messages.cursor
     async with messages:
         assert [(await anext(messages)).body for _ in ORDERS[1:]] == [b"new"] * len(ORDERS[1:])
         await client.send("order-1", b"live")
         assert (await anext(messages)).body == b"live"
+    assert [(gap.session, gap.first_gone) for gap in gaps[:1]] == [("order-0", 2)]
     assert await stored(client, messages.cursor, since=timedelta(days=1), on_trimmed=lambda _: None) == []
 
 

@@ -149,7 +149,7 @@ async def test_history_combines_the_since_argument_with_its_other_arguments(syst
     assert [seqs(await history(since=second, after=after, limit=2)) for after in (1, 3, 9)] == [[3, 4], [4, 5], []]
     assert [seqs(await history(since=second, last=last)) for last in (1, 9)] == [[6], [3, 4, 5, 6]]
     await system.client.trim("s", before=4)
-    assert seqs(await history(since=EPOCH)) == [4, 5, 6]
+    assert seqs(await history(since=EPOCH, last=9)) == seqs(await history(since=EPOCH, after=3)) == [4, 5, 6]
     assert seqs(await history(since=time_of(messages[4]), after=1)) == [5, 6]
     with pytest.raises(HistoryTrimmed):
         await history(since=EPOCH, after=1)

@@ -332,7 +332,7 @@ def test_the_unwinding_of_a_suspended_call_emits_nothing(system):
 
 
 def test_a_reader_ends_with_a_call_that_is_cancelled_or_forgotten(system, monkeypatch):
-    monkeypatch.setattr(unfinished_work, "_is_actor", lambda *_: asyncio.sleep(0, False))  # As for a call without a claim.
+    monkeypatch.setattr(unfinished_work, "_check_work", lambda *_: asyncio.sleep(0))  # As for a call without a claim.
     show = system.client.actor(Show, "s")
     running, waiting = show.held.start(), show.held.start()
     events = running.events()

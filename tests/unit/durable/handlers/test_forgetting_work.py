@@ -1,4 +1,4 @@
-"""After `forget` or `delete`, nothing of an actor's calls acts again, or else the command is refused."""
+"""After `forget`, nothing of an actor's calls acts again, or else the command is refused."""
 
 import asyncio
 import threading
@@ -9,7 +9,6 @@ import pytest
 
 from trilogue import App, Context, TerminalError
 from trilogue.client import UsageError
-from trilogue.client import client as client_module
 from trilogue.durable.replay import recorder
 from trilogue.testing import TestSystem
 
@@ -78,54 +77,44 @@ def user(system):
     return system.client.actor(User, "ann")
 
 
-@pytest.mark.parametrize("command", ["forget", "delete"])
 @pytest.mark.parametrize("how", ["awaits", "starts", "fails", "long journal"])
-def test_an_unfinished_child_must_be_stopped_first(system, user, command, how, monkeypatch):
+def test_an_unfinished_child_must_be_stopped_first(system, user, how, monkeypatch):
     if how == "long journal":
         monkeypatch.setattr(recorder, "INLINE_ENTRIES_MAX", 0)
     handle = user.subscribe.start(how)
     system.settle()
-    with pytest.raises(UsageError, match=r"'Plan/1' would go on.*cancel\(running=True\)"):
-        getattr(system.client, command)("User/ann")
+    with pytest.raises(UsageError, match=r"(has begun|'Plan/1' would go on).*cancel\(running=True\)"):
+        system.client.forget("User/ann")
     assert handle.cancel(running=True)
     system.settle()
-    assert getattr(system.client, command)("User/ann")
+    assert system.client.forget("User/ann")
     system.advance(days=60)
     assert charges == []
 
 
-@pytest.mark.parametrize("command", ["forget", "delete"])
-def test_so_must_a_running_call(system, user, command):
+def test_so_must_a_running_call(system, user):
     user.work.start()
     assert has_begun.wait(60)
     with pytest.raises(UsageError, match="trilogue handlers skip --stop User/ann"):
-        getattr(system.client, command)("User/ann")
+        system.client.forget("User/ann")
 
 
-def test_forget_ends_a_suspended_call_which_delete_refuses(system, user):
-    user.subscribe.start("alone")
+def test_so_must_a_suspended_call(system, user):
+    handle = user.subscribe.start("alone")
     system.settle()
-    with pytest.raises(UsageError, match="has begun: stop the call"):
-        system.client.delete("User/ann")
+    with pytest.raises(UsageError, match="has a call that has begun: stop it"):
+        system.client.forget("User/ann")
+    assert not handle.done()
+    assert handle.cancel(running=True)
+    system.settle()
     system.client.forget("User/ann")
     system.advance(days=60)
     assert charges == []
 
 
-def test_a_worker_ends_a_suspended_call_that_was_deleted_unchecked(system, user, monkeypatch):
-    monkeypatch.setattr(client_module, "check_deletable", lambda *_: asyncio.sleep(0))  # As with a client of 0.8.0.
-    user.subscribe.start("alone")
-    system.settle()
-    system.client.delete("User/ann")
-    system.advance(days=60)
-    assert (charges, system.failures) == ([], [])
-
-
-def test_forget_ends_the_schedules_that_delete_refuses(system, user):
+def test_forget_ends_the_schedules(system, user):
     user.tick.schedule(every=timedelta(days=7), name="weekly")()
     system.settle()
-    with pytest.raises(UsageError, match="schedules would go on"):
-        system.client.delete("User/ann")
     system.client.forget("User/ann")
     system.advance(days=60)
     assert charges == []

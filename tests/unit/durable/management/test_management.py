@@ -485,6 +485,7 @@ async def test_forgetting_an_actor_deletes_its_results(system: System, root: Pat
         first = await ann.deposit.start(1)
         await asyncio.gather(*(ann.deposit(1) for _ in range(40)))  # Enough for the results to be archived.
         await system.client.actor(account, "bob/1").transfer("bob/1", 0)
+        await operator_commands.order(system.client, app.group.name, "Account/ann", "pause")
         waiting = asyncio.gather(ann.nap(), ann.deposit(1), return_exceptions=True)
         await asyncio.sleep(2)
         assert stored(root, b"receipt 41")

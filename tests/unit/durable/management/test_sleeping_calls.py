@@ -279,18 +279,21 @@ async def test_an_operator_stops_a_plain_handler_but_no_timer(system):
 
 
 @in_system
-async def test_forgetting_ends_a_suspended_call_and_answers_its_caller(system):
+async def test_a_suspended_call_is_forgotten_only_once_it_is_stopped(system):
     shop = Shop()
     async with system.working(shop.app):
         parent = await started(shop.order(system).delegate)
         child = await shop.order(system, "1+").approve.handle(1)
         await child.signal("other", "secret")
-        await system.client.forget("Order/1+")
-        with pytest.raises(CallFailed, match="NoResult"):
+        with pytest.raises(UsageError, match="has begun"):
+            await system.client.forget("Order/1+")
+        assert await child.cancel(running=True)
+        with pytest.raises(CallFailed, match="was cancelled"):
             await parent.result()
+        await system.client.forget("Order/1+")
         assert (await child.done(), await child.signal("approval", "late")) == (True, False)
         assert await shop.order(system, "1+").note("new") == ["new"]
-        assert (await troubles(system), shop.steps) == ((0, []), ["reserve"])
+        assert await troubles(system) == (0, [])
 
 
 @in_system
@@ -311,13 +314,13 @@ async def test_a_call_forgets_its_actor_after_a_wait_and_the_next_keeps_its_sign
 
 
 @in_system
-async def test_a_refused_delete_keeps_the_suspended_call_and_those_behind_it(system):
+async def test_a_refused_forget_keeps_the_suspended_call_and_those_behind_it(system):
     shop = Shop()
     async with system.working(shop.app):
         handle = await started(shop.order(system).approve)
         await shop.order(system).note.send("behind")
         with pytest.raises(UsageError, match="has a call that has begun"):
-            await system.client.delete("Order/1")
+            await system.client.forget("Order/1")
         assert await handle.signal("approval", "yes")
         assert await handle.result() == "yes"
         assert await shop.order(system).note("new") == ["yes", "behind", "new"]

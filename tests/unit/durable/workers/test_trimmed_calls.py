@@ -1,4 +1,4 @@
-"""An actor never runs later calls on a state that lacks trimmed ones, even if it has run none yet."""
+"""No actor or handler builds a state that lacks trimmed messages unnoticed, even if it has handled none yet."""
 
 from dataclasses import dataclass
 
@@ -42,3 +42,46 @@ def test_calls_that_were_deleted_with_their_actor_park_nothing(system):
     system.client.delete("Till/a")
     system.start(app)
     assert till.add(10) == 10
+
+
+def counting(**options):
+    counters = App("counters", **options)
+
+    @counters.on("room-*")
+    def count(event, ctx):
+        ctx.state["seqs"] = [*ctx.state.get("seqs", []), event.seq]
+
+    return counters
+
+
+def send_and_trim(system, room):
+    for _ in range(3):
+        system.client.send(room, b"")
+    system.client.trim(room, before=3)
+
+
+def test_a_new_handler_is_parked_until_the_trimmed_messages_are_skipped(system):
+    send_and_trim(system, "room-1")
+    system.allow_failures()
+    system.start(counters := counting())
+    system.settle()
+    [failure] = system.failures
+    assert "messages 1 to 2 were trimmed before they were handled" in str(failure)
+    system.skip("room-1")
+    system.settle()
+    assert counters.state(system.client, "room-1") == {"seqs": [3]}
+
+
+@pytest.mark.parametrize("begin", ["first", "now"])
+def test_an_app_accepts_only_the_gaps_before_its_chosen_beginning(system, begin):
+    send_and_trim(system, "room-old")
+    system.allow_failures()
+    system.start(counters := counting(begin=begin))
+    system.settle()
+    system.stop(counters)
+    system.client.send("room-old", b"")
+    send_and_trim(system, "room-new")
+    system.start(counters)
+    system.settle()
+    assert [failure.session for failure in system.failures] == ["room-new"]
+    assert counters.state(system.client, "room-old") == {"seqs": [3, 4] if begin == "first" else [4]}

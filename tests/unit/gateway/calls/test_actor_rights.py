@@ -152,7 +152,6 @@ NATIVE: dict[str, tuple[tuple[str, ...], Native]] = {
     "replace": (TRIMMERS, lambda client, at: client.replace(f"Wallet/{at}", 1, call_bytes("note"))),
     "erase": (TRIMMERS, lambda client, at: client.erase(f"Wallet/{at}", 1)),
     "trim": (TRIMMERS, lambda client, at: client.trim(f"Wallet/{at}", before=2)),
-    "delete": ((SYSTEM,), lambda client, at: client.delete(f"Wallet/{at}")),
     "forget": ((SYSTEM,), lambda client, at: client.forget(f"Wallet/{at}")),
     "commit": ((SYSTEM,), lambda client, at: parts_of(client).writes.write(f"$trilogue/commits/club/x{at}~0", "ann", 1, b"")),
 }
@@ -178,7 +177,7 @@ HTTP: dict[str, tuple[tuple[str, ...], str, str, Any, dict[str, Any]]] = {
     "close": (TRIMMERS, "POST", "stream/Wallet/{}", b"", {"stream_closed": "true"}),
     "replace": (TRIMMERS, "PUT", "message/Wallet/{}/1", {}, {}),
     "erase": (TRIMMERS, "DELETE", "message/Wallet/{}/1", b"", {}),
-    "delete": (TRIMMERS, "DELETE", "stream/Wallet/{}", b"", {}),
+    "forget": (TRIMMERS, "DELETE", "stream/Wallet/{}?forget=true", b"", {}),
     "commit": ((), "POST", "stream/$trilogue/commits/club/Wallet/{}~0", {}, {}),
 }
 

@@ -24,7 +24,7 @@ async def test_history_reads_as_if_the_session_ended_before_a_seq(system):
         assert await seqs(before=before, last=count) == below[-count:]
         assert await seqs(before=before, after=2, limit=count) == below[2:][:count]
     await system.client.trim("room", before=4)
-    assert await seqs(before=6, last=5) == await seqs(before=6, since=timedelta(hours=1)) == [4, 5]
+    assert await seqs(before=6, last=5) == await seqs(before=6, last=5, since=timedelta(hours=1)) == [4, 5]
     assert await seqs(before=4, last=5) == []
     with pytest.raises(HistoryTrimmed):
         await seqs(before=6)

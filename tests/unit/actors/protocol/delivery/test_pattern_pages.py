@@ -65,7 +65,7 @@ class World:
     def page(self, position: LogPosition) -> PageBuilder:
         def current(run: Run | TrimmedRun, skip: int) -> list[Run | RemovedMessages]:
             if isinstance(run, TrimmedRun):
-                return [gap_of(run.session, run.first_seq + skip, run.messages - skip, 0)]
+                return [gap_of(run.session, run.first_seq + skip, run.messages - skip, 0, 0)]
             return [part_of(run, run.first_seq + skip, self.random.randint(1, len(run.bodies) - skip))]
 
         def revised(sessions: set[str]) -> set[str]:

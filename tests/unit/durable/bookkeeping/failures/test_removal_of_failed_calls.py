@@ -235,7 +235,7 @@ async def test_a_worker_erases_what_it_writes_after_the_actor_was_forgotten(syst
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(failure_keeper, write, late)
-        patch.setattr(unfinished_work, "_is_actor", lambda *_: asyncio.sleep(0, False))  # Release 0.8.0 forgets a running call.
+        patch.setattr(unfinished_work, "_check_work", lambda *_: asyncio.sleep(0))  # As for a call that has not claimed yet.
         async with system.working(app):
             method = order(system).pay_later
             await (method.schedule(after=0) if is_scheduled else method.send)(SECRET)
@@ -291,7 +291,7 @@ async def test_removing_a_group_frees_its_notes_work_and_lists(system):
 # ---------------------------------------------------------------------- erasing
 
 
-@pytest.mark.parametrize("how", ["erase", "replace", "delete"])
+@pytest.mark.parametrize("how", ["erase", "replace"])
 @in_system
 async def test_removing_the_message_needs_no_worker_and_takes_the_kept_copies(system, how):
     async with system.working(app):
@@ -327,9 +327,8 @@ async def remove_over_http(system, how: str) -> None:
     gateway = Gateway(client=system.new_client, keys=[KEY_FILE])
     await gateway.open()
     token = token_of("alice", 7200, read=["*"], write=["*"], trim=["*"])
-    path = "stream/Order/1" if how == "delete" else "message/Order/1/1"
     method, body = ("PUT", "redacted") if how == "replace" else ("DELETE", b"")
-    response = await AsgiRequest(gateway, method, path, body, authorization=f"Bearer {token}")
+    response = await AsgiRequest(gateway, method, "message/Order/1/1", body, authorization=f"Bearer {token}")
     await gateway.close()
     assert response.status == 204, response.body
 
@@ -338,7 +337,7 @@ async def remove_over_http(system, how: str) -> None:
     ("removing", "how"),
     [
         *((remove_with_restricted_token, how) for how in ("erase", "replace")),  # It may not delete an actor.
-        *((remove_over_http, how) for how in ("erase", "replace", "delete")),
+        *((remove_over_http, how) for how in ("erase", "replace")),
     ],
 )
 @in_system
@@ -373,22 +372,22 @@ async def test_a_call_whose_message_is_removed_while_it_runs_is_not_kept(system,
 async def test_a_restricted_client_cannot_delete_an_actor(system):
     async with system.working(app):
         await fail(order(system).pay, SECRET)
-    with pytest.raises(Forbidden, match="cannot delete the actor"):
+    with pytest.raises(Forbidden, match="cannot delete 'Order/1'"):
         await remove_with_restricted_token(system, "delete")
     assert len(await system.bodies("Order/1")) == 1
 
 
 @in_system
-async def test_a_delete_is_refused_while_a_call_runs_and_removes_it_once_it_has_failed(system):
+async def test_forget_is_refused_while_a_call_runs_and_removes_it_once_it_has_failed(system):
     world.slow_s = 3
     async with system.working(app):
         await order(system).pay_later.send(SECRET)
         await asyncio.sleep(1)
-        with pytest.raises(UsageError, match="running a call"):
-            await remove(system.client, "delete")
+        with pytest.raises(UsageError, match="a call that has begun"):
+            await system.client.forget("Order/1")
         await asyncio.sleep(5)
         assert SECRET in await kept(system)
-        await remove(system.client, "delete")
+        await system.client.forget("Order/1")
         assert (await kept(system), await failed(system)) == (b"", [])
 
 
@@ -472,7 +471,7 @@ async def test_erasing_covers_the_work_of_an_attempt_that_was_never_committed(sy
     await until_off_disk(system, SECRET)
 
 
-@pytest.mark.parametrize("how", ["erase", "delete"])
+@pytest.mark.parametrize("how", ["erase", "forget"])
 @in_system
 async def test_erasing_covers_the_work_of_a_dead_worker_even_if_the_call_then_succeeded(system, how):
     original, written = failure_keeper.keep_work, asyncio.Event()

@@ -17,6 +17,7 @@ from concurrent.futures import Executor
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
+from types import SimpleNamespace
 from typing import NamedTuple
 
 import anyio
@@ -405,10 +406,12 @@ async def time_out_in_anyio():
 
 async def retried_step(attempt, name, mishaps):
     """Run a step that meets a mishap in each run. It handles the last one, unless it is to use up its attempts."""
-    attempts, succeeds, runs = attempt.choose(name, [1, 2, 3]), attempt.choose(name, [True, True, False]), []
+    attempts, succeeds = attempt.choose(name, [1, 2, 3]), attempt.choose(name, [True, True, False])
+    service = SimpleNamespace(runs=0)
 
     async def work():
-        runs.append(mishap := attempt.choose(f"{name} {len(runs)}", range(len(mishaps))))
+        mishap = attempt.choose(f"{name} {service.runs}", range(len(mishaps)))
+        service.runs += 1
         earlier = asyncio.current_task().cancelling()
         try:
             await mishaps[mishap]()
@@ -416,17 +419,17 @@ async def retried_step(attempt, name, mishaps):
             await asyncio.sleep(0)
         if asyncio.current_task().cancelling() > earlier:  # A group that is failing swallows a cancellation.
             raise asyncio.CancelledError
-        if len(runs) < attempts or not succeeds:
-            raise Declined(len(runs))
+        if service.runs < attempts or not succeeds:
+            raise Declined(service.runs)
         await attempt.world.serve(name)
-        return len(runs)
+        return service.runs
 
     try:
         last = await attempt.ctx.once(name, work, retry=RetryPolicy(attempts=attempts, first_delay_s=0.001, timeout_s=None))
         attempt.world.returned.add(name)
     except Declined as error:
         [last] = error.args
-    attempt.world.require(last == attempts and len(runs) in (0, attempts), f"{name} ran {len(runs)} times of {attempts}")
+    attempt.world.require(last == attempts and service.runs in (0, attempts), f"{name} ran {service.runs} times of {attempts}")
     if not succeeds:
         await attempt.witness(f"{name} has failed")
 

@@ -109,11 +109,11 @@ class Trip:
 
     async def narrate(self, ctx: Context) -> None:
         """The first step fails once, and the release's process ends inside the second one."""
-        openings = ["false start", "opening"]
+        openings = iter(["false start", "opening"])
 
         async def opening():
-            ctx.emit(signed(openings.pop(0)))
-            if openings:
+            ctx.emit(signed(text := next(openings)))
+            if text != "opening":
                 raise OSError("the line is busy")
 
         async def story():

@@ -6,13 +6,13 @@
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from operator import eq
 from typing import Final
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.calls.call_messages import SEND, CallMessage, unpack_call
 from trilogue.client.calls.causes import cause_of, digest_of_arguments
 from trilogue.client.calls.parties import party_of_timer, setting_of_timer
-from trilogue.client.calls.schedules import TIMES_FIELDS
 
 RUNS_MAX: Final = 128
 _DROPPED: Final = 0
@@ -24,7 +24,8 @@ type SameArguments = Callable[[CallMessage, CallMessage], bool]
 
 def is_same_schedule(old: CallMessage, new: CallMessage, have_same_arguments: SameArguments) -> bool:
     """Return whether two SCHEDULE messages of one method have the same times and arguments. Only one may merge."""
-    has_same_times = old.detail is not None and old.detail[:TIMES_FIELDS] == new.detail[:TIMES_FIELDS]
+    # The detail of a schedule that merges ends after its times.
+    has_same_times = old.detail is not None and all(map(eq, old.detail, new.detail))
     return has_same_times and (old.arguments == new.arguments or have_same_arguments(old, new))
 
 

@@ -2,7 +2,7 @@
 
 1. A client is watched from its opening until `close` has told the program about all its failures.
 2. An event loop that shuts down, as at the end of `asyncio.run`, closes its clients. The others are closed when the process
-   ends, after its other threads. That includes a child of `multiprocessing`, which may run no `atexit` handlers.
+   ends, after its other threads. That includes a child of `multiprocessing`.
 3. A pool stops its workers with SIGTERM, also after success. So a child of `multiprocessing` that has no handler for that
    signal closes its clients before it dies, unless the signal has interrupted a client or an event loop.
 4. If posts are lost, the error goes to standard error, and the exit code is 1, also for the parent of a pool (``lost_posts``).
@@ -16,13 +16,12 @@ import logging
 import os
 import signal
 import sys
-import threading
 import traceback
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from types import FrameType
 from typing import Final, Protocol
 
-from trilogue.actors.runtime.lost_posts import AFTER_OTHER_FINALIZERS, FAILED, fail_after_python, fail_for_pools, pool_mark, say
+from trilogue.actors.runtime.lost_posts import AFTER_OTHER_FINALIZERS, FAILED, fail_after_python, pool_mark, say
 from trilogue.actors.runtime.private_files import create_file
 
 logger = logging.getLogger(__name__)
@@ -173,18 +172,11 @@ def _hook_child(process: _Process) -> None:
             signal.signal(signal.SIGTERM, _on_sigterm)
 
 
-@atexit.register
-def _fail_for_pools() -> None:
-    if any(name in sys.modules for name in _POOLS):
-        fail_for_pools()
-
-
 def _at_child_exit() -> None:
     import multiprocessing
 
     if multiprocessing.parent_process() is None:
         return
-    threading._shutdown()  # type: ignore[attr-defined]  # Wait for the threads, as the child would do next.
     if _close_all() and multiprocessing.get_start_method() != "spawn":  # Such a child goes on to `_at_exit`.
         for stream in (sys.stdout, sys.stderr):
             with contextlib.suppress(AttributeError, OSError, ValueError):
@@ -197,6 +189,9 @@ def _on_sigterm(number: int, frame: FrameType | None) -> None:
     if _process.is_ending:
         return
     modules = {one.f_globals.get("__name__", "") for one, _ in traceback.walk_stack(frame)} - {__name__}
-    if asyncio._get_running_loop() is None and not any(module.startswith("trilogue.client.") for module in modules):
-        _close_all()
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        if not any(module.startswith("trilogue.client.") for module in modules):
+            _close_all()
     signal.raise_signal(number)

@@ -8,6 +8,7 @@ has the tools for tests. The names are imported on first use, so importing this 
 PYTEST_DONT_REWRITE keeps pytest from warning if a program has imported this package first.
 """
 
+import atexit
 import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
@@ -45,6 +46,13 @@ __all__ = [
     "InvalidArguments",
     "NoResult",
 ]
+
+
+@atexit.register  # Here, because a pool's parent may import nothing else.
+def _fail_for_pools() -> None:
+    if "multiprocessing.pool" in sys.modules or "concurrent.futures.process" in sys.modules:
+        import_module("trilogue.actors.runtime.lost_posts").fail_for_pools()
+
 
 if TYPE_CHECKING:
     from trilogue.client import (

@@ -123,3 +123,13 @@ def test_a_command_that_a_test_runs_refuses_any_other_system(other):
     assert ended.returncode != 0
     assert "TestSystem" in ended.stderr
     assert other.sessions() == []
+
+
+@pytest.mark.parametrize("method", ["forkserver", pytest.param("fork", marks=slow), pytest.param("spawn", marks=slow)])
+def test_a_program_that_only_imports_trilogue_fails_if_its_pool_loses_posts(method, other, tmp_path):
+    other.send("orders", b"a body", key="taken")
+    ended = run(tmp_path, "lose", method)
+    assert (ended.returncode, ended.stderr.splitlines()[-1]) == (
+        1,
+        "trilogue: a worker of this program's process pool has lost posts: see its error above",
+    )

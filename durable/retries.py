@@ -94,7 +94,7 @@ class RetryPolicy:
         if self.timeout_s is not None:
             _check_number("timeout_s", self.timeout_s, 0.001, SECONDS_MAX)
         if self.dead_letter is not None:
-            check_writable(self.dead_letter)
+            object.__setattr__(self, "dead_letter", check_writable(self.dead_letter))
 
     def delay_s(self, failures: int, chance: float = 0.0) -> float:
         """Return the delay after failure number `failures`, counted from 1. `chance` is a random number in [0, 1).

@@ -25,7 +25,7 @@ from uuid import UUID
 import msgpack
 
 from trilogue.actors.protocol.errors import InvalidSession, UsageError
-from trilogue.actors.protocol.ids import check_session
+from trilogue.actors.protocol.ids import check_session, plain_text
 
 CALL: Final = 1
 SEND: Final = 2
@@ -169,4 +169,4 @@ def check_name(what: str, name: object) -> str:
     """Return the name of a call, a step, a wait or a timer, or raise `UsageError`."""
     if not isinstance(name, str) or not 0 < len(name) <= 255:
         raise UsageError(f"{name!r} is not a valid {what} name: pass a string of 1 to 255 characters")
-    return name
+    return name if type(name) is str else plain_text(name)

@@ -6,6 +6,7 @@ from typing import Any, Final, NamedTuple
 from zoneinfo import ZoneInfo
 
 from trilogue.actors.protocol.errors import InvalidRange, UsageError
+from trilogue.actors.protocol.ids import plain_text
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND
 from trilogue.client.calls.cron_times import mistake_in, next_time_s, step_beyond_its_field
@@ -93,11 +94,12 @@ def new_schedule(
     repeats = every is not None or cron is not None
     if type(merge) is not bool or (merge and not repeats):
         raise UsageError(f"merge={merge!r:.100}: pass True or False, and only together with every= or cron=")
+    timezone = plain_text(timezone)
     at_us = UNSET if at is None else unix_time_us("at", at)
     if cron is None and timezone != "UTC":
         raise UsageError(f"timezone={timezone!r} applies only to cron=")
     if cron is not None:
-        cron = _CRON_NICKNAMES.get(str(cron), cron)
+        cron = _CRON_NICKNAMES.get(str(cron := plain_text(cron)), cron)
         _check_cron(cron, timezone)
         if term := step_beyond_its_field(cron):  # A stored schedule may have one, and keeps its times.
             raise UsageError(f"cron={cron!r} is invalid (the step of {term} is longer than its field): pass every= instead")
@@ -136,7 +138,7 @@ def check_schedule_name(name: object) -> str:
     """Return `name` if it can name a schedule, and raise `UsageError` otherwise."""
     if not isinstance(name, str) or not 0 < len(name) <= NAME_CHARACTERS_MAX or not name.isprintable():
         raise UsageError(f"name={name!r}: a schedule's name has 1 to {NAME_CHARACTERS_MAX} printable characters")
-    return name
+    return plain_text(name)
 
 
 def microseconds_in(name: str, duration: object, least_s: float) -> int:

@@ -12,7 +12,7 @@ from itertools import combinations
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import InvalidSession, InvalidSettings
-from trilogue.actors.protocol.ids import HIDDEN, check_session
+from trilogue.actors.protocol.ids import HIDDEN, check_session, plain_text
 from trilogue.actors.protocol.pattern_relations import covers, may_overlap
 from trilogue.actors.protocol.retention_policy import RULES_MAX, RetentionPolicy, RetentionRule
 from trilogue.cluster.config.quantities import FOREVER, KeepFor, seconds_of, time_text
@@ -66,7 +66,7 @@ def _split(text: object) -> tuple[str, str]:
 
 
 def _rule(pattern: str, what: KeepFor) -> RetentionRule:
-    option = f"--keep {pattern!r} ="
+    option = f"--keep {(pattern := plain_text(pattern))!r} ="
     if not isinstance(what, str):
         return RetentionRule(pattern, seconds_of(what, option))
     terms = [term.strip() for term in what.split("+")]

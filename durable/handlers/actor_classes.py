@@ -67,8 +67,7 @@ def signal_queue[F: Callable[..., Any]](*names: str) -> Callable[[F], F]:
 def _listing_signals[F: Callable[..., Any]](decorator: str, attribute: str, names: tuple[str, ...]) -> Callable[[F], F]:
     if not names or any(map(callable, names)):
         raise UsageError(f'{decorator} needs the names of signals: write {decorator}("message")')
-    for name in names:
-        check_name("signal", name)
+    names = tuple(check_name("signal", name) for name in names)
 
     def mark(method: F) -> F:
         setattr(_function(method, decorator), attribute, (*names, *getattr(method, attribute, ())))

@@ -14,7 +14,7 @@ from uuid import UUID
 from trilogue.actors.protocol.errors import InvalidRange, UsageError
 from trilogue.actors.protocol.format.grants import Grant, change_bodies, check_grantable, grant_of, grants_session
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, Headers
-from trilogue.actors.protocol.ids import check_writable
+from trilogue.actors.protocol.ids import check_writable, plain_text
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.runtime.clocks import EPOCH
@@ -247,7 +247,7 @@ class Context:
         """Cancel the timer with this name, and return whether it existed."""
         self._check_committable("cancel")
         self._check_plain("cancel", "unschedule()")
-        return self._call.timers.drop(name)
+        return self._call.timers.drop(plain_text(name))
 
     def once(self, name: str, work: Callable[..., Any], /, *arguments: Any, **options: Any) -> Awaitable[Any]:
         """Run a durable step: ``await ctx.once("charge", pay, ctx.step_key)`` stores the result of `pay`, and returns it.
@@ -262,7 +262,7 @@ class Context:
         """
         self._check_async("once")
         retry = options.pop("retry") if "retry" in options and _is_step_policy(options["retry"], work) else None
-        check_name("step", name)
+        name = check_name("step", name)
         if self._call.has_read_step_key:
             work, arguments, options = with_step_keys(self._call.key, name, work, arguments, options)
         return self._call.steps().run(name, work, arguments, options, retry)

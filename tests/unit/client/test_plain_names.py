@@ -1,13 +1,15 @@
 """A name may be an instance of a subclass of `str`. It means the text that it equals, and comes back as a plain `str`."""
 
 import copy
+from dataclasses import dataclass, field
 from enum import Enum
 
 import numpy as np
 import pytest
 
-from trilogue import App, Context, Event, SyncClient
+from trilogue import App, Context, Event, RetryPolicy, SyncClient
 from trilogue.client import Prefix, Rights, new_token
+from trilogue.durable.handlers.keys import step_key
 from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.real_clock
@@ -29,6 +31,8 @@ class Numbered(str, Enum):  # noqa: UP042
         made = str.__new__(cls, text)
         made._value_ = len(text)
         return made
+
+    __repr__ = str.__repr__
 
 
 @pytest.fixture(params=[member, Disguised, np.str_, lambda text: Numbered("Kind", {"ONE": text}).ONE])
@@ -89,6 +93,68 @@ def test_the_names_of_members_and_rights(name):
         assert client.grants("ann") == {}
         rights = [Rights(text("ann"), read=[text("room"), Prefix(text("hall-"))]) for text in (name, str)]
         assert new_token(system.token, rights[0]) == new_token(system.token, rights[1])
+
+
+@dataclass
+class Desk:
+    seen: list[str] = field(default_factory=list)
+
+    async def work(self, ctx: Context) -> list[str]:
+        name = NAMES[0]
+        await ctx.sleep(name("rest"), 1)
+        key = await ctx.once(name("charge"), str, ctx.step_key)
+        answer = await ctx.receive(name("answer"), str)
+        ctx.send(name("log"), b"", headers={name("a"): name("b")})
+        ctx.actor(self).note.schedule(after=100, name=name("own"))("never")
+        await ctx.actor(Desk, name("other")).note.options(name=name("call"))("called")
+        return [ctx.id, ctx.sender, answer, str(key == step_key(ctx.key, "charge"))]
+
+    def note(self, text: str) -> list[str]:
+        self.seen.append(text)
+        return self.seen
+
+    def tidy(self, ctx: Context) -> None:
+        ctx.actor(self).note.unschedule(name="own")
+
+
+NAMES = []
+
+
+def test_the_names_of_apps_actors_steps_signals_and_schedules(name):
+    NAMES[:] = [name]
+    app = App(name("office"))
+    app.actor(name=name("Desk"))(Desk)
+    with TestSystem(app) as system, SyncClient(name("ann")) as client:
+        desk = client.actor(Desk, name("one"))
+        call = desk.work.options(key=name("key")).start()
+        call.signal(name("answer"), "yes")
+        system.advance(2)
+        assert call.result() == desk.work.options(key="key")() == ["one", "ann", "yes", "True"]
+        desk.note.schedule(cron=name("@daily"), timezone=name("Europe/Paris"), name=name("daily"))("never")
+        desk.note.unschedule(name="daily")
+        desk.tidy()
+        system.advance(days=2)
+        assert app.state(client, name("Desk/one")).seen == []
+        assert app.state(client, "Desk/other").seen == ["called"]
+        assert [(one.sender, one.headers["a"]) for one in client.history("log")] == [("@office/Desk/one", "b")]
+
+
+def test_the_names_of_patterns_timers_and_dead_letters(name):
+    app = App("timers")
+
+    @app.on(name("room-*"), retry=RetryPolicy(attempts=1, dead_letter=name("dead")))
+    def handle(event: Event, ctx: Context) -> None:
+        if event.timer:
+            raise LookupError
+        ctx.later(1, name=name("kept"))
+        ctx.later(1, name="cancelled")
+        assert ctx.cancel(name("cancelled"))
+
+    with TestSystem(app) as system:
+        system.allow_failures()
+        system.client.send("room-1", b"")
+        system.advance(2)
+        assert system.client.heads(["dead"]) == {"dead": 1}
 
 
 def test_a_copy_keeps_the_headers_of_a_message_and_of_an_event():

@@ -156,7 +156,7 @@ def _benchmark(module: str, without: Sequence[str] = ()) -> Callable[[Declaratio
     """
 
     def register(declaration: Declaration) -> object:
-        own = inspect.signature(declaration).parameters
+        own = inspect.signature(declaration).parameters  # noqa: TID251  # It is our own.
 
         @functools.wraps(declaration)
         def command(**options: Any) -> None:

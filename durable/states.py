@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from functools import cache, partial
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakSet
 
 import msgpack
 
@@ -41,6 +42,7 @@ MISSING_CHUNKS: Final = (
     "the state cannot be loaded: a part of its change log was deleted. Restore a backup, or forget the session"
 )
 _unpack = msgpack.unpackb
+_unchecked: Final = WeakSet[type]()
 
 
 class StateCodec:
@@ -380,17 +382,28 @@ def changed_fields(kind: type, state: Any, committed: State) -> list[str]:
         return [*fields]
 
 
-def check_state_class(kind: type) -> None:
-    """Raise `UsageError` if states of this class cannot be stored, or would lose an attribute."""
+def check_state_class(kind: type, *, is_final: bool = False) -> None:
+    """Raise `UsageError` if states of this class cannot be stored, or would lose an attribute.
+
+    A class that needs a name which its module has not defined yet is checked by a later call with `is_final`.
+    """
+    if is_final and kind not in _unchecked:
+        return
     try:
         packed, following = StateCodec(kind).save(state := kind())
     except Exception as error:
         text = "use dict, a dataclass or a pydantic model, with a default for each field"
+        if isinstance(error, NameError) or getattr(error, "code", None) == "class-not-fully-defined":
+            if not is_final:
+                _unchecked.add(kind)
+                return
+            text = "define or import its types at the top level of the module, and not under TYPE_CHECKING"
         raise UsageError(f"state={kind!r} cannot be kept ({str(error).splitlines()[0]}): {text}") from None
     if kind is not dict:
         from trilogue.durable.lost_attributes.state_watch import check_definition
 
         check_definition(kind, state, following, partial(StateCodec(kind).load, packed))
+    _unchecked.discard(kind)
 
 
 @cache

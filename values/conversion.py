@@ -136,7 +136,7 @@ def _rewritten(source: Any, variables: Variables, has_validators: bool, depth: i
         return Any
     if origin is Literal or not isinstance(cls, type):
         return source
-    if getattr(cls, "_is_protocol", False) and cls.__module__ != abc.__name__:
+    if typing.is_protocol(cls) and cls.__module__ != abc.__name__:
         return Any
     if is_record(cls) or members_of(source) or typing.is_typeddict(cls):
         return Annotated[source, _Class(source, has_validators)]

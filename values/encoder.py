@@ -97,9 +97,10 @@ def record_for(cls: type, option: Option) -> RecordSchema:
 def item_hints(cls: type, option: Option, count: int) -> Iterable[Hint]:
     """Return the hints of the items of a sequence or a set."""
     if option.is_fixed:
-        if count != len(option.parts):
-            raise Mismatch(f"the tuple has {count} items, but {len(option.parts)} are declared")
-        return option.parts
+        if (parts := option.fixed_parts(count)) is None:
+            declared = len(option.parts) if option.repeated is None else f"at least {len(option.parts) - 1}"
+            raise Mismatch(f"the tuple has {count} items, but {declared} are declared")
+        return parts
     if cls is option.cls and hasattr(cls, "_fields"):
         return chain(members_of(option.source).values(), repeat(ANY))
     return repeat(option.part(0))

@@ -57,6 +57,8 @@ class _Pickler(_Base):  # type: ignore[misc]
                 return super().reducer_override(value)
         if isinstance(value, type):
             self.classes.add(value)
+            if issubclass(value, pydantic.BaseModel) and value is not pydantic.BaseModel:
+                value.model_rebuild(raise_errors=False)  # A worker could not resolve its forward references.
         elif type(value) is _CACHED and (value.__module__ == "__main__" or "<locals>" in getattr(value, "__qualname__", "")):
             parameters = value.cache_parameters()
             return cached, (value.__wrapped__, parameters["maxsize"], parameters["typed"])

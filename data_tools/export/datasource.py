@@ -5,7 +5,7 @@ Importing this module takes a second.
 
 from collections.abc import Iterator
 from functools import partial
-from inspect import signature
+from inspect import signature  # noqa: TID251  # For Ray's functions.
 from typing import Any, Final, NoReturn
 
 import pyarrow as pa

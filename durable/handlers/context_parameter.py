@@ -2,7 +2,6 @@
 
 import builtins
 import inspect
-import types
 import typing
 from collections.abc import Callable, Iterator
 from typing import Annotated, Any, Final, get_args, get_origin
@@ -13,7 +12,6 @@ from trilogue.durable.handlers.context import Context
 from trilogue.values.type_hints.annotations import is_alias, signature_of
 
 _DEPTH_MAX: Final = 8
-_UNIONS: Final = (typing.Union, types.UnionType)
 
 
 def is_context(cls: type, function: Callable[..., Any], parameter: inspect.Parameter) -> bool | None:
@@ -93,7 +91,7 @@ def _members(hint: Any, names: _Names, depth: int) -> Iterator[Any]:
     elif isinstance(hint, str | typing.ForwardRef):
         text = hint if isinstance(hint, str) else hint.__forward_arg__
         yield from _members(eval(text, {}, names), names, depth + 1)  # noqa: S307  # As `typing.get_type_hints` does.
-    elif get_origin(hint) is Annotated or get_origin(hint) in _UNIONS:
+    elif get_origin(hint) in (Annotated, typing.Union):
         for one in get_args(hint)[: 1 if get_origin(hint) is Annotated else None]:
             yield from _members(one, names, depth + 1)
     elif isinstance(hint, typing.NewType):

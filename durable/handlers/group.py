@@ -117,6 +117,7 @@ class Group:
         Raises `UsageError` for an invalid type hint.
         """
         for handler in self.handlers:
+            check_state_class(handler.state, is_final=True)
             if handler.runner is not None:
                 for method in handler.runner.interface.methods.values():
                     check_context(method)

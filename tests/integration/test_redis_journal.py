@@ -359,16 +359,20 @@ def test_opening_waits_for_a_server_that_is_loading_its_data(store: RedisStore) 
 def test_tls_connection_requires_a_trusted_certificate(new_server: NewServer, tmp_path: Path) -> None:
     key, certificate, port = tmp_path / "key.pem", tmp_path / "certificate.pem", unused_port()
     made = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-days", "2"]
+    authority_key, authority = tmp_path / "authority-key.pem", tmp_path / "authority.pem"  # It has no key usage.
+    subprocess.run([*made, "-subj", "/CN=ours", "-keyout", authority_key, "-out", authority], check=True, capture_output=True)
     made += ["-subj", "/CN=redis", "-addext", f"subjectAltName=IP:{HOST}", "-keyout", str(key), "-out", str(certificate)]
-    subprocess.run(made, check=True, capture_output=True)
+    subprocess.run([*made, "-CA", authority, "-CAkey", authority_key], check=True, capture_output=True)
     files = {"tls_cert_file": str(certificate), "tls_key_file": str(key), "tls_ca_cert_file": str(certificate)}
     store = RedisStore(new_server(**DURABLE, tls_port=str(port), tls_auth_clients="no", **files), tmp_path / "store-1")
     with pytest.raises(ServerUnusable, match=r"certificate verify failed.*`\?ca_file=FILE`"):
         store.open(f"rediss://{HOST}:{port}/0")
-    url = f"rediss://{HOST}:{port}/0?ca_file={certificate}"
+    with pytest.raises(ServerUnusable, match=r"certificate verify failed.*in the ca_file, and use its host name"):
+        store.open(f"rediss://localhost:{port}/0?ca_file={authority}")
+    url = f"rediss://{HOST}:{port}/0?ca_file={authority}"
     assert store.open(url) == []
     store.append(store.frame(0, b"in secret"))
-    certificate.write_text(certificate.read_text(), "utf-8-sig", newline="\r\n")  # Editors on Windows save it like this.
+    authority.write_text(authority.read_text(), "utf-8-sig", newline="\r\n")  # Editors on Windows save it like this.
     assert store.open(url) == store.book
     client_of(store.server).config_set("tls-auth-clients", "yes")
     for _ in range(5):  # The refusal has several forms, depending on a race.

@@ -89,13 +89,43 @@ class Label(TypedDict):
     book: Book
 {_BOOK}
 """
-# Each program, and the first version of Python that runs it: as it is, and with postponed hints.
+_HIDDEN = f"""{_BOOK}
+@app.actor
+@dataclass
+class Shelf:
+    books: list[Book] = field(default_factory=list)
+    Book: str = ""
+    def list(self) -> list[Book]: ...
+    def put(self, book: Book) -> Book:{_PUT}
+"""
+_DEFAULTS = f"""{_BOOK}
+type Same[T = Book] = T
+type Row[*Ts] = tuple[int, *Ts]
+@dataclass
+class Cells[*Ts]:
+    cells: tuple[*Ts]
+@dataclass
+class Base[T = Book]:
+    books: list[T] = field(default_factory=list)
+    def put(self, book: Same, row: Row[int, int] = (1, 2, 3), cells: Cells[int] | None = None) -> T:{_PUT}
+@app.actor
+class Shelf(Base): ...
+"""
+_LATER_MODEL = f"""
+@app.actor
+class Shelf(pydantic.BaseModel):
+    books: list[Book] = []
+    def put(self, book: Book) -> Book:{_PUT}{_BOOK}
+"""
 _ALL = {
     "generic base": _INHERITED,
     "generic model": _MODEL,
     "backported alias": _BACKPORT,
     "type parameters": _PARAMETERS,
     "aliases": _ALIASES,
+    "members named like types": _HIDDEN,
+    "defaults of type parameters": _DEFAULTS,
+    "model with a later name": _LATER_MODEL,
     "later and missing names": _DEFERRED,
 }
 PROGRAMS = {name: _START + text for name, text in _ALL.items()} | {

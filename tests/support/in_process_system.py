@@ -128,7 +128,7 @@ async def _until_all(children: list[session_actor.SessionActor], wanted: str) ->
 
 def in_system(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
     """Turn an async function whose first argument is a `System` into a test."""
-    names = ["tmp_path", "monkeypatch", *list(inspect.signature(test).parameters)[1:]]
+    names = ["tmp_path", "monkeypatch", *list(inspect.signature(test).parameters)[1:]]  # noqa: TID251
 
     @functools.wraps(test)
     def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, **more: Any) -> None:

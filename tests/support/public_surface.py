@@ -98,7 +98,7 @@ def _function(owner: str, function: Any) -> Iterator[str]:
     kind = "coroutine" if inspect.iscoroutinefunction(plain) else "async generator" if inspect.isasyncgenfunction(plain) else ""
     yield owner
     yield f"{owner} is a {kind or 'plain'} function"
-    parameters = [one for one in inspect.signature(function).parameters.values() if one.name not in ("self", "cls", "_cls")]
+    parameters = [one for one in inspect.signature(function).parameters.values() if one.name not in ("self", "cls", "_cls")]  # noqa: TID251
     for position, one in enumerate(parameters):
         if one.kind is one.KEYWORD_ONLY and one.name.startswith("_"):  # A private field of a dataclass.
             continue

@@ -38,7 +38,7 @@ def fails_without(owner: Any, function: str, right: str, wrong: str) -> Callable
             with patched(owner, function, [(right, wrong)]), pytest.raises((AssertionError, pytest.fail.Exception)):
                 test(**arguments)
 
-        parameters = [*inspect.signature(test).parameters.values()]
+        parameters = [*inspect.signature(test).parameters.values()]  # noqa: TID251
         has_fix = inspect.Parameter("has_fix", inspect.Parameter.POSITIONAL_OR_KEYWORD)
         run.__signature__ = inspect.Signature([has_fix, *parameters])
         return pytest.mark.parametrize("has_fix", [True, False], ids=["with its fix", "without its fix"])(run)

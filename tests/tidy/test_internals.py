@@ -31,7 +31,7 @@ ALLOWED = {
     # Failures that nobody has retrieved, and the end of a program
     "client/outbox/failures.py": {PRIVATE},
     "client/outbox/thread_future.py": {PRIVATE},
-    "client/program_end.py": {FRAMES, PRIVATE},
+    "client/program_end.py": {FRAMES},
     # Fewer pauses of the collector
     "actors/runtime/process.py": {GC},
     "bench/load/callers.py": {GC},
@@ -39,13 +39,10 @@ ALLOWED = {
     "cli/main.py": {GC},
     "gateway/heavy_work.py": {GC},
     # Type hints, and the classes of values and states
-    "values/advice.py": {PRIVATE},
     "values/type_hints/annotations.py": {CODE},
     "values/type_hints/carried_hints.py": {FRAMES},
     "values/collections/for_libraries.py": {FRAMES, PRIVATE},
-    "values/conversion.py": {PRIVATE},
     "values/decoder.py": {CODE},
-    "values/type_hints/hints.py": {PRIVATE},
     "values/tables/pandas_layout.py": {PRIVATE},  # Without pandas' blocks, it reads column by column.
     "cluster/app.py": {FRAMES},
     "durable/states.py": {CODE},

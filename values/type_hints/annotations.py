@@ -76,8 +76,8 @@ def refuse_members(cls: type, name: str, hint: Any) -> None:
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
     """Like `inspect.signature`, but the hints are text if one cannot be evaluated."""
     with contextlib.suppress(Exception):  # Evaluating a hint may raise anything.
-        return inspect.signature(function)
-    return inspect.signature(function, annotation_format=Format.STRING)
+        return inspect.signature(function)  # noqa: TID251
+    return inspect.signature(function, annotation_format=Format.STRING)  # noqa: TID251
 
 
 def annotations_of(cls: type) -> dict[str, Any]:

@@ -166,7 +166,7 @@ class Hint:
             self._add(source.__supertype__, variables, depth)
         elif is_alias(cls) and depth < ALIAS_DEPTH_MAX:
             self._add(cls.__value__, variables_of(specialized(source, variables)), depth + 1)
-        elif not isinstance(cls, type) or cls in (Any, object) or getattr(cls, "_is_protocol", False):
+        elif not isinstance(cls, type) or cls in (Any, object) or typing.is_protocol(cls):
             self.is_open = True
         elif issubclass(cls, dict) and hasattr(cls, "__total__"):  # a TypedDict
             self.options.append(Option(dict, source=with_defaults(specialized(source, variables))))

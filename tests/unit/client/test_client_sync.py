@@ -218,7 +218,7 @@ def public_calls(kind: type) -> dict[str, object]:
     return {
         name: "property"
         if isinstance(member, property)
-        else [str(one).replace("asyncio.Future", "Future") for one in inspect.signature(member).parameters.values()]
+        else [str(one).replace("asyncio.Future", "Future") for one in inspect.signature(member).parameters.values()]  # noqa: TID251
         for name, member in members.items()
     }
 
@@ -239,7 +239,7 @@ TWINS = [
 def test_each_blocking_class_has_the_names_and_parameters_of_its_async_twin(blocking, awaited) -> None:
     def calls(kind):
         return {
-            "close" if name == "aclose" else name: [*inspect.signature(member).parameters] if callable(member) else None
+            "close" if name == "aclose" else name: [*inspect.signature(member).parameters] if callable(member) else None  # noqa: TID251
             for name, member in inspect.getmembers(kind)
             if not name.startswith("_")
         }

@@ -62,7 +62,7 @@ def test_classes_and_functions_pickled_through_ray_keep_their_module_and_argumen
         # An alias is not enough: the previous version could not load this version's pickles.
         assert (found.__module__, found.__qualname__) == (f"trilogue.{module}", name)
         if arguments:
-            inspect.signature(found).bind(*arguments.split(","))
+            inspect.signature(found).bind(*arguments.split(","))  # noqa: TID251
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,9 @@
 
 import asyncio
 import contextlib
+import math
 import threading
+from concurrent.futures import InterpreterPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 
@@ -423,3 +425,20 @@ def test_the_timeout_of_a_class_cancels_the_step_that_an_awaited_call_has_left_r
     assert has_ended.wait(DEADLINE_S)
     with pytest.raises(CallFailed, match="refused"):
         handle.result()
+
+
+def test_a_step_can_use_a_pool_of_interpreters():
+    pools = App("pools")
+
+    async def factorial(number):
+        with InterpreterPoolExecutor(1) as pool:
+            return await asyncio.get_running_loop().run_in_executor(pool, math.factorial, number)
+
+    @pools.actor
+    @dataclass
+    class Calculator:
+        async def compute(self, ctx: Context) -> int:
+            return await ctx.once("factorial", factorial, 5)
+
+    with TestSystem(pools) as system:
+        assert system.client.actor(Calculator, "1").compute() == 120

@@ -213,6 +213,16 @@ def test_a_check_that_cannot_take_a_draft_is_refused_at_once(check):
         Gateway(before_write=check)
 
 
+def test_a_check_may_have_hints_that_only_type_checkers_know():
+    def check(draft: Unknown) -> bytes: ...  # noqa: F821
+
+    def unfit(draft: Unknown, other: Unknown) -> bytes: ...  # noqa: F821
+
+    Gateway(before_write=check)
+    with pytest.raises(UsageError, match="takes one Draft"):
+        Gateway(before_write=unfit)
+
+
 @in_system
 async def test_without_a_check_another_body_under_the_key_of_a_trimmed_message_is_refused(system):
     async with keyed_gateway(system.new_client) as gateway:

@@ -122,7 +122,8 @@ def attempts_allowed_by(error: BaseException) -> int | None:
     """
     if isinstance(error, TerminalError) or (isinstance(error, BaseExceptionGroup) and error.subgroup(TerminalError)):
         return 1
-    return MISTAKE_ATTEMPTS_MAX if isinstance(error, UsageError) else None
+    has_only_mistakes = isinstance(error, BaseExceptionGroup) and error.split(UsageError)[1] is None
+    return MISTAKE_ATTEMPTS_MAX if isinstance(error, UsageError) or has_only_mistakes else None
 
 
 def is_expected(error: BaseException) -> bool:

@@ -164,6 +164,16 @@ def test_a_change_to_a_value_of_the_method_fails_the_step(system, body):
     assert "has changed" in outcome(system, body)
 
 
+def test_a_task_group_of_such_steps_is_parked_after_a_few_attempts(system):
+    async def body(depot, ctx):
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(ctx.once("pay", depot._pay, 0))
+
+    start(system, body, 1)
+    system.advance(minutes=1)
+    assert system.failures[0].is_parked
+
+
 async def in_pool(count, work):
     async def one(k):
         async with places:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from trilogue.data_tools.export.datasets import read_sessions
     from trilogue.data_tools.importing.datasets import write_sessions
     from trilogue.data_tools.importing.job import ImportReport, import_messages
-    from trilogue.durable.handlers.actor_classes import caller_may_signal, internal, read_only, retried, signal_queue
+    from trilogue.durable.handlers.actor_classes import caller_may_signal, exposed, read_only, retried, signal_queue
     from trilogue.durable.handlers.context import Context
     from trilogue.durable.handlers.event import Event
     from trilogue.durable.management.deploy_check import CheckReport, ParkingReason
@@ -39,7 +39,7 @@ __all__ = [
     "RetryPolicy",
     "DeadLetter",
     "TerminalError",
-    "internal",
+    "exposed",
     "read_only",
     "retried",
     "RebuildReport",
@@ -63,7 +63,7 @@ _HOMES = {
     "RetryPolicy": "durable.retries",
     "DeadLetter": "durable.retries",
     "caller_may_signal": "durable.handlers.actor_classes",
-    "internal": "durable.handlers.actor_classes",
+    "exposed": "durable.handlers.actor_classes",
     "read_only": "durable.handlers.actor_classes",
     "retried": "durable.handlers.actor_classes",
     "signal_queue": "durable.handlers.actor_classes",

@@ -136,9 +136,8 @@ def _quantity(name: str, value: int) -> str:
 
 _READERS = {
     ReadBy.NAMED: "Its name",
-    ReadBy.COMMITS: "The commits",
     ReadBy.ACTOR: "The actor",
-    ReadBy.ACTOR_OR_COMMITS: "The actor or the commits",
+    ReadBy.CALLER: "The actor, or writing to it",
     ReadBy.ACTOR_AND_COMMITS: "The actor and the commits",
     ReadBy.MEMBER: "Sending as the member",
 }

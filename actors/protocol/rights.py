@@ -9,7 +9,8 @@ The system's own token may do everything. Any other token names a *principal* an
    message. ``restricted_calls`` has further rules for the sessions of durable actors.
 3. A request that names several sessions needs the right for all of them. Submitted runs are checked individually. If a request
    has a pattern, that pattern matches only the sessions that the principal may read.
-4. A principal needs the right to read a durable actor's session in order to get a call's result or to make a read-only call.
+4. The right to read or to write a durable actor's session allows read-only calls, and shows the principal's own calls
+   (``session.own_calls``). Only the right to read shows those of others.
 5. A principal that exceeds its rates is delayed, not refused.
 """
 
@@ -19,8 +20,9 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.handler_sessions import (
+    COMMITS,
+    RESULTS,
     STATES,
-    VALUES,
     commits_name_for,
     described_by,
     plain_name,
@@ -44,6 +46,8 @@ from trilogue.actors.protocol.sequencing.mutations import DELETE, LOOK, REPLACE,
 from trilogue.actors.protocol.sequencing.sequencer_events import SUBMITTED_TIMES
 
 NEEDS_ALL: Final = "use the system's own token (DATA/token)"
+CALL: Final = "call"
+"""The right that both "read" and "write" include."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,19 +93,17 @@ class Rights:
                 | [MessageType.LISTEN, dict()]
             ):
                 return ""
-            case [MessageType.QUERY, _, session, _, _, *_]:
-                return self._refusal("read", [session])
+            case [MessageType.QUERY | MessageType.OWN_CALL, _, session, _, *_]:
+                return self._refusal(CALL, [session])
+            case [MessageType.AWAIT, [*items]]:
+                return self._refusal(CALL, (session for session, _ in map(_first_two, items)))
             case [MessageType.HISTORY | MessageType.NEWEST, _, session, *_] | [MessageType.EDITS, _, _, _, session, _, None]:
                 return self._refusal("read", [session])
             case [MessageType.LIST, _, _, _, _, _, _, _, _]:
                 return ""  # The SessionActor lists only what the token may read.
             case [MessageType.HEADS | MessageType.EXTENTS, _, [*sessions]] | [MessageType.SEEK, _, _, [*sessions], _, _, _]:
                 return self._refusal("read", sessions)
-            case (
-                [MessageType.SUBSCRIBE, _, _, [*items], _, _, *_]
-                | [MessageType.RECORDS, _, _, _, [*items]]
-                | [MessageType.AWAIT, [*items]]
-            ):
+            case [MessageType.SUBSCRIBE, _, _, [*items], _, _, *_] | [MessageType.RECORDS, _, _, _, [*items]]:
                 return self._refusal("read", (session for session, _ in map(_first_two, items)))
             case [MessageType.TRIM, _, session, _] | [MessageType.END_GRANTS, _, _, session]:
                 return self._refusal("trim", [session])
@@ -154,8 +156,8 @@ class Rights:
         return self.write_refusal(session, sender) or (self._refusal("trim", [session]) if relay.closes else "")
 
     def may(self, what: str) -> Callable[[str], object]:
-        """Return a predicate that tests whether the principal may "read", "write" or "trim" (`what`) a given session."""
-        patterns = (*getattr(self, what),)
+        """Return a predicate that tests whether the principal may "read", "write", "trim" or `CALL` a given session."""
+        patterns = (*self.read, *self.write) if what == CALL else (*getattr(self, what),)
         matches = matcher(patterns)
 
         def is_allowed(session: str) -> object:
@@ -163,14 +165,30 @@ class Rights:
                 return matches(session)
             kind = stored_kind_of(session)
             if kind is not None and kind.readers is ReadBy.MEMBER:
-                return not self._sender_refusal(session.removeprefix(kind.prefix))
-            return what == "read" and _may_read(patterns, session, ReadBy.ACTOR_AND_COMMITS if kind is None else kind.readers)
+                return self.may_send_as(session.removeprefix(kind.prefix))
+            return what == "read" and self._may_read(session, ReadBy.ACTOR_AND_COMMITS if kind is None else kind.readers)
 
         return is_allowed
 
+    def may_send_as(self, sender: str) -> bool:
+        """Return whether the principal may use this name."""
+        return bool(matcher((*self.senders,))(sender)) if self.senders else sender == self.name
+
+    def names(self, session: str) -> bool:
+        """Return whether a pattern for internal sessions lets the principal read this one, as far as its name matters."""
+        return bool(matcher(tuple(one for one in self.read if one.startswith(RESERVED)))(session))
+
+    def _may_read(self, session: str, readers: ReadBy) -> bool:
+        """Return whether the principal may read an internal session."""
+        if readers is ReadBy.NAMED or not session.startswith((STATES, COMMITS, RESULTS)):
+            return self.names(session)
+        if readers is ReadBy.CALLER:
+            return _covers_value((*self.read, *self.write), session)
+        has_commits = self.names(session) or (session.startswith(STATES) and self.names(commits_name_for(session)))
+        return (has_commits or readers is ReadBy.ACTOR) and _covers_actor((*self.read,), described_by(session))
+
     def _sender_refusal(self, sender: str) -> str:
-        is_own = matcher((*self.senders,))(sender) if self.senders else sender == self.name
-        return "" if is_own else self._may_not(f"send as {sender[:SESSION_BYTES_MAX]!r}", "--sender")
+        return "" if self.may_send_as(sender) else self._may_not(f"send as {sender[:SESSION_BYTES_MAX]!r}", "--sender")
 
     def _refusal(self, what: str, sessions: Iterable[Any]) -> str:
         is_allowed = self.may(what)
@@ -178,27 +196,13 @@ class Rights:
             if type(session) is not str or len(session) > SESSION_BYTES_MAX:
                 raise ProtocolError("a session's name has an unknown shape")
             if not is_allowed(session):
-                return self._may_not(f"{what} session {session!r}", f"--{what}")
+                if what == "read" and session.startswith(COMMITS) and self.names(session):
+                    return self._may_not(f"read session {described_by(session)!r}, and so not its state either", "--read")
+                return self._may_not(f"{what} session {session!r}", "--write" if what == CALL else f"--{what}")
         return ""
 
     def _may_not(self, what: str, option: str) -> str:
         return f"the token of {self.name} may not {what}: ask for one that may (`trilogue tokens new {option} …`)"
-
-
-def _may_read(patterns: tuple[str, ...], session: str, readers: ReadBy) -> bool:
-    """Return whether the patterns let a principal read an internal session."""
-    is_named = matcher(tuple(one for one in patterns if one.startswith(RESERVED)))
-    if readers is ReadBy.NAMED or not session.startswith(STATES):
-        return bool(is_named(session))
-    has_actor = (
-        _covers_value(patterns, session) if session.startswith(VALUES) else _covers_actor(patterns, described_by(session))
-    )
-    if readers is ReadBy.ACTOR:
-        return has_actor
-    has_commits = bool(is_named(session) or is_named(commits_name_for(session)))
-    if readers is ReadBy.ACTOR_AND_COMMITS:
-        return has_actor and has_commits
-    return has_commits or (has_actor and readers is ReadBy.ACTOR_OR_COMMITS)
 
 
 def _covers_actor(patterns: tuple[str, ...], actor: str) -> bool:
@@ -222,7 +226,7 @@ def _covers_value(patterns: tuple[str, ...], session: str) -> bool:
 
 def caller_name(rights: Rights, sender: str) -> str:
     """Return the name under which a read-only call runs: `sender` if the principal may use it, and otherwise its own."""
-    return sender if sender and not rights._sender_refusal(sender) else rights.name
+    return sender if sender and rights.may_send_as(sender) else rights.name
 
 
 def _first_two(item: Any) -> tuple[Any, Any]:

@@ -11,6 +11,7 @@ builds the ``services``. They share one ``open_partition``, and each serves a fe
     followers           FOLLOW
     worker_feed         FEED, DISMISS, BLOCKED
     call_results        AWAIT
+    own_calls           OWN_CALL
     read_only_calls     QUERY, ANSWER, WITHDRAW
 
 ``frame_cutter`` decides when to write a frame, ``lookups`` loads uncached session state from stores, ``recalls`` reads the

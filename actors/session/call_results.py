@@ -3,11 +3,15 @@
 A result is either in its actor's newest commit or in the *archive*, a reserved session with the actor's older results. A worker
 copies results to the archive before it writes a commit that omits them. A lookup reads the commit first and the archive second,
 so it cannot miss a result that is being moved.
+
+A token that may not read an actor gets only the results of its ``own_calls``. Any other call has no result for it, even one of
+the back end whose idempotency key it has repeated.
 """
 
 import asyncio
 import contextlib
 from collections.abc import Sequence
+from itertools import batched, chain, starmap
 from typing import Any, Final
 
 from trilogue.actors.net.connection import Connection, Refused
@@ -35,11 +39,14 @@ from trilogue.actors.protocol.sequencing.restricted_calls import is_awaited_call
 from trilogue.actors.replication.replicated_log import StoresBehind
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.session.open_partition import OpenPartition
+from trilogue.actors.session.own_calls import own_call
 from trilogue.actors.session.router import UnknownShape
 
 LOOKUPS_AT_ONCE_MAX: Final = 32
 RETURNED_BYTES_MAX: Final = 1 << 20
 """The target size of a RETURNED message. A message may exceed this size by one result, and still fits in a wire frame."""
+
+type _Call = tuple[str, str, int]  # Its group, session and seq.
 
 
 class CallResults:
@@ -55,8 +62,15 @@ class CallResults:
     def acked(self, connection: Any, acks: Sequence[Sequence[Any]]) -> None:
         """Register the connection as a waiter for the results of the acked calls. The connection must have sent LISTEN."""
         if (rights := connection.rights) is not None:
-            may_read = rights.may("read")
-            acks = [(session, *rest) for session, *rest in acks if may_read(session)]
+            may_read, groups, allowed, repeats = rights.may("read"), self.waiters.listeners[connection], [], list[_Call]()
+            for ack in acks:
+                session, _, _, count, first_seq, duplicate = ack
+                if not duplicate or may_read(session):
+                    allowed.append(ack)
+                elif first_seq and (group := groups.get(session.partition("/")[0])):
+                    repeats += ((group, session, seq) for seq in range(first_seq, first_seq + count))
+            self._await_own(connection, repeats)
+            acks = allowed
         if lookups := self.waiters.acked(connection, acks):
             self._look_up(connection, lookups)
         if self.waiters.stalls:
@@ -101,13 +115,45 @@ class CallResults:
         if [*map(type, message)] != [int, list]:
             raise UnknownShape
         _, calls = message
-        lookups = []
+        lookups, unproven = list[ResultLookup](), list[_Call]()
+        may_read = None if connection.rights is None else connection.rights.may("read")
         for call in calls:
             match call:
                 case [str(session), str(group), int(seq)] if seq > 0 and self._is_here(group, session):
-                    lookups += self.waiters.wait_late(connection, group, session, [seq])
+                    if may_read is None or may_read(session) or self.waiters.is_waiting(connection, group, session, seq):
+                        lookups += self.waiters.wait_late(connection, group, session, [seq])
+                    else:
+                        unproven.append((group, session, seq))
                 case _:
                     raise ProtocolError("an item of an AWAIT message has an unknown shape, or is not in this partition")
+        self._await_own(connection, unproven)
+        self._begin_waits(connection, lookups)
+
+    def _await_own(self, connection: Connection, calls: list[_Call]) -> None:
+        """Let the connection wait for those of these calls that are its own."""
+
+        async def admit(group: str, session: str, seq: int) -> list[ResultLookup]:
+            try:
+                is_own = await own_call(self._partition, connection.rights, session, seq) is not None
+            except Unavailable, Refused:
+                _ask_to_repeat(connection)
+                return []
+            if not is_own:
+                _send(connection, [(session, seq, None)])
+            return self.waiters.wait_late(connection, group, session, [seq]) if is_own and not connection.closed else []
+
+        async def run() -> None:
+            for some in batched(calls, LOOKUPS_AT_ONCE_MAX, strict=False):
+                with contextlib.suppress(Unavailable):  # The connection has closed.
+                    async with connection.turn():
+                        self._begin_waits(connection, [*chain(*await asyncio.gather(*starmap(admit, some)))])
+            connection.owes(-1)
+
+        if calls:
+            connection.owes(1)
+            spawn(run(), "the callers of calls")
+
+    def _begin_waits(self, connection: Connection, lookups: list[ResultLookup]) -> None:
         if self.waiters.is_full(connection):
             _ask_to_repeat(connection)
         if lookups:

@@ -39,6 +39,7 @@ from trilogue.actors.session.list_and_seek import SessionSearch
 from trilogue.actors.session.move_requests import MoveRequests
 from trilogue.actors.session.mutation_requests import MutationRequests
 from trilogue.actors.session.open_partition import LogEnd, OpenPartition
+from trilogue.actors.session.own_calls import serve_own_call
 from trilogue.actors.session.read_only_calls import ReadOnlyCalls
 from trilogue.actors.session.readers import Readers
 from trilogue.actors.session.reads import Reads
@@ -131,6 +132,7 @@ class PartitionServices:
                 MessageType.BLOCKED: self._worker_feed.blocked,
                 MessageType.CONTEST: self._contested.contest,
                 MessageType.BEGUN: self._contested.begun,
+                MessageType.OWN_CALL: partial(serve_own_call, self.partition),
                 MessageType.QUERY: self._read_only_calls.query,
                 MessageType.GRANTS: self._grants.serve,
                 MessageType.END_GRANTS: self._grants.end,

@@ -245,7 +245,7 @@ def _lines_of(described: ClassDescription) -> list[str]:
         signature = (
             f"(…)  [Python only: {method.problem}]" if method.problem else f"({parameters}) -> {_type_of(method.result)}"
         )
-        mark = ("  [read-only]" if method.is_read_only else "") + ("  [internal]" if method.is_internal else "")
+        mark = ("  [read-only]" if method.is_read_only else "") + ("  [exposed]" if method.is_exposed else "")
         lines.append(f"  {name}{signature}{mark}  {_first_line(method.doc)}".rstrip())
     return lines
 

@@ -61,7 +61,8 @@ async def call(system: LocatedSystem, wanted: CommandLineCall, timeout_s: float)
         described = _described(await _catalogue(client), wanted.class_name)
         body = pack_call(SEND if wanted.mode == "one-way" else CALL, wanted.method, _arguments(described, wanted), True)
         caller, group = parts_of(client).caller, described.group
-        if described.method(wanted.method).is_read_only:
+        caller.check_exposed(f"{described.name}.{wanted.method}", (method := described.method(wanted.method)).is_exposed)
+        if method.is_read_only:
             if wanted.mode != "wait":
                 raise UsageError(f"{wanted.method} is read-only, so its call is not stored: wait for its result")
             return await _report(session, caller.query(group, session, body, timeout_s))

@@ -30,7 +30,7 @@ from trilogue.actors.protocol.format.headers import Content, HeadedBody, body_in
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Ack
-from trilogue.actors.protocol.sequencing.restricted_calls import marked
+from trilogue.actors.protocol.sequencing.restricted_calls import marked, not_exposed
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import OutgoingSignal, unpack_call
@@ -43,6 +43,7 @@ from trilogue.client.calls.large_calls import DetachedBody, LargeCalls, StoredVa
 from trilogue.client.calls.large_values import LargeValue, large_value
 from trilogue.client.calls.originals import CallIdentity, OriginalCall, Originals
 from trilogue.client.calls.outcomes import LARGE
+from trilogue.client.calls.own_calls import own_body
 from trilogue.client.calls.pending_schedules import PendingSchedule
 from trilogue.client.calls.repeats import original_body
 from trilogue.client.calls.stalls import PATIENCE_S, StallWatchers, stalled_error
@@ -102,6 +103,12 @@ class StoredCalls(Protocol):
         """Implement `ActorMethod.schedules`."""
 
 
+class RepeatedOutcome(bytes):
+    """What a gateway gets for a call that was a repeat. Its original `seq` may be another caller's, if the key is shared."""
+
+    seq: int
+
+
 class _Wait:
     """One caller that waits for a call's outcome, or only for the call's ack. The outbox uses it as the message's `Waiter`."""
 
@@ -112,6 +119,7 @@ class _Wait:
         "group",
         "is_listed",
         "is_patient",
+        "is_repeat",
         "original",
         "queue",
         "round",
@@ -131,6 +139,7 @@ class _Wait:
         self.future: asyncio.Future[Any] = caller.loop.create_future()
         self.began_s = caller.loop.time()
         self.seq = 0
+        self.is_repeat = False
         self.is_patient = False  # True if a stall does not end it.
         self.stall: tuple[float, Stall] | None = None  # With the time at which that ends it.
         self.is_listed = False  # True once a reminder has listed the call (rule 3).
@@ -143,6 +152,7 @@ class _Wait:
 
     def set_result(self, ack: Ack, /) -> None:
         if self.wants_outcome:
+            self.is_repeat = ack.duplicate
             self._caller.expect(self, ack.seq)
             if self.queue is not None and self.queue.flow is not None:
                 self.round = self.queue.flow.pacer.expects_result(self._caller.loop.time())
@@ -166,6 +176,7 @@ class Caller:
     def __init__(self, links: Links, outbox: Outbox, sender: str | None, values: StoredValues, tasks: Tasks) -> None:
         self.loop = asyncio.get_running_loop()
         self.acts_for_members = False  # If true, all calls count as restricted, although this client's token is not.
+        self.acts_for_owner = False  # If that is true too, they may have any method.
         self.originals = Originals(self._join_acked)
         self.stall_watchers = StallWatchers()
         self.large = LargeCalls(links, outbox, values, tasks)
@@ -255,7 +266,7 @@ class Caller:
 
         Unless it `is_for_user`, a large outcome stays a reference, and a stall does not end the wait.
         """
-        self._check_readable(session)
+        self._check_callable(session)
         link = self._links.link((await self._links.layout()).log_of(session))
         self._links.notify(self)
         self.expect(wait := _Wait(self, group, session, timeout_s, True), seq)
@@ -289,17 +300,24 @@ class Caller:
 
     async def check_method(self, session: str, seq: int, method: str, timeout_s: float | None) -> None:
         """Raise `NoResult` if message `seq` is a call to another method. A message that is gone cannot be checked."""
-        self._check_readable(session)
-        read = partial(History(self._links).left, session, seq - 1, seq)
         try:
             async with asyncio.timeout(timeout_s):
-                messages = await retry_until(math.inf, read)
+                body = await retry_until(math.inf, partial(self._stored_body, session, seq))
         except TimeoutError:
             text = f"call {seq} to {session!r} could not be read within {timeout_s:g} s"
             raise CallTimeout(f"{text}: {self._links.trouble or 'try again'}", seq) from None
-        for call in filter(None, (unpack_call(message.body) for message in messages)):
-            if call.method != method:
-                raise NoResult(f"call {seq} to {session!r} is to the method {call.method!r:.100}, not to {method!r}")
+        if (call := unpack_call(body)) is not None and call.method != method:
+            raise NoResult(f"call {seq} to {session!r} is to the method {call.method!r:.100}, not to {method!r}")
+
+    async def _stored_body(self, session: str, seq: int) -> bytes:
+        """Return a call's message, or nothing if that is gone. Raises `Forbidden` and `Unavailable`."""
+        if not self.may_read(session):
+            return await own_body(self._links, session, seq)
+        return b"".join(message.body for message in await History(self._links).left(session, seq - 1, seq))
+
+    def may_read(self, session: str) -> bool:
+        """Return whether this client may see all calls to an actor. Otherwise it sees only its ``own_calls``."""
+        return (rights := self._outbox.rights()) is None or bool(rights.may("read")(session))
 
     async def query(self, group: str, session: str, body: bytes, timeout_s: float | None, sender: str | None = None) -> bytes:
         """Run a read-only call without storing it, and return its outcome. Also raises `MessageTooLarge`."""
@@ -316,9 +334,9 @@ class Caller:
     async def _query(
         self, group: str, session: str, body: bytes | LargeValue, timeout_s: float | None, sender: str | None = None
     ) -> bytes:
-        self._check_readable(session)
-        rights = self._outbox.rights()
-        caller = sender or self._sender or (DEFAULT_SENDER if rights is None else rights.name), self.acts_for_members
+        self._check_callable(session)
+        rights, is_restricted = self._outbox.rights(), self.acts_for_members and not self.acts_for_owner
+        caller = sender or self._sender or (DEFAULT_SENDER if rights is None else rights.name), is_restricted
         problem: object = "it has not returned"
 
         def failed(error: Unavailable) -> None:
@@ -342,10 +360,10 @@ class Caller:
         except TimeoutError:
             raise CallTimeout(f"a read-only call to {session!r} took over {timeout_s:g} s ({problem}): {ADVICE}") from None
 
-    def check_unrestricted(self, method: MethodInterface) -> None:
-        """Raise `Forbidden` if this client may not call an internal method. The worker would refuse the call too, but later."""
-        if self._outbox.rights() is not None:
-            raise method.refusal()
+    def check_exposed(self, label: str, is_exposed: bool) -> None:
+        """Raise `Forbidden` if this client may not call the method. The worker would refuse the call too, but later."""
+        if not is_exposed and self._outbox.rights() is not None:
+            raise not_exposed(label)
 
     def expect(self, wait: _Wait, seq: int) -> None:
         """Register `wait` for the outcome of the call with this seq."""
@@ -405,6 +423,8 @@ class Caller:
                     wait.future.set_result(outcome)
                 else:
                     why = "it was one-way, was skipped or trimmed or does not exist, or its result has expired or was forgotten"
+                    if not self.may_read(session):
+                        why = f"it is another caller's, or {why}"
                     wait.future.set_exception(NoResult(f"call {seq} to {session!r} has no result: {why}"))
                 if wait.queue is not None and (flow := wait.queue.flow) is not None:
                     flow.pacer.got_result(wait.round, has_waiting=bool(flow.waiting))
@@ -444,7 +464,7 @@ class Caller:
             )
 
         large = None if self.is_restricted else self.large
-        return original_body(conflict, History(self._links), session, body, method or compare, timeout_s, large)
+        return original_body(conflict, self._stored_body, session, body, method or compare, timeout_s, large)
 
     def _run(self, *call: Any) -> Awaitable[Any]:
         return self._wait(self._enqueue(*call))
@@ -466,7 +486,7 @@ class Caller:
         if type(body) is not bytes or len(body) > bytes_max:
             body = self.large.fit(session, body, self.is_restricted)
         if self.is_restricted:
-            bytes_max -= len(marked(b""))  # The mark of a restricted call is added later.
+            bytes_max -= len(marked(b"", self.acts_for_owner))  # The mark of a restricted call is added later.
         span, content = spans.begin_call(session, body, bytes_max)
 
         async def attempt(content: Content) -> Any:
@@ -498,9 +518,9 @@ class Caller:
         method: MethodInterface | None = None,
     ) -> _Wait:
         rights = self._outbox.rights()
+        if rights is not None and method is not None:
+            self.check_exposed(method.label, method.is_exposed)
         if waits:
-            if rights is not None:
-                self._check_readable(session)
             self._declare(group, session)
         if sender is None and self._sender is None:
             sender = DEFAULT_SENDER if rights is None else rights.name
@@ -508,7 +528,7 @@ class Caller:
         if type(body) is not bytes or len(body) > self._bytes_max:
             body, attachment = self.large.split(group, session, body, self.is_restricted)
         if self.acts_for_members:
-            body = HeadedBody(body_in(body), marked(body.headers if isinstance(body, HeadedBody) else b""))
+            body = HeadedBody(body_in(body), marked(body.headers if isinstance(body, HeadedBody) else b"", self.acts_for_owner))
         wait = _Wait(self, group, session, timeout_s, waits)
         if key is None:
             if attachment is None:
@@ -590,7 +610,10 @@ class Caller:
         finally:
             del self._waits[wait]
         if wait.wants_outcome and response[:2] == LARGE and resolves:
-            return await self.large.result(wait.session, wait.seq, response, wait.began_s + wait.timeout_s)
+            response = await self.large.result(wait.session, wait.seq, response, wait.began_s + wait.timeout_s)
+        if wait.is_repeat and self.acts_for_members:
+            response = RepeatedOutcome(response)
+            response.seq = wait.seq
         return response
 
     def _sweep(self) -> None:
@@ -663,9 +686,9 @@ class Caller:
         if link.connection is not None:
             link.connection.send(message)
 
-    def _check_readable(self, session: str) -> None:
-        if (rights := self._outbox.rights()) is not None and (refusal := rights.refusal([MessageType.HEADS, 0, [session]])):
-            raise Forbidden(f"a call's result needs the right to read: {refusal}")
+    def _check_callable(self, session: str) -> None:
+        if (rights := self._outbox.rights()) is not None and (refusal := rights.refusal([MessageType.AWAIT, [[session, 0]]])):
+            raise Forbidden(refusal)
 
 
 def _may_have_dropped_waits(link: PartitionLink) -> bool:

@@ -5,7 +5,7 @@ from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
-from trilogue.actors.protocol.errors import Forbidden, InvalidArguments, UsageError
+from trilogue.actors.protocol.errors import InvalidArguments, UsageError
 from trilogue.actors.protocol.globs import matcher
 from trilogue.client.calls.call_messages import Arguments, CallMessage
 from trilogue.client.calls.outcomes import JSON, VALUE, error_of_failure, failure_in, unsent_call
@@ -26,7 +26,7 @@ _Kind = inspect.Parameter
 class MethodInterface:
     """One public method of an actor class. `signature` has the parameters that callers pass, without `self` and `ctx`."""
 
-    is_internal = False  # If true, restricted callers are refused.
+    is_exposed = False  # Whether restricted callers may call it.
     caller_signals: tuple[str, ...] = ()  # Globs of the signals that a gateway's member may send to its own call.
     signal_queues: tuple[str, ...] = ()  # Globs of the names under which its calls take any number of signals.
 
@@ -95,10 +95,6 @@ class MethodInterface:
         """The numbers of positional arguments with which a call needs no further check against the signature."""
         required = {*self.required}
         return {count for count in range(len(self._positional) + 1) if required <= {*self._positional[:count]}}
-
-    def refusal(self) -> Forbidden:
-        """Return the error that a restricted caller gets if the method is internal."""
-        return Forbidden(f"{self.label} is internal: only actors and the system's own token may call it")
 
     def encode(
         self, positional: Sequence[Any], named: Mapping[str, Any], too_large: Callable[[int], Exception] = FarTooLarge

@@ -224,9 +224,8 @@ class ActorMethod[**P, R]:
         return pack_call(kind, self._method.name, arguments, False, detail)
 
     async def _call(self, body: bytes) -> R:
-        if self._method.is_internal:
-            self._caller().check_unrestricted(self._method)
         if self._method.is_read_only:
+            self._caller().check_exposed(self._method.label, self._method.is_exposed)
             outcome = await self._caller().query(self._group, self._session, body, self._timeout_s)
         else:
             if (handler := running_handler.get()) is not None:
@@ -261,8 +260,6 @@ class ActorMethod[**P, R]:
 
     async def _store(self, body: bytes) -> Ack:
         check_write("call")
-        if self._method.is_internal:
-            self._caller().check_unrestricted(self._method)
         return await self._caller().store(self._group, self._session, body, self._key, self._timeout_s, None, self._method)
 
 
@@ -299,8 +296,8 @@ class CallHandle[R]:
         while the system is unreachable. If work is repeated, an event *discards* earlier ones. A reader that applies those
         (`CallEvent.apply`) ends with each value exactly once. A call whose events have expired or were forgotten has none.
 
-        Raises `InvalidRange`. The iteration raises `UsageError` if there is no such call, and `Forbidden` if the token may not
-        read the actor.
+        Raises `InvalidRange`. The iteration raises `UsageError` if there is no such call, and `Forbidden` for another's
+        call if the token may not read the actor.
         """
         method, after = self._method, check_count("after", 0 if after is None else after, 0, SEQ_MAX)
         return CallEvents(method._caller().stored.events(method._group, method._session, self.seq, after))

@@ -14,12 +14,11 @@ and the caller takes these steps:
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from trilogue.actors.protocol.errors import CallTimeout, ConflictingKey, Forbidden, HistoryTrimmed, MessageTooLarge, Unavailable
+from trilogue.actors.protocol.errors import CallTimeout, ConflictingKey, Forbidden, MessageTooLarge, Unavailable
 from trilogue.client.calls.call_messages import Arguments, CallMessage, pack_call, pack_comparison, unpack_call
 from trilogue.client.calls.interface import MethodInterface
 from trilogue.client.calls.large_calls import DetachedBody, LargeCalls, detached, whole_call
 from trilogue.client.calls.outcomes import ARE_EQUAL
-from trilogue.client.connection.queries import History
 from trilogue.values.class_changes.names import without_names
 from trilogue.values.json.json_marks import without_marks
 from trilogue.values.secret_marks import unfenced
@@ -30,7 +29,7 @@ type Query = Callable[[bytes], Awaitable[bytes]]
 
 async def original_body(
     conflict: ConflictingKey,
-    history: History,
+    read: Callable[[str, int], Awaitable[bytes]],
     session: str,
     body: bytes,
     judge: MethodInterface | Query,
@@ -39,18 +38,19 @@ async def original_body(
 ) -> bytes:
     """If `body` repeats the call that first used the idempotency key, return that call's body. Otherwise raise `conflict`.
 
-    Raises `CallTimeout` if the calls could not be compared in time. Without `large`, large arguments are not compared.
+    `read` returns a stored call by its session and seq. Without `large`, large arguments are not compared. Raises `CallTimeout`
+    if the calls could not be compared in time.
     """
     try:
         async with asyncio.timeout(timeout_s):
-            found = await history.history(session, conflict._original_seq - 1, 1, None) if conflict._original_seq else []
-            if found and (stored := unpack_call(found[0].body)) is not None:
+            found = await read(session, conflict._original_seq) if conflict._original_seq else b""
+            if (stored := unpack_call(found)) is not None:
                 original = stored if large is None else await large.resolved(session, stored)
                 if original is not None and await _is_repeat(original, whole_call(body), judge):
-                    return found[0].body if original is stored else detached(original)
+                    return found if original is stored else detached(original)
                 if original is not None:
                     raise conflict
-    except Forbidden, HistoryTrimmed, MessageTooLarge:
+    except Forbidden, MessageTooLarge:
         pass  # The arguments cannot be compared.
     except TimeoutError, Unavailable:
         why = "could not be compared with this one in time, and may still run: is a worker running?"

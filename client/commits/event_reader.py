@@ -3,6 +3,7 @@
 1. A reader first reads pages of what is stored, and then subscribes. A division or a trim makes it read pages again.
 2. A call's events are stored before its last commit. So the reader ends at the last record that it finds after the outcome.
 3. An event that is read together with its discard is left out.
+4. A token that may not read the actor cannot subscribe. It polls for the records of its own call (``own_calls``).
 """
 
 import asyncio
@@ -16,6 +17,7 @@ from trilogue.actors.protocol.errors import HistoryTrimmed, NoResult
 from trilogue.actors.protocol.layout import Layout
 from trilogue.client import ownership
 from trilogue.client.calls.events import CallEvent
+from trilogue.client.calls.own_calls import OwnEvents, own_body
 from trilogue.client.commits.cancelling import check_call_exists
 from trilogue.client.commits.event_log import EventRecord, events_of, last_before, pages, record_of
 from trilogue.client.commits.partition_io import access_to, retry_forever
@@ -23,6 +25,17 @@ from trilogue.client.parts import ClientParts
 from trilogue.client.reading.subscriptions import Subscription
 
 WINDOW_BYTES: Final = 8 << 20  # A reader that is behind takes about this much at once.
+OWN_POLL_S: Final = 0.1
+OWN_POLL_S_MAX: Final = 1.0
+"""A poll that finds no record doubles the interval, up to this."""
+
+
+async def check_call_is_known(parts: ClientParts, session: str, seq: int) -> None:
+    """Raise `UsageError` if there is no such call, and `Forbidden` if the token may not see it."""
+    if parts.caller.may_read(session):
+        await check_call_exists(parts.history, session, seq)
+    else:
+        await own_body(parts.links, session, seq)
 
 
 class _Live(NamedTuple):
@@ -56,6 +69,7 @@ class EventReader:
         self._ending: asyncio.Task[None] | None = None
         self._reading: asyncio.Task[list[CallEvent]] | None = None
         self._live: _Live | None = None
+        self._pause_s = 0.0  # Before the next poll.
 
     async def batch(self) -> list[CallEvent]:
         """See `EventSource`."""
@@ -94,12 +108,13 @@ class EventReader:
 
     async def _next_events(self) -> list[CallEvent]:
         if self._ending is None:
-            self._parts.caller._check_readable(self._session)
-            await retry_forever(partial(check_call_exists, self._parts.history, self._session, self._seq))
+            await retry_forever(partial(check_call_is_known, self._parts, self._session, self._seq))
             self._ending = self._spawn(self._await_end())
         events: list[CallEvent] = []
         while not events and not self._is_over:
             if self._live is None:
+                if self._pause_s:
+                    await asyncio.wait([self._ending], timeout=self._pause_s)
                 bodies = await retry_forever(partial(self._parts.links.across, partial(self._read_stored, self._ending)))
             else:
                 bodies = await self._read_live(self._live, self._ending)
@@ -118,11 +133,13 @@ class EventReader:
             ending.result()
         access = access_to(self._parts, self._session)
         name = events_of(access.names_of(self._group), self._session)
-        head = (await access.heads([name]))[name]
+        may_read = self._parts.caller.may_read(self._session)
+        history = access.history if may_read else OwnEvents(self._parts.links, self._group, self._session, self._seq)
+        head = (await history.heads([name]))[name]
         if self._read_upto is None:
-            self._read_upto, _ = await last_before(access.history, name, self._seq, head)
+            self._read_upto, _ = await last_before(history, name, self._seq, head)
         upto, found, size_bytes = self._read_upto, list[bytes](), 0
-        async with contextlib.aclosing(pages(access.history, name, upto, head)) as stored:
+        async with contextlib.aclosing(pages(history, name, upto, head)) as stored:
             async for upto, bodies in stored:  # noqa: B007
                 found += bodies
                 size_bytes += sum(map(len, bodies))
@@ -131,6 +148,8 @@ class EventReader:
         self._read_upto = upto
         if upto >= head and has_ended:
             self._is_over = True
+        elif not may_read:
+            self._pause_s = OWN_POLL_S * (upto >= head) if found else min(2 * self._pause_s or OWN_POLL_S, OWN_POLL_S_MAX)
         elif upto >= head:
             subscription = self._parts.subscriptions.subscribe(name, upto, None, None)
             self._live = _Live(subscription, layout, self._spawn(self._parts.links.after(layout)))

@@ -18,9 +18,9 @@ from trilogue.client.calls.choices import Choice
 from trilogue.client.calls.interface import MethodInterface
 from trilogue.client.calls.pending_schedules import PendingSchedule, by_due_time, method_of, pending_schedule
 from trilogue.client.calls.schedules import schedule_of
-from trilogue.client.commits.cancelling import cancel_call, check_call_exists
+from trilogue.client.commits.cancelling import cancel_call
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
-from trilogue.client.commits.event_reader import EventReader
+from trilogue.client.commits.event_reader import EventReader, check_call_is_known
 from trilogue.client.commits.failures.chains import find_present_run
 from trilogue.client.commits.failures.resuming import check_not_parked, find_continuations, resume_calls
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
@@ -46,7 +46,7 @@ class CommittedCalls:
         """See `StoredCalls`."""
         if self._parts.links.routes.trust.rights is None:
             return (await find_present_run(self._parts, group, session, seq)).has_ended
-        await check_call_exists(self._parts.history, session, seq)
+        await check_call_is_known(self._parts, session, seq)
         try:  # Most tokens may not read commits, and a SessionActor responds only once the call has ended.
             with contextlib.suppress(NoResult):
                 await self._parts.caller.untraced_outcome(group, session, seq, RESTRICTED_POLL_S)

@@ -1,7 +1,7 @@
 """The stored form of the catalogue: the newest message of the session `$trilogue/classes`.
 
 Its body is the msgpack map ``{class name: [group, description, generation]}``. A description is compressed JSON with the keys
-`doc`, `methods` and `definitions`. Internal methods are under the key `internal` instead. If the group's newest code lacks the
+`doc`, `methods` and `definitions`. Earlier releases have further methods under `internal`. If the group's newest code lacks the
 class, the description is empty, and the class name stays reserved. The generation orders a group's classes by the deploys that
 have added them, and is 0 for those of its first start. A retired class has neither. Later versions may append items and add
 keys.
@@ -54,7 +54,7 @@ class MethodDescription(NamedTuple):
     result: Schema
     problem: str
     has_new_fields: bool = False
-    is_internal: bool = False
+    is_exposed: bool = False
     caller_signals: Sequence[str] = ()
     signal_queues: Sequence[str] = ()
 
@@ -71,11 +71,15 @@ class ClassDescription(NamedTuple):
     def method(self, name: str) -> MethodDescription:
         """Return a method that can be called with JSON. Raises `NotInCatalogue`."""
         if (found := self.methods.get(name)) is None:
-            names = ", ".join(key for key, one in self.methods.items() if not one.is_internal)
+            names = ", ".join(self.methods) or "none"
             raise NotInCatalogue(f"{self.name} has no public method {name!r:.100}: its methods are {names}")
         if found.problem:
             raise NotInCatalogue(f"{self.name}.{name} cannot be called with JSON, only from Python: {found.problem}")
         return found
+
+    def for_members(self) -> ClassDescription:
+        """Return this description with only its exposed methods."""
+        return self._replace(methods={name: one for name, one in self.methods.items() if one.is_exposed})
 
     def after(self, earlier: ClassDescription | None) -> ClassDescription:
         """Return this description as the successor of the published one, which decides each method's `has_new_fields`."""
@@ -113,7 +117,7 @@ class ClassDescription(NamedTuple):
         stored: dict[str, Any] = {"doc": self.doc, "methods": {}, "definitions": self.definitions}
         for name, method in self.methods.items():
             fields = {field: value for field, value in method._asdict().items() if value != ()}
-            stored.setdefault("internal" if fields.pop("is_internal") else "methods", {})[name] = fields
+            stored["methods"][name] = fields
         return zlib.compress(json.dumps(stored).encode())
 
 
@@ -181,9 +185,8 @@ class Catalogue:
             stored = json.loads(zlib.decompress(compressed))
             fields = MethodDescription._fields
             methods = {
-                key: MethodDescription(**{field: one[field] for field in fields if field in one}, is_internal=is_internal)
-                for part, is_internal in (("methods", False), ("internal", True))
-                for key, one in stored.get(part, {}).items()
+                key: MethodDescription(**{field: one[field] for field in fields if field in one})
+                for key, one in (stored["methods"] | stored.get("internal", {})).items()
             }
             self._decoded[name] = ClassDescription(name, group, stored["doc"], methods, stored["definitions"])
         return self._decoded[name]

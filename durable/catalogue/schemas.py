@@ -110,7 +110,7 @@ def _described(method: MethodInterface, schemas: dict[tuple[str, str], Schema], 
 
 def _undescribed(method: MethodInterface, doc: str, problem: str) -> MethodDescription:
     signals = method.caller_signals, method.signal_queues
-    return MethodDescription(doc, method.is_read_only, {}, [], {}, problem, False, method.is_internal, *signals)
+    return MethodDescription(doc, method.is_read_only, {}, [], {}, problem, False, method.is_exposed, *signals)
 
 
 def _doc(text: object) -> str:

@@ -21,7 +21,7 @@ from trilogue.durable.states import check_state_class
 from trilogue.values.type_hints.annotations import signature_of, written_hints
 
 _READ_ONLY: Final = "__trilogue_read_only__"
-_INTERNAL: Final = "__trilogue_internal__"
+_EXPOSED: Final = "__trilogue_exposed__"
 _CALLER_SIGNALS: Final = "__trilogue_caller_signals__"
 _SIGNAL_QUEUES: Final = "__trilogue_signal_queues__"
 _RETRY: Final = "__trilogue_retry__"
@@ -37,12 +37,13 @@ def read_only[F: Callable[..., Any]](method: F) -> F:
     return method
 
 
-def internal[F: Callable[..., Any]](method: F) -> F:
-    """Mark an actor's method as internal: only actors, handlers and programs with the system's token may call or schedule it.
+def exposed[F: Callable[..., Any]](method: F) -> F:
+    """Let a gateway's members and tokens with rights call an actor's method, if they have rights for the actor's session.
 
-    A token with rights gets `Forbidden`, and a gateway's member gets 403. The gateway's OpenAPI document omits the method.
+    For any other method, a member gets 403, and such a token gets `Forbidden`. A method that overrides this one does not
+    inherit the mark.
     """
-    setattr(_function(method, "@internal"), _INTERNAL, True)
+    setattr(_function(method, "@exposed"), _EXPOSED, True)
     return method
 
 
@@ -167,13 +168,11 @@ def _method(cls: type, name: str, function: Callable[..., Any]) -> MethodInterfa
     if policy is not None and policy.timeout_s is not None and not is_async_function(function):
         raise UsageError(f"{label} cannot be interrupted at timeout_s: write it as `async def`")
     method = MethodInterface(cls, name, function, takes_context, is_read_only)
-    # A subclass that overrides an internal method must not publish it by accident.
-    method.is_internal = any(hasattr(vars(base).get(name), _INTERNAL) for base in cls.__mro__)
+    method.is_exposed = hasattr(function, _EXPOSED)
     method.signal_queues = getattr(function, _SIGNAL_QUEUES, ())
     method.caller_signals = getattr(function, _CALLER_SIGNALS, ())
-    if method.caller_signals and (is_read_only or method.is_internal):
-        kind = "read-only" if is_read_only else "internal"
-        raise UsageError(f"{label} is {kind}, so no member can signal its calls: remove @caller_may_signal")
+    if method.caller_signals and is_read_only:
+        raise UsageError(f"{label} is read-only, so no member can signal its calls: remove @caller_may_signal")
     return method
 
 

@@ -9,7 +9,7 @@
 4. A message that is not a call gets an error as its result, so it cannot block the actor.
 5. A one-way call may name *receivers*: actor methods that get its result or its error. Only calls from handlers may do so.
    Otherwise a client could use a receiver to write to a session for which its token has no rights.
-6. A *restricted* caller (``restricted_calls``) cannot call an internal method, and only a stall of its call parks the
+6. A *restricted* caller (``restricted_calls``) calls only exposed methods, and only a stall of its call parks the
    actor. Its one-way and scheduled calls fail like awaited ones. The error of a one-way call is stored as its result. A
    scheduled call has no seq, so its error is stored as a `DeadLetter` in the actor's own session.
 7. A scheduled call has the sender and the restrictions of the party that has set the schedule.
@@ -30,7 +30,7 @@ from trilogue.actors.protocol.errors import Forbidden, InvalidSession, MessageTo
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.format.shown_errors import for_restricted
 from trilogue.actors.protocol.ids import check_writable, is_handler_id, sender_of
-from trilogue.actors.protocol.sequencing.restricted_calls import is_restricted, name_refusal
+from trilogue.actors.protocol.sequencing.restricted_calls import is_of_owner, is_restricted, name_refusal, not_exposed
 from trilogue.actors.runtime.clocks import EPOCH, wall_us
 from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
 from trilogue.client.calls.call_messages import (
@@ -249,7 +249,7 @@ class ActorRunner:
         try:
             method = self.interface.methods.get(call.method) or self.interface.method(call.method)
             if restricted:
-                _check_restricted(method, running.event.sender)
+                _check_restricted(method, running.event.sender, method.is_exposed or _is_admitted(running))
             if LARGE_ARGUMENTS not in call.arguments:
                 whole = call
             else:
@@ -392,12 +392,12 @@ class ActorRunner:
             call = unpack_call(body)
             if call is None and (calls := unpack_comparison(body)):
                 method = self.interface.method(calls[0].method)
-                may_compare = not (caller.is_restricted and method.is_internal)
+                may_compare = method.is_exposed or not caller.is_restricted
                 return ARE_EQUAL if may_compare and method.has_equal_arguments(*calls) else JSON + b"false"
             if call is None or not (method := self.interface.method(call.method)).is_read_only:
                 raise UsageError("the worker's version of this method is not read-only: deploy the same code to both sides")
             if caller.is_restricted:
-                _check_restricted(method, caller.sender)
+                _check_restricted(method, caller.sender, method.is_exposed)
             context = _ReadOnlyContext(session, caller.sender, StateCodec(self.interface.cls).load(state), resources)
             value = _invoke(method, context, method.decode(call.arguments, call.is_json))
             if method.name in self.async_methods and inspect.isawaitable(value):
@@ -461,10 +461,16 @@ def _invoke(method: MethodInterface, context: Context, arguments: dict[str, Any]
     return function(context, **arguments) if method.takes_context else function(**arguments)
 
 
-def _check_restricted(method: MethodInterface, sender: str) -> None:
+def _is_admitted(running: RunningCall) -> bool:
+    """Return whether a restricted call needs no exposed method: it was let in before, or is the owner's."""
+    headers = running.event.packed_headers if type(running.event) is EventWithHeaders else b""
+    return bool(running.stored_steps) or running.is_rebuilt or is_of_owner(running.sender_id, headers)
+
+
+def _check_restricted(method: MethodInterface, sender: str, is_admitted: bool) -> None:
     """Raise `Forbidden` unless a restricted caller with this name may call the method."""
-    if method.is_internal:
-        raise method.refusal()
+    if not is_admitted:
+        raise not_exposed(method.label)
     if refusal := name_refusal(sender):
         raise Forbidden(refusal)
 

@@ -5,7 +5,7 @@ import re
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 
-from trilogue import App, Client, Context, Event, TerminalError, internal, read_only
+from trilogue import App, Client, Context, Event, TerminalError, exposed, read_only
 from trilogue.cluster.gateway import Draft
 
 app = App("messenger")
@@ -21,22 +21,18 @@ class Account:
     is_open: bool = False
     rooms: set[str] = field(default_factory=set)  # including those that the member has left
 
-    @internal
     def open(self) -> None:
         self.is_open = True
 
-    @internal
     def join(self, room: str) -> None:
         if not self.is_open:
             raise TerminalError("there is no such account")
         self.rooms.add(room)
 
-    @internal
     def close(self) -> list[str]:
         self.is_open = False
         return sorted(self.rooms)
 
-    @internal
     def forget(self, ctx: Context) -> None:
         ctx.forget()
 
@@ -49,31 +45,36 @@ class Room:
     exists: bool = False  # stays true when all have left, so that nobody else inherits the messages
     members: list[str] = field(default_factory=list)  # the first is the owner
 
-    @internal
     async def create(self, ctx: Context, founder: str) -> bool:
         if not self.exists:
             self.exists = True
             await self._add(ctx, founder)
         return founder in self.members
 
+    @exposed
     async def invite(self, ctx: Context, member: str) -> None:
         if ctx.sender not in self.members:
             raise TerminalError("only members may invite")
         if member not in self.members:
             await self._add(ctx, member)
 
+    @exposed
     def remove(self, ctx: Context, member: str) -> None:
         if ctx.sender not in (member, *self.members[:1]):
             raise TerminalError("only the owner may remove others")
         self.drop(ctx, member)
 
-    @internal
     def drop(self, ctx: Context, member: str) -> None:
         if member in self.members:
             self.members.remove(member)
             ctx.revoke(member, f"Room/{ctx.id}")
             ctx.revoke(member, f"chat/{ctx.id}")
+            ctx.actor(self).changed.send()
 
+    def changed(self) -> None:
+        """This call is stored after a change of `members` has committed. Pages notice each new call, and ask for `everyone`."""
+
+    @exposed
     @read_only
     def everyone(self) -> list[str]:
         return self.members
@@ -83,6 +84,7 @@ class Room:
         self.members.append(member)
         ctx.grant(member, f"Room/{ctx.id}")
         ctx.grant(member, f"chat/{ctx.id}")
+        ctx.actor(self).changed.send()
 
 
 def moderate(draft: Draft) -> bytes:

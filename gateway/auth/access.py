@@ -8,6 +8,7 @@
    more (``grant_cache``). Its waits then end, and it gets nothing that is read later. So does one whose grant now begins later.
 5. The verb "read" needs the session's whole history, so a partial grant does not allow it. A route that hides the messages up
    to `hidden_upto` asks for `READ_PART` instead.
+6. A grant of an actor's session hides all its messages, which are the calls of others too. Every grant allows `CALL`.
 """
 
 import asyncio
@@ -20,7 +21,7 @@ from typing import Final
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.grants import AFTER_MAX, Grant, Level, after_in, level_in
 from trilogue.actors.protocol.ids import check_session
-from trilogue.actors.protocol.rights import Rights
+from trilogue.actors.protocol.rights import CALL, Rights
 from trilogue.actors.protocol.sequencing.mutations import DELETE, LOOK, REPLACE, Mutation
 from trilogue.gateway.auth.grant_cache import GrantCache, MemberGrants
 from trilogue.gateway.responses import BEARER, RETRY_SOON, BadRequest
@@ -33,10 +34,14 @@ NO_PATTERNS: Final = 'a `*` in a claim is part of a name. For all names that beg
 
 @dataclass(frozen=True, slots=True)
 class MemberRights(Rights):
-    """The rights in a JWT. With `grants`, its grants count too. `grant` has patterns of the sessions it may grant."""
+    """The rights in a JWT. With `grants`, its grants count too. `grant` has patterns of the sessions it may grant.
+
+    The system's owner may also call methods that are not exposed.
+    """
 
     grants: bool = False
     grant: Sequence[str] = ()
+    is_owner: bool = False
 
 
 class Access:
@@ -69,7 +74,7 @@ class Access:
             await self.require("trim", [mutation.session])
 
     async def require(self, verb: str, sessions: Iterable[str]) -> None:
-        """Like `check`, for the right to "read", "write" or "trim" all these sessions."""
+        """Like `check`, for the right to "read", "write", "trim" or `CALL` all these sessions."""
         is_fresh = False
         for session in sessions:
             if self._token_may(verb, check_session(session)):
@@ -109,7 +114,7 @@ class Access:
 
     def hidden_upto(self, session: str) -> int:
         """Return the last seq that the member may not read now. Call `refresh` or `require` once before."""
-        after = after_in(grant) if (grant := self.granted.get(session)) is not None else AFTER_MAX
+        after = AFTER_MAX if (grant := self.granted.get(session)) is None or self._cache.is_actor(session) else after_in(grant)
         return 0 if after and self._token_may("read", session) else after
 
     @property
@@ -117,7 +122,7 @@ class Access:
         """The member's current grants. Call `refresh` once before."""
         return {} if self._member is None else self._member.table.levels
 
-    async def rights_by_class(self, classes: Collection[str]) -> Rights:
+    async def rights_by_class(self, classes: Collection[str]) -> MemberRights:
         """Return the token's rights, with a pattern for each of these actor classes of which some actor is granted.
 
         The result says which classes to describe to the member. It must not decide about a session.
@@ -213,14 +218,19 @@ class Access:
     def _is_granted(self, verb: str, session: str) -> bool:
         if (grant := self.granted.get(session)) is None:
             return False
-        return not after_in(grant) if verb == "read" else verb in (READ_PART, level_in(grant))
+        if verb in ("read", READ_PART):
+            return not self._cache.is_actor(session) and (verb == READ_PART or not after_in(grant))
+        return verb in (CALL, level_in(grant))
 
     def _refusal(self, verb: str, session: str) -> str:
         name = self._rights.name
+        if verb in ("read", READ_PART) and session in self.granted and self._cache.is_actor(session):
+            return f"a grant shows {name} only its own results and events: all calls to {session!r} need the claim `read`"
         if verb == "read" and session in self.granted:
             return f"this needs the whole of session {session!r}, but the grant of {name} hides its beginning"
         verb = "read" if verb == READ_PART else verb
-        if any("[*]" in pattern for pattern in getattr(self._rights, verb)):
+        patterns = (*self._rights.read, *self._rights.write) if verb == CALL else getattr(self._rights, verb)
+        if any("[*]" in pattern for pattern in patterns):
             return f"the token of {name} may not {verb} session {session!r}: {NO_PATTERNS}"
         if self.has_grants and verb != "trim":
             return f"{name} may not {verb} session {session!r}: ask the application to grant it"

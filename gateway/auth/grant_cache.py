@@ -8,6 +8,8 @@
    confirm it. After a takeover or a division, all members of the partition are behind.
 4. A member without requests stays cached for `IDLE_S`, while all such members have at most `IDLE_GRANTS_MAX` grants.
 5. A long poll reports the position up to which all changed members have been read again, because a deletion waits for that.
+6. A grant of an actor's session allows less (``access``). So no grant counts before the catalogue has been read, and a class
+   that is added or removed changes the grants of its actors.
 """
 
 import asyncio
@@ -21,9 +23,11 @@ from trilogue.actors.protocol.errors import TrilogueError, Unavailable
 from trilogue.actors.protocol.format.grants import GrantTable, grants_session
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.runtime.tasks import Tasks, shielded
-from trilogue.client.connection.links import Links
 from trilogue.client.connection.routes import Divided
-from trilogue.client.direct.grants import Grants, GrantsResponse, ask_grants
+from trilogue.client.direct.grants import GrantsResponse, ask_grants
+from trilogue.client.parts import ClientParts
+from trilogue.client.rooms import is_of_actor
+from trilogue.durable.catalogue.entries import CATALOGUE, catalogue_of
 
 LEASE_S: Final = 4.5
 TICK_S: Final = 0.25
@@ -86,9 +90,11 @@ class _Watch:
 class GrantCache:
     """The grants of the members that use one gateway."""
 
-    def __init__(self, links: Links, grants: Grants, tasks: Tasks, answer_s: float) -> None:
-        self._links = links
-        self._grants = grants
+    def __init__(self, parts: ClientParts, tasks: Tasks, answer_s: float) -> None:
+        self._parts = parts
+        self._links = parts.links
+        self._grants = parts.grants
+        self._class_names: frozenset[str] | None = None
         self._tasks = tasks
         self._answer_s = answer_s
         self._loop = asyncio.get_running_loop()
@@ -122,6 +128,10 @@ class GrantCache:
     def is_confirmed(self, member: MemberGrants) -> bool:
         """Return whether the member's grants count now (rule 1)."""
         return self._loop.time() < member.as_of_s() + LEASE_S
+
+    def is_actor(self, session: str) -> bool:
+        """Return whether a granted session is an actor's."""
+        return is_of_actor(session, self._class_names or ())
 
     async def refresh(self, member: MemberGrants) -> None:
         """Wait until the grants reflect all changes before this call. Raises `Unavailable`."""
@@ -160,6 +170,8 @@ class GrantCache:
         member.is_reading = False
 
     async def _read(self, member: MemberGrants) -> None:
+        if self._class_names is None:
+            await self._tasks.share("the classes of granted actors", self._read_classes)
         if member.watch is None:
             layout = await self._links.layout()
             if self._members.get(member.session) is not member:
@@ -179,6 +191,31 @@ class GrantCache:
         if changed:
             for listener in [*member.listeners]:
                 listener.grants_changed(changed)
+
+    # ------------------------------------------------------------------ the actor classes
+
+    async def _read_classes(self) -> int:
+        """Read the catalogue, and return its number."""
+        catalogue = await catalogue_of(self._parts)
+        before, self._class_names = self._class_names, frozenset(catalogue.entries)
+        if before is None:
+            self._tasks.spawn(self._watch_classes(catalogue.number), "the watch of actor classes")
+        elif changed := before ^ self._class_names:
+            for member in [*self._members.values()]:
+                if sessions := [session for session in member.table.levels if is_of_actor(session, changed)]:
+                    for listener in [*member.listeners]:
+                        listener.grants_changed(sessions)
+        return catalogue.number
+
+    async def _watch_classes(self, number: int) -> None:
+        while True:
+            with contextlib.suppress(TrilogueError):  # Such as a trim, which also follows a change.
+                async with self._parts.subscriptions.subscribe(CATALOGUE, number, None, None) as subscription:
+                    await subscription.batch()
+            try:
+                number = await self._read_classes()
+            except TrilogueError:
+                await asyncio.sleep(RETRY_S)
 
     # ------------------------------------------------------------------ watching a partition
 

@@ -7,6 +7,7 @@ secret is stored, and retiring the system's token removes it.
 import hmac
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any, Final
 
 import jwt
@@ -43,7 +44,8 @@ def owner_rights(name: str, expires_s: int) -> MemberRights:
     unlimited: dict[str, Any] = dict.fromkeys(("connections_max", "requests_per_s", "bytes_per_s"), 1 << 60)
     everything = ("*",)
     readable = (*everything, f"{RESERVED}commits/*")
-    return MemberRights(name, readable, everything, everything, watch=True, grant=everything, expires_s=expires_s, **unlimited)
+    rights = MemberRights(name, readable, everything, everything, watch=True, expires_s=expires_s, **unlimited)
+    return replace(rights, grant=everything, is_owner=True)
 
 
 def _key_of(system_token: str) -> Key:

@@ -9,6 +9,7 @@
 5. If the connection closes or the member loses its access, the wait for the result ends. The call is still stored and run.
 6. Each member is a restricted caller (``restricted_calls``). The gateway has the system's token, so it marks
    the members' calls itself, and keeps their other changes away from actors' sessions.
+7. Without the right to read an actor, a member gets only the outcomes of its own calls (``call_rights``).
 """
 
 import asyncio
@@ -33,17 +34,20 @@ from trilogue.actors.protocol.errors import (
     SessionClosed,
     TerminalError,
     Unavailable,
+    UsageError,
 )
 from trilogue.actors.protocol.format.shown_errors import for_restricted
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.replication.disk_space import full_disk_in
+from trilogue.actors.protocol.rights import CALL as CALLING
 from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation
-from trilogue.actors.protocol.sequencing.restricted_calls import is_call, name_refusal, only_calls_text
+from trilogue.actors.protocol.sequencing.restricted_calls import is_call, name_refusal, not_exposed, only_calls_text
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
 from trilogue.client.calls.call_messages import CALL, SEND, pack_call, session_of
+from trilogue.client.calls.caller import RepeatedOutcome
 from trilogue.client.calls.outcomes import VALUE, failure_in
 from trilogue.client.calls.readable import result_json
 from trilogue.client.client import parts_of
@@ -54,6 +58,7 @@ from trilogue.durable.catalogue.schema_check import MayBeSlow
 from trilogue.gateway import traces
 from trilogue.gateway.auth.authentication import AdmittedRequest
 from trilogue.gateway.calls import openapi
+from trilogue.gateway.calls.call_rights import check_may_see, origin_of, shown_to
 from trilogue.gateway.console.access import may_read_commits
 from trilogue.gateway.heavy_work import INLINE_S_MAX, HeavyWork
 from trilogue.gateway.proxies import root_path_of
@@ -100,13 +105,13 @@ class Target(NamedTuple):
 class ActorRoutes:
     """Serves `/v1/actor/`, `/v1/result/` and `/v1/openapi.json` through an open client."""
 
-    def __init__(self, client: Client, tasks: Tasks, work: HeavyWork, limits: Limits) -> None:
+    def __init__(self, client: Client, tasks: Tasks, work: HeavyWork, limits: Limits, serves_owner: bool) -> None:
         self._client = client
         self._tasks = tasks
         self._work = work
         self._limits = limits
         self._caller, self._clock = parts_of(client).caller, asyncio.get_running_loop().time
-        self._caller.acts_for_members = True
+        self._caller.acts_for_members, self._caller.acts_for_owner = True, serves_owner
         self._catalogue: Catalogue | None = None
         self._checked_s = -math.inf
 
@@ -123,7 +128,7 @@ class ActorRoutes:
         if b"message-headers" in request.headers:
             raise BadRequest(400, "a call cannot have Message-Headers: pass the values as arguments")
         is_one_way = request.method == "POST" and _is_one_way(pairs)
-        await admitted.access.require("write" if is_one_way else "read", [target.session])
+        await admitted.access.require("write" if is_one_way else CALLING, [target.session])
         self.check_name(rights)
         described, arguments = await self.with_catalogue(partial(_checked, self._work, admitted, target, pairs))
         group, session = described.group, target.session
@@ -147,9 +152,10 @@ class ActorRoutes:
         target = target_of(admitted, "result/CLASS/ID/SEQ")
         if not target.last.isdigit() and (target.last == "cancel" or target.actor_id.endswith("/signals")):
             raise BadRequest(405, "use POST to stop or signal a call", (b"allow", b"POST"))
-        await admitted.access.require("read", [target.session])
+        await admitted.access.require(CALLING, [target.session])
         seq = seq_of(target)
         group = await self.group_of(target.class_name)
+        await self.check_may_see(admitted, group, target.session, seq)
         _, timeout_s = _preferences(admitted.request.headers)
         waiting = self._caller.outcome(group, target.session, seq, self._timeout_s(admitted, timeout_s))
         late = partial(_accepted, _results_path(admitted, target))
@@ -180,6 +186,20 @@ class ActorRoutes:
         catalogue = self._catalogue or await self.current_catalogue()
         if class_name in catalogue.entries and class_name in (await self.current_catalogue()).entries:
             raise BadRequest(403, only_calls_text(session))
+
+    async def check_may_see(self, admitted: AdmittedRequest, group: str, session: str, seq: int) -> None:
+        """Raise `BadRequest` unless the member may see the outcome and the events of this call."""
+        if admitted.rights.may("read")(session):
+            return
+        try:
+            origin = await origin_of(parts_of(self._client), group, session, seq)
+        except UsageError:  # There is no such call.
+            origin = None
+
+        async def check(catalogue: Catalogue) -> None:
+            check_may_see(admitted.rights, origin, partial(catalogue.described, session.partition("/")[0]))
+
+        await self.with_catalogue(check)
 
     def check_name(self, rights: Rights) -> None:
         """Raise `BadRequest` if the member has a name that belongs to actors."""
@@ -261,6 +281,9 @@ class ActorRoutes:
                 if not await self._may_read_commits(admitted, group, session):
                     stalled.message = ""
                 raise
+        if type(outcome) is RepeatedOutcome:
+            await self.check_may_see(admitted, group, session, outcome.seq)
+            outcome = bytes(outcome)
         if (failure := failure_in(outcome)) is None:
             is_slow = outcome[:1] == VALUE and len(outcome) > self._limits.commit_bytes_max
             body = (
@@ -341,8 +364,10 @@ async def _checked(
 ) -> tuple[ClassDescription, dict[str, str]]:
     """Check the method, the member's rights and the arguments. Return the actor class and the encoded arguments."""
     request, described = admitted.request, catalogue.described(target.class_name)
-    if target.last in described.methods and described.methods[target.last].is_internal:
-        raise BadRequest(403, f"{described.name}.{target.last} is internal: a member cannot call it")
+    if (method := described.methods.get(target.last)) is None:
+        described = shown_to(admitted.rights, described)  # The error lists the methods.
+    elif not (method.is_exposed or admitted.rights.is_owner):
+        raise BadRequest(403, str(not_exposed(f"{described.name}.{target.last}")))
     if not described.method(target.last).is_read_only:
         if request.method != "POST":
             raise BadRequest(405, f"{target.last} is not read-only: use POST", (b"allow", b"POST"))

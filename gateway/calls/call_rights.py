@@ -1,20 +1,22 @@
-"""Decides whether a member may stop or signal a stored call (docs/operate/tokens.md#long-calls). Rules:
+"""Decides whether a member may see, stop or signal a stored call (docs/operate/tokens.md#long-calls). Rules:
 
 1. A member's *own* call is one whose message has the member as its sender. A nameless client's calls have no owner.
    A continuation belongs to the owner of the call that it continues.
 2. With the right to write, a member may stop its own call, and send it the signals that `caller_may_signal` lists.
 3. With the right to trim, a member may stop and signal anybody's call.
-4. No member may stop or signal a call of an internal method.
+4. If a method is not exposed, only the system's owner may stop its calls, or send other signals than the listed ones.
 5. Once a call's message is gone, its failure or its journal's copy counts. Without those, the call has no owner, and may be
-   internal.
+   of any method.
+6. Without the right to read, a member sees only its own calls. One that the back end has made in its name counts only if its
+   method is exposed, or lists signals.
 """
 
+from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.globs import matcher
-from trilogue.actors.protocol.rights import Rights
 from trilogue.client.calls.call_messages import unpack_call
 from trilogue.client.calls.caller import DEFAULT_SENDER
 from trilogue.client.calls.continuations import party_of
@@ -27,7 +29,8 @@ from trilogue.client.commits.signals import STOP
 from trilogue.client.parts import ClientParts
 from trilogue.durable.catalogue.entries import ClassDescription
 from trilogue.durable.workers.rules.long_calls import kept_message
-from trilogue.gateway.responses import BadRequest
+from trilogue.gateway.auth.access import MemberRights
+from trilogue.gateway.responses import BadRequest, ProblemType
 
 
 class CallOrigin(NamedTuple):
@@ -35,6 +38,7 @@ class CallOrigin(NamedTuple):
 
     owner: str = ""
     method: str = ""
+    is_restricted: bool = False
 
 
 async def origin_of(parts: ClientParts, group: str, session: str, seq: int) -> CallOrigin | None:
@@ -67,19 +71,38 @@ def _origin(event: StoredEvent) -> CallOrigin:
 def _owned(party: Party, method: str) -> CallOrigin:
     sender, is_restricted = party
     is_nameless = sender == DEFAULT_SENDER and not is_restricted
-    return CallOrigin("" if is_nameless else sender, method)
+    return CallOrigin("" if is_nameless else sender, method, is_restricted)
 
 
-def check_may_signal(rights: Rights, session: str, described: ClassDescription, origin: CallOrigin, name: str) -> None:
+def shown_to(rights: MemberRights, described: ClassDescription) -> ClassDescription:
+    """Return a class with only the methods that the member may call."""
+    return described if rights.is_owner else described.for_members()
+
+
+def check_may_see(rights: MemberRights, origin: CallOrigin | None, described: Callable[[], ClassDescription]) -> None:
+    """Raise `BadRequest` unless a member that may not read the actor may see this call."""
+    advice = "to see it, a token needs the right to read the actor"
+    if origin is None or not origin.method:
+        raise BadRequest(404, f"there is no such call, or its message is gone: {advice}", kind=ProblemType.NO_RESULT)
+    if origin.owner != rights.name:
+        raise BadRequest(403, f"this is not a call of {rights.name}: {advice}")
+    method = None if origin.is_restricted else described().methods.get(origin.method)
+    if not (origin.is_restricted or (method and (method.is_exposed or method.caller_signals))):
+        raise BadRequest(403, f"the back end has made this call, and its method is not marked @exposed: {advice}")
+
+
+def check_may_signal(rights: MemberRights, session: str, described: ClassDescription, origin: CallOrigin, name: str) -> None:
     """Raise `BadRequest` unless the member may send this signal, or `STOP`. It must have the right to write or to trim."""
     verb, method = "stop" if name == STOP else "signal", described.methods.get(origin.method)
     label, may_trim = f"{described.name}.{origin.method:.255}", rights.may("trim")(session)
     if not may_trim and origin.owner != rights.name:
         raise BadRequest(403, f"this is not a call of {rights.name}: to {verb} it, a token needs the right to trim")
-    if method is not None and method.is_internal:
-        raise BadRequest(403, f"{label} is internal: a member cannot {verb} its calls")
-    if not origin.method and any(one.is_internal for one in described.methods.values()):
-        raise BadRequest(403, f"this call's message is gone, and its method may be internal: {verb} it from Python")
-    if not may_trim and name != STOP and not (method and matcher(tuple(method.caller_signals))(name)):
+    if rights.is_owner or (name != STOP and method and matcher(tuple(method.caller_signals))(name)):
+        return
+    if method is not None and not method.is_exposed:
+        raise BadRequest(403, f"{label} is not marked @exposed, so a member cannot {verb} its calls")
+    if not origin.method and not all(one.is_exposed for one in described.methods.values()):
+        raise BadRequest(403, f"this call's message is gone, and its method may not be exposed: {verb} it from Python")
+    if not may_trim and name != STOP:
         advice = "list the name in @caller_may_signal, or use a token with the right to trim"
         raise BadRequest(403, f"{label} does not let its caller send the signal {name!r}: {advice}")

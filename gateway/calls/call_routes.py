@@ -13,6 +13,7 @@ from urllib.parse import unquote_to_bytes
 from trilogue.actors.protocol.errors import ClientClosed, InvalidArguments, Overloaded, Unavailable, UsageError
 from trilogue.actors.protocol.globs import matcher
 from trilogue.actors.protocol.replication.disk_space import full_disk_in
+from trilogue.actors.protocol.rights import CALL
 from trilogue.client.calls.call_messages import check_name
 from trilogue.client.commits.cancelling import cancel_call, check_call_exists
 from trilogue.client.commits.event_reader import EventReader
@@ -61,9 +62,10 @@ class CallRoutes:
     async def events(self, admitted: AdmittedRequest, restore: int) -> EventReader:
         """Check a request for a call's events, and return their reader. `restore` is the system's `restore_number`."""
         call = _address_of(admitted, call_events.SUFFIX, "result/CLASS/ID/SEQ/events")
-        await admitted.access.require("read", [call.session])
+        await admitted.access.require(CALL, [call.session])
         after = call_events.position_of(admitted.request, restore)
         group = await self._group_of(call)
+        await self._actors.check_may_see(admitted, group, call.session, call.seq)
         admitted.access.check_unchanged()
         return EventReader(self._parts, group, call.session, call.seq, after, call_events.WINDOW_BYTES)
 
@@ -114,7 +116,7 @@ class CallRoutes:
         self._actors.check_name(admitted.rights)
         origin = await origin_of(self._parts, group, call.session, call.seq)
         if origin is None:  # Nothing can be stored any more, and the response only tells how the call has ended.
-            await admitted.access.require("read", [call.session])
+            await self._actors.check_may_see(admitted, group, call.session, call.seq)
             return group, False
 
         async def check(catalogue: Catalogue) -> bool:

@@ -5,9 +5,10 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from trilogue.actors.protocol.globs import Automaton
-from trilogue.actors.protocol.rights import Rights
 from trilogue.durable.catalogue.entries import DEFINITIONS, MEMBERS, SCALAR, Catalogue, ClassDescription, Schema
+from trilogue.gateway.auth.access import MemberRights
 from trilogue.gateway.calls import client_generators
+from trilogue.gateway.calls.call_rights import shown_to
 from trilogue.gateway.responses import JSON, HttpResponse, json_response
 
 _SCHEMAS: Final = "#/components/schemas/"
@@ -76,7 +77,7 @@ _CALL: Final = _parameter("seq", "path", _SEQ, "The seq of the call.")
 _ONLY_FOR_CALLS: Final = "202", "409", "422", "500", "504"
 
 
-def document(catalogue: Catalogue, rights: Rights, root: str) -> dict[str, Any]:
+def document(catalogue: Catalogue, rights: MemberRights, root: str) -> dict[str, Any]:
     """Return the OpenAPI document. `root` is the path at which the gateway is mounted.
 
     A method is included only if the rights allow calling it on at least one actor.
@@ -87,10 +88,9 @@ def document(catalogue: Catalogue, rights: Rights, root: str) -> dict[str, Any]:
     for name in catalogue.names:
         may_read, may_write = readable.may_continue(f"{name}/"), writable.may_continue(f"{name}/")
         if may_read or may_write:
-            builder = _ClassPaths(catalogue.described(name), schemas)
-            if found := builder.paths(may_read, may_write):
-                paths |= found
-                tags.append({"name": name, "description": catalogue.described(name).doc})
+            described = catalogue.described(name)
+            paths |= _ClassPaths(shown_to(rights, described), schemas).paths(may_write)
+            tags.append({"name": name, "description": described.doc})
     components: dict[str, Any] = {"schemas": client_generators.adapt(paths, schemas), "responses": _RESPONSES}
     components["securitySchemes"] = {"token": {"type": "http", "scheme": "bearer", "bearerFormat": "JWT"}}
     return {
@@ -104,12 +104,12 @@ def document(catalogue: Catalogue, rights: Rights, root: str) -> dict[str, Any]:
     }
 
 
-def document_response(catalogue: Catalogue, rights: Rights, root: str) -> HttpResponse:
+def document_response(catalogue: Catalogue, rights: MemberRights, root: str) -> HttpResponse:
     """Return the `document` as a response."""
     return json_response(document(catalogue, rights, root))
 
 
-def document_s(catalogue: Catalogue, rights: Rights) -> float:
+def document_s(catalogue: Catalogue, rights: MemberRights) -> float:
     """Estimate the longest time that `document_response` takes (``heavy_work``)."""
     size_bytes = sum(len(description) for _, description, *_ in catalogue.entries.values())
     return size_bytes * _DESCRIPTION_BYTE_S + sum(map(len, (*rights.read, *rights.write))) * _PATTERN_CHARACTER_S
@@ -121,17 +121,15 @@ class _ClassPaths:
     def __init__(self, described: ClassDescription, schemas: dict[str, Any]) -> None:
         self._class, self._schemas = described, schemas
 
-    def paths(self, may_read: bool, may_write: bool) -> dict[str, Any]:
+    def paths(self, may_write: bool) -> dict[str, Any]:
         paths, class_name = dict[str, Any](), quote(self._class.name)
         for name, method in self._class.methods.items():
-            if not (method.problem or method.is_internal) and (may_read if method.is_read_only else may_write):
-                operations = self._reading(name) if method.is_read_only else self._writing(name, may_read)
+            if not method.problem and (method.is_read_only or may_write):
+                operations = self._reading(name) if method.is_read_only else self._writing(name)
                 paths[f"/v1/actor/{class_name}/{{id}}/{quote(name)}"] = operations
-        if may_read:
-            parameters = [_CALL, _PREFER]
-            fetch = self._operation("result.fetch", "Wait for the result of a stored call.", parameters, {}, "409", "504")
-            paths[f"/v1/result/{class_name}/{{id}}/{{seq}}"] = {"get": fetch}
-            paths[f"/v1/result/{class_name}/{{id}}/{{seq}}/events"] = {"get": self._following()}
+        fetch = self._operation("result.fetch", "Wait for the result of a stored call.", [_CALL, _PREFER], {}, "409", "504")
+        paths[f"/v1/result/{class_name}/{{id}}/{{seq}}"] = {"get": fetch}
+        paths[f"/v1/result/{class_name}/{{id}}/{{seq}}/events"] = {"get": self._following()}
         if may_write:
             paths[f"/v1/result/{class_name}/{{id}}/{{seq}}/cancel"] = {"post": self._cancelling()}
             paths[f"/v1/result/{class_name}/{{id}}/{{seq}}/signals/{{name}}"] = {"post": self._signalling()}
@@ -166,14 +164,9 @@ class _ClassPaths:
         operation = self._operation(f"result.{name}", doc, [_CALL, *parameters], None, *_ONLY_FOR_CALLS)
         return {**operation, "responses": {"200": {"description": meaning, "content": content}, **operation["responses"]}}
 
-    def _writing(self, name: str, may_read: bool) -> dict[str, Any]:
+    def _writing(self, name: str) -> dict[str, Any]:
         method = self._class.methods[name]
-        parameters = (
-            [_KEY, _PREFER, _ONE_WAY]
-            if may_read
-            else [_KEY, {**_ONE_WAY, "required": True, "schema": {"type": "boolean", "const": True}}]
-        )
-        operation = self._operation(name, method.doc, parameters, method.result if may_read else None)
+        operation = self._operation(name, method.doc, [_KEY, _PREFER, _ONE_WAY], method.result)
         return {"post": {**operation, "requestBody": self._body(name)}}
 
     def _reading(self, name: str) -> dict[str, Any]:

@@ -1,6 +1,6 @@
 """What a member may see and do in the console. No I/O. Rules:
 
-1. The right to read a session shows its messages, and an actor's calls with their outcomes and events.
+1. The right to read a session shows its messages, and an actor's calls with their outcomes and events. No grant shows those.
 2. States, schedules, steps, waits, signals and tracebacks also need the right to read the actor's commits, which contain them.
 3. The system's health and the lists of unfinished and failed calls need the right to watch.
 4. An *operator* of a session may watch the system, and may trim that session. Such a token could delete the calls anyway.
@@ -15,9 +15,9 @@ from trilogue.gateway.responses import BadRequest
 
 
 def may_read_commits(rights: Rights, group: str, session: str, partitions: int) -> bool:
-    """Return whether the rights cover the actor's commits, which hold its state, steps, waits and tracebacks."""
+    """Return whether the rights cover an actor and its commits, which hold its state, steps, waits and tracebacks."""
     name = GroupSessionNames(group, partition_of(session, partitions), partitions).commits(session)
-    return bool(rights.may("read")(name))
+    return bool(rights.may("read")(session)) and rights.names(name)
 
 
 def is_operator(rights: Rights, session: str) -> bool:

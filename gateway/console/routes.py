@@ -173,7 +173,8 @@ class ConsoleRoutes:
     async def _state(self, call: AdmittedRequest, query: Query) -> HttpResponse:
         group, session = await self._actor_of(call, query)
         if not self._viewer(call).has_internals(group, session):
-            raise BadRequest(403, f"the token of {call.rights.name} may not read states: they are in $trilogue/commits/*")
+            advice = f"that needs the right to read the prefix $trilogue/commits/{group}/ too"
+            raise BadRequest(403, f"the token of {call.rights.name} may not read states: {advice}")
         is_large = query.get("large") == "true" or WHOLE in query
         async with self._large_value if is_large else nullcontext():
             read = partial(_read_state, session, LARGE_STATE_BYTES_MAX if is_large else STATE_BYTES_MAX)

@@ -14,7 +14,6 @@ from trilogue.actors.protocol.format.records import RUN
 from trilogue.actors.protocol.globs import Automaton
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.provenance import form_of, form_of_message, shown_time_us, values_of
-from trilogue.actors.protocol.rights import Rights
 from trilogue.client.calls.call_messages import unpack_call
 from trilogue.client.calls.readable import continuation_text
 from trilogue.client.commits.commits import pack
@@ -22,6 +21,8 @@ from trilogue.durable.catalogue.entries import Catalogue
 from trilogue.durable.management.timeline.building import timeline_of
 from trilogue.durable.management.timeline.reading import ActorPast, Page
 from trilogue.durable.management.timeline.values import ShownValue, summary_of, value_of
+from trilogue.gateway.auth.access import MemberRights
+from trilogue.gateway.calls.call_rights import shown_to
 from trilogue.gateway.console.visibility import ActorRights
 from trilogue.gateway.console.whole_values import link_values
 from trilogue.gateway.sessions.message_json import needs_text
@@ -34,13 +35,13 @@ ITEMS_SHOWN_MAX: Final = 50
 ITEMS_SHOWN_BYTES_MAX: Final = 512 << 10
 
 
-def classes_report(catalogue: Catalogue, rights: Rights) -> dict[str, Any]:
+def classes_report(catalogue: Catalogue, rights: MemberRights) -> dict[str, Any]:
     """List the classes of which the member may read some actor."""
     readable, classes = Automaton(rights.read), []
     for name in catalogue.names:
         if readable.may_continue(f"{name}/"):
-            one = catalogue.described(name)
-            methods = {key: it._asdict() for key, it in one.methods.items() if not it.is_internal}
+            one = shown_to(rights, catalogue.described(name))
+            methods = {key: it._asdict() for key, it in one.methods.items()}
             classes.append({**one._asdict(), "methods": methods})
     return {"classes": classes}
 

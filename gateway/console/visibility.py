@@ -104,7 +104,7 @@ class Viewer:
 
     def has_internals(self, group: str, session: str) -> bool:
         """Return whether the member may read an actor and its commits."""
-        return self.may_read(session) and access.may_read_commits(self._rights, group, session, self._partitions)
+        return access.may_read_commits(self._rights, group, session, self._partitions)
 
     def of_actor(self, group: str, session: str) -> ActorRights:
         """Return the member's rights for an actor that it may read."""

@@ -5,9 +5,10 @@ from collections.abc import Callable
 from typing import Final
 
 from trilogue.actors.protocol.messages import SessionInfo
+from trilogue.actors.protocol.rights import CALL
 from trilogue.client.connection.links import Links
 from trilogue.client.reading.listing import list_sessions
-from trilogue.gateway.auth.access import READ_PART, Access
+from trilogue.gateway.auth.access import Access
 from trilogue.gateway.sessions.listing import ListingQuery
 
 GRANTS_PER_SEARCH: Final = 200
@@ -24,7 +25,7 @@ async def find_page(links: Links, query: ListingQuery, access: Access, charge: C
             break
         literals = tuple(map(glob.escape, granted[at : at + GRANTS_PER_SEARCH]))
         found = await list_sessions(links, wanted._replace(readable=literals), after, limit, charge)
-        known = {one.session: one for one in (*page, *found) if access.may(READ_PART, one.session)}
+        known = {one.session: one for one in (*page, *found) if access.may(CALL, one.session)}
         page = sorted(known.values())[:limit]
     return [_visible_part(one, access.hidden_upto(one.session)) for one in page]
 

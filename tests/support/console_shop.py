@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from decimal import Decimal
 
-from trilogue import retried, signal_queue
+from trilogue import exposed, retried, signal_queue
 from trilogue.client import DurableList
 from trilogue.cluster import App, Context, RetryPolicy, TerminalError, read_only
 
@@ -47,6 +47,7 @@ class Order:
     notes: list[str] = field(default_factory=list)
     receipt: str = ""
 
+    @exposed
     def note(self, text: str) -> str:
         self.notes.append(text)
         return text

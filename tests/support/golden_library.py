@@ -11,7 +11,7 @@ from pydantic import BaseModel, BeforeValidator, PlainSerializer, PlainValidator
 
 from golden_values import Address, Line
 from trilogue.client import CallTimeout, DurableDict, DurableList
-from trilogue.cluster import App, Context, internal
+from trilogue.cluster import App, Context, exposed
 
 if "GOLDEN_WRITING" in os.environ:  # A worker on Ray is named after its host, and imports only this module.
     socket.gethostname = lambda: "golden-host"
@@ -92,6 +92,7 @@ class Errand:
 class Guestbook:
     entries: list[str] = field(default_factory=list)
 
+    @exposed
     def sign(self, ctx: Context, text: str) -> int:
         if not text:
             raise ValueError("the entry is empty")
@@ -159,9 +160,9 @@ class Desk:
 class Vault:
     coins: int = 0
 
+    @exposed
     def look(self) -> int:
         return self.coins
 
-    @internal
     def credit(self, coins: int) -> None:
         self.coins += coins

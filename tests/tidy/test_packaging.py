@@ -148,7 +148,7 @@ def test_cluster_exports_exactly_the_public_names() -> None:
         "ImportReport",
         "read_only",
         "retried",
-        "internal",
+        "exposed",
         "caller_may_signal",
         "signal_queue",
     }

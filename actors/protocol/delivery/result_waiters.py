@@ -138,6 +138,10 @@ class ResultWaiters:
                     self.stalls.append(StallNotice(source, session, *actor.stall))
         return [ResultLookup(source, group, session, new)] if new else []
 
+    def is_waiting(self, source: Hashable, group: str, session: str, seq: int) -> bool:
+        """Return whether the source already waits for this call."""
+        return (actor := self.actors.get(_commits_of(group, session))) is not None and source in actor.waiters.get(seq, ())
+
     def is_full(self, source: Hashable) -> bool:
         """Return whether `wait_late` ignores the source's further calls (rule 5)."""
         return self._counts.get(source, 0) >= WAITERS_MAX

@@ -44,10 +44,9 @@ class ReadBy(Enum):
     """What a restricted token needs in order to read a session. None may write one, except for its own read positions."""
 
     NAMED = auto()  # A pattern that starts with `RESERVED`, and matches the session.
-    COMMITS = auto()  # That, or the right to read the commits to which the session belongs.
-    ACTOR = auto()  # The right to read the actor. Every kind with the arguments of ended calls needs it.
-    ACTOR_OR_COMMITS = auto()
-    ACTOR_AND_COMMITS = auto()
+    ACTOR = auto()  # The right to read the handled session.
+    ACTOR_AND_COMMITS = auto()  # That, and such a pattern for the session or for the commits to which it belongs.
+    CALLER = auto()  # The right to read or to write the actor. Only a result or a call reveals the digest in the name.
     MEMBER = auto()  # The right to send under the member's name.
 
 
@@ -109,13 +108,15 @@ class StoredKind(NamedTuple):
         return Eraser.MESSAGE in self.erased_by and bool(self.suffixes)
 
 
-def _of_session(holds: str, suffix: str, *, bound: str, left_behind: str, readers: ReadBy = ReadBy.COMMITS) -> StoredKind:
+def _of_session(
+    holds: str, suffix: str, *, bound: str, left_behind: str, readers: ReadBy = ReadBy.ACTOR_AND_COMMITS
+) -> StoredKind:
     erased_by = Eraser.FORGET | Eraser.REMOVE
     return StoredKind(holds, STATES, (f"{suffix}/",), Reach.SESSION, readers, erased_by, Lifetime.UNLIMITED, bound, left_behind)
 
 
 def _of_failures(holds: str, *suffixes: str) -> StoredKind:
-    kind = _of_session(holds, "", bound=_FAILURES_BOUND, left_behind="failed_calls", readers=ReadBy.ACTOR_AND_COMMITS)
+    kind = _of_session(holds, "", bound=_FAILURES_BOUND, left_behind="failed_calls")
     return kind._replace(suffixes=suffixes, erased_by=kind.erased_by | Eraser.MESSAGE | Eraser.DISCARD)
 
 
@@ -143,14 +144,13 @@ COMMIT_KIND: Final = _of_session(
     "",
     bound=_NEWEST_BOUND,
     left_behind="states",
-    readers=ReadBy.NAMED,
 )._replace(prefix=COMMITS, lifetime=Lifetime.UNTIL_SUPERSEDED)
 VALUE_KIND: Final = _of_session(
     "A large argument or result",
     "",
     bound="It is deleted when nothing refers to it.",
     left_behind="large_values",
-    readers=ReadBy.ACTOR,
+    readers=ReadBy.CALLER,
 )._replace(prefix=VALUES, suffixes=(), erased_by=Eraser.FORGET | Eraser.MESSAGE | Eraser.REMOVE)
 GRANT_KIND: Final = _of_member("A member's grants", GRANTS, ReadBy.NAMED, left_behind="grants")
 
@@ -166,11 +166,9 @@ STORED_KINDS: Final = (
         LogKind.EVENTS,
         bound="Workers trim a call's events once retention has removed its message, and it has ended 24 hours ago.",
         left_behind="call_events",
-        readers=ReadBy.ACTOR_OR_COMMITS,
+        readers=ReadBy.ACTOR,
     ),
-    _of_session("Older results", "", bound="", left_behind="results", readers=ReadBy.NAMED)._replace(
-        prefix=RESULTS, lifetime=Lifetime.OF_RESULTS
-    ),
+    _of_session("Older results", "", bound="", left_behind="results")._replace(prefix=RESULTS, lifetime=Lifetime.OF_RESULTS),
     _of_session(
         "Results that other actors await", ":awaited", bound="Each is trimmed when its caller ends.", left_behind="results"
     ),

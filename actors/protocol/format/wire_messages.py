@@ -160,6 +160,9 @@ class MessageType(IntEnum):
     AWAIT = 102
     # [[[session, seq, outcome or None] …]]: results for a client. None means that the call has no result, and never will
     RETURNED = 103
+    # [id, session, seq] -> body, or None unless the call is the token's own (``own_calls``). With [group, after, limit] at its
+    # end -> None, or [[record …] or first_available, last_seq] of the session with the actor's events
+    OWN_CALL = 110
     # [id, session, group, body] -> outcome: a client calls a read-only method. The request may end with the caller's name, and
     # whether the caller is restricted (``restricted_calls``). A body may instead be one step in moving a large value, which
     # only the worker interprets (``transfers``)

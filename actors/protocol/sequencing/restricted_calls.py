@@ -10,6 +10,7 @@
 6. A new call with a key, of any caller, is stored with a header that identifies this *use* of the key (``handlers.keys``). It
    is a digest of the key's stored form and of the seq of its previous use. So a restored system gives a repeat of a lost call
    the same one, while a call that reuses an expired key gets another. A restricted caller cannot supply that header.
+7. Restricted callers reach only *exposed* methods. The exception is the system's owner, whose gateway gives the mark a value.
 """
 
 import re
@@ -17,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from hashlib import blake2b
 from typing import Any, Final
 
-from trilogue.actors.protocol.errors import InvalidHeaders
+from trilogue.actors.protocol.errors import Forbidden, InvalidHeaders
 from trilogue.actors.protocol.format.handler_sessions import is_call_body
 from trilogue.actors.protocol.format.headers import HEADERS_BYTES_MAX, pack_headers, unpack_headers
 from trilogue.actors.protocol.format.idempotency_keys import NO_MESSAGE, KnownKey, is_honoured
@@ -30,8 +31,9 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
 )
 
 _MARK_NAME: Final = "trilogue-restricted"
-_MARK: Final = pack_headers({_MARK_NAME: ""})
-_MARK_ENTRY: Final = _MARK[1:]
+_MARK_ENTRY: Final = pack_headers({_MARK_NAME: ""})[1:-1]  # Its name, whatever its value is.
+_OWNER: Final = "owner"
+_MARKS: Final = pack_headers({_MARK_NAME: ""}), pack_headers({_MARK_NAME: _OWNER})
 _USE_NAME: Final = "trilogue-key"
 _USE_DIGITS: Final = 16
 _ONLY_USE: Final = pack_headers({_USE_NAME: "0" * _USE_DIGITS})[:-_USE_DIGITS]
@@ -72,13 +74,23 @@ def name_refusal(sender: str) -> str:
     return ""
 
 
-def marked(packed: bytes) -> bytes:
+def not_exposed(label: str) -> Forbidden:
+    """Return the error for a restricted call of the method `label`, which is not exposed."""
+    return Forbidden(f"{label} is not exposed: mark it @exposed if members and tokens with rights may call it")
+
+
+def marked(packed: bytes, is_owner: bool = False) -> bytes:
     """Return these packed headers with the mark. If they have no room for it, it replaces them."""
     try:
         others = {name: value for name, value in unpack_headers(packed).items() if name != _USE_NAME}
-        return pack_headers(others | {_MARK_NAME: ""}) if others else _MARK
+        return pack_headers(others | {_MARK_NAME: _OWNER if is_owner else ""}) if others else _MARKS[is_owner]
     except InvalidHeaders:
-        return _MARK
+        return _MARKS[is_owner]
+
+
+def is_of_owner(sender_id: str, packed: bytes) -> bool:
+    """Return whether a stored call is from the system's owner. The headers of a mutation are its sender's choice."""
+    return packed != b"" and not has_epochs(sender_id) and unpack_headers(packed).get(_MARK_NAME) == _OWNER
 
 
 def with_marks(run: list[Any]) -> list[Any]:
@@ -139,7 +151,7 @@ def with_key_use(body: bytes, packed: bytes, key: str | None, known: Mapping[str
     packed_map = packed or b"\x80"  # The first byte of a map with up to 15 items counts them.
     if key is None or room_bytes < len(_ONLY_USE) + _USE_DIGITS or packed_map[0] >= 0x8F or not is_call_body(body):
         return packed
-    if packed and packed != _MARK and _USE_NAME in unpack_headers(packed):  # It was imported.
+    if packed and packed not in _MARKS and _USE_NAME in unpack_headers(packed):  # It was imported.
         return packed
     use = blake2b(f"{known.get(key, NO_MESSAGE).last_seq} {key}".encode(), digest_size=_USE_DIGITS // 2).hexdigest()
     return b"%c%s%s%s" % (packed_map[0] + 1, packed_map[1:], _USE_ENTRY, use.encode())

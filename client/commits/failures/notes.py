@@ -27,6 +27,7 @@ import msgpack
 from trilogue.actors.protocol.format.handler_sessions import PARKED, STATES, class_of, name_in_partition, plain_name
 from trilogue.actors.protocol.format.stored_kinds import STORED_KINDS
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
+from trilogue.actors.protocol.sequencing.restricted_calls import is_of_owner
 from trilogue.client.calls.call_messages import CALL, SEND, pack_call, unpack_call
 from trilogue.client.calls.causes import cause_of_call
 from trilogue.client.calls.continuations import Continuation, continuation_of, party_of, without_continuation
@@ -275,7 +276,8 @@ def ended_call(
     if call is None or call.kind > SEND:
         return None
     party, earlier = party_of(event), continuation_of(event)
-    first = event.seq, failure.timer, at_us, party.sender or sender_of(event.sender_id), party.is_restricted
+    is_restricted = party.is_restricted and not is_of_owner(event.sender_id, event.headers)  # It may have any method.
+    first = event.seq, failure.timer, at_us, party.sender or sender_of(event.sender_id), is_restricted
     signals = [one for one in commit.signals if one.seq == event.seq and one.name != STOP]
     has_begun = bool(commit.steps or signals)
     stamp_us, cause, _ = (

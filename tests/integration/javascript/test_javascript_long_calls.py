@@ -17,7 +17,7 @@ APP = """
 import asyncio
 from dataclasses import dataclass
 from pathlib import Path
-from trilogue import App, Context, RetryPolicy, caller_may_signal, read_only, retried, signal_queue
+from trilogue import App, Context, RetryPolicy, caller_may_signal, exposed, read_only, retried, signal_queue
 
 app = App("agents")
 answers = ["wrong", "right\\n"]
@@ -27,6 +27,7 @@ answers = ["wrong", "right\\n"]
 class Agent:
     @caller_may_signal("tool/*")
     @retried(RetryPolicy(attempts=2, first_delay_s=0.01))
+    @exposed
     async def run(self, ctx: Context) -> bool | None:
         async def model() -> None:
             ctx.emit(answers.pop(0))
@@ -43,6 +44,7 @@ class Agent:
 
     @caller_may_signal("tool/*")
     @signal_queue("tool/*")
+    @exposed
     async def echo(self, ctx: Context) -> None:
         try:
             while True:
@@ -52,6 +54,7 @@ class Agent:
             raise
 
     @read_only
+    @exposed
     def peek(self) -> int:
         return 1
 """

@@ -18,7 +18,7 @@ import pydantic
 from asgi import AsgiRequest
 from in_process_system import System, in_system
 from local_system.gateway import KEY_FILE, token_of
-from trilogue.cluster import App, read_only
+from trilogue.cluster import App, exposed, read_only
 from trilogue.cluster.gateway import Gateway
 
 app = App("series")
@@ -28,12 +28,15 @@ DENSE = b"[%b[]]" % (b"[]," * 200_000)
 @app.actor
 @dataclass
 class Series:
+    @exposed
     def count(self, values: list[Any]) -> int:
         return len(values)
 
+    @exposed
     def word(self, text: Annotated[str, pydantic.WithJsonSchema({"type": "string", "pattern": "^(?=a)(a+)+$"})]) -> str:
         return text
 
+    @exposed
     @read_only
     def search(self, text: str | None = None) -> str | None:
         return text

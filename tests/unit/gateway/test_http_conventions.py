@@ -21,7 +21,7 @@ from in_process_system import System, in_system
 from local_system.gateway import KEY_FILE, token_of
 from trilogue.client import DEFAULT_LIMITS, disable_tracing, enable_tracing
 from trilogue.client.direct.mutation_requests import MutationSender
-from trilogue.cluster import App, TerminalError, read_only
+from trilogue.cluster import App, TerminalError, exposed, read_only
 from trilogue.cluster.gateway import Gateway
 from trilogue.gateway.responses import ProblemType
 
@@ -36,12 +36,14 @@ BODY_BYTES_MAX = DEFAULT_LIMITS.body_bytes_max
 class Till:
     total: int = 0
 
+    @exposed
     def add(self, amount: int, note: str = "") -> int:
         if amount < 0:
             raise TerminalError("negative")
         self.total += 100 // amount
         return self.total
 
+    @exposed
     @read_only
     def show(self) -> int:
         return self.total

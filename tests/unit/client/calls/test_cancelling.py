@@ -10,7 +10,7 @@ import pytest
 from in_process_system import TOKEN, System, in_system
 from trilogue.actors.net.tokens import token_with_patterns
 from trilogue.client import CallFailed, Client, Forbidden, NoResult, Rights, UsageError
-from trilogue.cluster import App, Context, TerminalError
+from trilogue.cluster import App, Context, TerminalError, exposed
 from trilogue.durable.management import operator_commands
 
 app = App("desk")
@@ -22,6 +22,7 @@ FAR = datetime(2071, 6, 15, tzinfo=UTC)
 class Desk:
     log: list[str] = field(default_factory=list)
 
+    @exposed
     def note(self, text: str, price: Decimal = Decimal(0)) -> list[str]:
         self.log.append(text)
         return self.log
@@ -29,6 +30,7 @@ class Desk:
     def jam(self) -> None:
         raise TerminalError("jammed")
 
+    @exposed
     async def nap(self, ctx: Context, seconds: float) -> str:
         await ctx.once("nap", asyncio.sleep, seconds)
         self.log.append("nap")

@@ -38,7 +38,7 @@ from trilogue.client.calls.schedules import new_schedule
 from trilogue.client.client import parts_of
 from trilogue.client.direct.value_store import LEASE_S, ValueStore
 from trilogue.client.outbox import outbox
-from trilogue.cluster import App, read_only
+from trilogue.cluster import App, exposed, read_only
 from trilogue.cluster.gateway import Gateway
 from trilogue.durable.workers.calls import read_only_calls
 from trilogue.durable.workers.values import held_values
@@ -53,13 +53,16 @@ TEXT = random.Random(0).randbytes(SIZE // 2).hex()
 class Shelf:
     sizes: list[int] = field(default_factory=list)
 
+    @exposed
     def put(self, text: str, times: int = 1) -> list[int]:
         self.sizes += [len(text)] * times
         return self.sizes
 
+    @exposed
     def make(self) -> str:
         return TEXT
 
+    @exposed
     @read_only
     def repeat(self, text: str, times: int = 1) -> str:
         return text * times
@@ -316,7 +319,7 @@ async def test_a_large_result_reaches_repeats_and_handles_until_it_is_deleted(sy
 
 @in_system
 async def test_a_restricted_caller_gets_large_results_but_cannot_use_a_reference(system):
-    async with system.working(app), client_of(system, Rights("ann", read=["Shelf/a"], write=["*"])) as ann:
+    async with system.working(app), client_of(system, Rights("ann", write=["Shelf/a"])) as ann:
         shelf, parts = ann.actor(Shelf, "a"), parts_of(ann)
         await system.client.actor(Shelf, "a").put(TEXT)
         [body] = await system.bodies("Shelf/a")

@@ -12,11 +12,11 @@ from history_checker import History, Kind, check_history, read_store
 from in_process_system import TOKEN, in_system
 from source_patches import fails_without
 from trilogue.actors.protocol.retention_policy import RetentionRule
-from trilogue.client import Client, Forbidden, Prefix, Rights, new_token
+from trilogue.client import CallHandle, Client, Forbidden, Prefix, Rights, new_token
 from trilogue.client.client import parts_of
 from trilogue.client.commits.partition_io import all_partitions
 from trilogue.client.connection import queries
-from trilogue.cluster import App, Context
+from trilogue.cluster import App, Context, exposed
 from trilogue.durable.bookkeeping.event_expiry import expire_events
 from trilogue.durable.management import operator_commands
 from trilogue.durable.workers import worker
@@ -38,6 +38,7 @@ class Talk:
         self.said += 1
         ctx.emit(text)
 
+    @exposed
     async def stream(self, ctx: Context, words: int, pause_s: float) -> list[str]:
         async def model() -> list[str]:
             run = next(runs)
@@ -198,9 +199,9 @@ async def test_a_token_reads_the_events_of_the_actors_that_it_may_read_and_no_ot
         for id in ("ann", LONG):
             handle = await client.actor(Talk, id).stream.start(3, 0.1)
             assert await values_of(handle.events()) == await handle.result()
-        others = await client.actor(Talk, "bob").say.start("secret")
+        others = await system.client.actor(Talk, "bob").say.start("secret")
         with pytest.raises(Forbidden, match="Talk/bob"):
-            await anext(others.events())
+            await anext(CallHandle(client.actor(Talk, "bob").say, others.seq).events())
         await system.client.actor(Talk, "bob" + LONG).say("secret")
         await system.client.actor(Talk, "bob").say("secret")
         readable = []

@@ -263,7 +263,7 @@ async def test_a_state_whose_chunks_are_missing_is_refused(system):
 
 
 @in_system
-async def test_a_token_that_may_read_the_commits_may_read_the_whole_state(system):
+async def test_a_token_that_may_read_an_actor_and_its_commits_may_read_the_whole_state(system):
     def client_with(*patterns):
         return Client(
             "eve", address=",".join(system.known.addresses), token=token_with_patterns(TOKEN, Rights("eve", read=patterns))
@@ -272,7 +272,8 @@ async def test_a_token_that_may_read_the_commits_may_read_the_whole_state(system
     app, cls = chats()
     async with system.working(app):
         await system.client.actor(cls, "a").say(0, 100)
-    async with client_with("$trilogue/commits/chats/Chat/a~*") as reader, client_with("*", "$trilogue/commits/x/*") as other:
+    reader = client_with("Chat/a", "$trilogue/commits/chats/Chat/a~*")
+    async with reader, client_with("*", "$trilogue/commits/x/*") as other:
         assert len((await app.state(reader, "Chat/a")).turns) == 100
         with pytest.raises(Forbidden):
             await other.history(CHUNKS)

@@ -10,7 +10,7 @@ import pytest
 from asgi import AsgiRequest
 from in_process_system import in_system
 from members import BOUND_S, begun, holder, keyed_gateway, member
-from trilogue.cluster import App, Context, caller_may_signal, read_only
+from trilogue.cluster import App, Context, caller_may_signal, exposed, read_only
 
 app = App("club")
 SECRET = "the plan"
@@ -21,15 +21,18 @@ PEOPLE = "member", "reader", "removed", "stranger"
 @app.actor
 @dataclass
 class Desk:
+    @exposed
     @caller_may_signal("answer")
     def note(self, ctx: Context) -> str:
         ctx.emit(SECRET)
         return SECRET
 
+    @exposed
     @read_only
     def peek(self) -> str:
         return SECRET
 
+    @exposed
     async def hang(self) -> None:
         await asyncio.sleep(3_000)
 
@@ -89,8 +92,11 @@ TABLE = [
     Row("POST", f"actor/{ACTOR}/peek", READ, {}, SECRET),
     Row("POST", f"actor/{ACTOR}/note", write(200), {}),
     Row("POST", f"actor/{ACTOR}/note?one_way=true", write(202), {}),
-    Row("GET", f"result/{ACTOR}/1", READ, shows=SECRET),
-    Row("GET", f"result/{ACTOR}/1/events", READ, shows=SECRET),
+    Row("GET", f"result/{ACTOR}/1", NOBODY),
+    Row("GET", f"result/{ACTOR}/1/events", NOBODY),
+    Row("GET", f"result/{ACTOR}/2", write(200)),
+    Row("GET", f"result/{ACTOR}/2/events", write(200)),
+    Row("GET", f"stream/{ACTOR}", NOBODY),
     Row("POST", f"result/{ACTOR}/1/cancel", NOBODY),
     Row("POST", f"result/{ACTOR}/1/signals/answer", NOBODY, True),
     Row("POST", f"result/{ACTOR}/2/cancel", write(200)),
@@ -106,9 +112,9 @@ TABLE = [
     Row("GET", f"{CONSOLE}failure?class=Desk&method=note&error_type=KeyError", NOBODY),
     Row("GET", f"{CONSOLE}selection?class=Desk&method=note&error_type=KeyError", NOBODY),
     Row("POST", f"{CONSOLE}resume", NOBODY, {"calls": [{"class": "Desk", "id": "war", "seq": 1, "failed_us": 1}]}),
-    Row("GET", f"{CONSOLE}marks?class=Desk&id=war", READ),
-    Row("GET", f"{CONSOLE}timeline?class=Desk&id=war", READ, shows=SECRET),
-    Row("GET", f"{CONSOLE}events?class=Desk&id=war&seq=1", READ),
+    Row("GET", f"{CONSOLE}marks?class=Desk&id=war", NOBODY),
+    Row("GET", f"{CONSOLE}timeline?class=Desk&id=war", NOBODY),
+    Row("GET", f"{CONSOLE}events?class=Desk&id=war&seq=1", NOBODY),
     Row("GET", f"{CONSOLE}state?class=Desk&id=war", NOBODY),
     Row("GET", f"{CONSOLE}messages?session={ROOM}", READ, shows=SECRET),
     Row("POST", f"{CONSOLE}action", NOBODY, {"action": "pause", "session": ACTOR, "group": "club"}),
@@ -179,8 +185,8 @@ OPEN_READS = {
     "events": ("GET", f"stream/{ROOM}?offset=now&live=sse", b"", 200),
     "long poll": ("GET", f"stream/{ROOM}?offset=now&live=long-poll", b"", 403),
     "call": ("POST", f"actor/{ACTOR}/hang", {}, 403),
-    "result": ("GET", f"result/{ACTOR}/2", b"", 403),
-    "call events": ("GET", f"result/{ACTOR}/2/events", b"", 200),
+    "result": ("GET", f"result/{ACTOR}/SEQ", b"", 403),
+    "call events": ("GET", f"result/{ACTOR}/SEQ/events", b"", 200),
 }
 MANY_ROOMS = "follow?pattern=*&cursor=now&live=sse", "sync"
 
@@ -188,11 +194,11 @@ MANY_ROOMS = "follow?pattern=*&cursor=now&live=sse", "sync"
 @in_system
 async def test_a_revocation_ends_every_kind_of_open_read_on_every_gateway(system):
     async with club(system) as first, keyed_gateway(system.new_client) as second:
-        await system.client.actor(Desk, "war").hang.start()
-        opened = {
-            name: [member(gateway, name)(*read[:3]) for gateway in (first, second) for read in OPEN_READS.values()]
-            for name in ("removed", "member")
-        }
+        opened = {}
+        for name in ("removed", "member"):
+            seq = (await member(first, name)("POST", f"actor/{ACTOR}/hang", {}, prefer="respond-async")).json["seq"]
+            reads = [(method, path.replace("SEQ", str(seq)), value) for method, path, value, _ in OPEN_READS.values()]
+            opened[name] = [member(gateway, name)(*read) for gateway in (first, second) for read in reads]
         wide = {name: [member(second, name)("GET", path) for path in MANY_ROOMS] for name in opened}
         await asyncio.sleep(2)
         assert not any(one.task.done() for one in opened["removed"])

@@ -29,7 +29,7 @@ from trilogue.client import (
     Rights,
 )
 from trilogue.client.client import parts_of
-from trilogue.cluster import App, Context, DeadLetter, RetryPolicy, TerminalError, internal, read_only, retried
+from trilogue.cluster import App, Context, DeadLetter, RetryPolicy, TerminalError, exposed, read_only, retried
 from trilogue.cluster.gateway import Gateway
 from trilogue.durable.management import operator_commands
 
@@ -44,40 +44,46 @@ BYTES = "application/octet-stream"
 class Wallet:
     log: list[str] = field(default_factory=list)
 
+    @exposed
     def note(self, ctx: Context, text: str = "note") -> str:
         self.log.append(f"{text} by {ctx.sender}")
         return self.log[-1]
 
-    @internal
     def credit(self, ctx: Context) -> None:
         self.log.append(f"credit by {ctx.sender}")
 
+    @exposed
     @read_only
     def who(self, ctx: Context) -> str:
         return ctx.sender
 
-    @internal
     @read_only
     def audit(self) -> int:
         return len(self.log)
 
+    @exposed
     @read_only
     def entries(self) -> list[str]:
         return self.log
 
+    @exposed
     def pay(self, ctx: Context, to: str) -> None:
         ctx.actor(Wallet, to).credit.send()
 
+    @exposed
     def plan(self, ctx: Context, to: str, name: str | None = None) -> None:
         ctx.actor(Wallet, to).note.schedule(after=5, name=name)("planned")
 
+    @exposed
     def clear(self, ctx: Context, name: str | None = None) -> None:
         ctx.actor(self).note.unschedule(name)
 
+    @exposed
     def fail(self, is_final: bool = False) -> None:
         attempts.append("fail")
         raise TerminalError("no") if is_final else ValueError("a secret-free reason")
 
+    @exposed
     @retried(RetryPolicy(attempts=None, first_delay_s=0.01, max_delay_s=0.01))
     def insist(self, amount: int = 0) -> None:
         attempts.append("insist")
@@ -87,8 +93,8 @@ class Wallet:
 @app.actor(retry=RetryPolicy(dead_letter="letters"))
 @dataclass
 class Purse(Wallet):
-    def credit(self, ctx: Context) -> None:
-        self.log.append("overridden")
+    def note(self, ctx: Context, text: str = "note") -> str:
+        return "overridden"
 
 
 def call_bytes(method: str, kind: int = SEND, detail: Any = None, *more: Any) -> bytes:
@@ -123,28 +129,23 @@ async def log_of(system: System, actor_id: str = "a") -> list[str]:
 Native = Callable[[Client, str], Awaitable[Any]]
 READ, WRITE, BOTH, TRIM, SYSTEM = PARTIES = "read", "write", "read and write", "read, write and trim", "system"
 RIGHTS = {READ: {"write": []}, WRITE: {"read": []}, BOTH: {}, TRIM: {"trim": ["*"]}}
-READERS, WRITERS, CALLERS, TRIMMERS = (
-    (READ, BOTH, TRIM, SYSTEM),
-    (WRITE, BOTH, TRIM, SYSTEM),
-    (BOTH, TRIM, SYSTEM),
-    (TRIM, SYSTEM),
-)
+READERS, WRITERS, TRIMMERS = (READ, BOTH, TRIM, SYSTEM), (WRITE, BOTH, TRIM, SYSTEM), (TRIM, SYSTEM)
 
 # Each actor has one finished call, by the sender "ann", who is also the party under test.
 NATIVE: dict[str, tuple[tuple[str, ...], Native]] = {
-    "call": (CALLERS, lambda client, at: client.actor(Wallet, at).note()),
+    "call": (WRITERS, lambda client, at: client.actor(Wallet, at).note()),
     "start": (WRITERS, lambda client, at: client.actor(Wallet, at).note.start()),
     "one-way": (WRITERS, lambda client, at: client.actor(Wallet, at).note.send()),
     "schedule": (WRITERS, lambda client, at: client.actor(Wallet, at).note.schedule(after=900)()),
     "unschedule": (WRITERS, lambda client, at: client.actor(Wallet, at).note.unschedule()),
-    "read-only": (READERS, lambda client, at: client.actor(Wallet, at).who()),
+    "read-only": (PARTIES, lambda client, at: client.actor(Wallet, at).who()),
     "result": (READERS, lambda client, at: client.actor(Wallet, at).note.result(1)),
     "history": (READERS, lambda client, at: client.history(f"Wallet/{at}")),
-    "internal call": ((SYSTEM,), lambda client, at: client.actor(Wallet, at).credit()),
-    "internal one-way": ((SYSTEM,), lambda client, at: client.actor(Wallet, at).credit.send()),
-    "internal schedule": ((SYSTEM,), lambda client, at: client.actor(Wallet, at).credit.schedule(after=900)()),
-    "internal read-only": ((SYSTEM,), lambda client, at: client.actor(Wallet, at).audit()),
-    "overridden internal": ((SYSTEM,), lambda client, at: client.actor(Purse, at).credit()),
+    "unexposed call": ((SYSTEM,), lambda client, at: client.actor(Wallet, at).credit()),
+    "unexposed one-way": ((SYSTEM,), lambda client, at: client.actor(Wallet, at).credit.send()),
+    "unexposed schedule": ((SYSTEM,), lambda client, at: client.actor(Wallet, at).credit.schedule(after=900)()),
+    "unexposed read-only": ((SYSTEM,), lambda client, at: client.actor(Wallet, at).audit()),
+    "overridden": ((SYSTEM,), lambda client, at: client.actor(Purse, at).note()),
     "send": (TRIMMERS, lambda client, at: client.send(f"Wallet/{at}", b"raw")),
     "send with a key": (TRIMMERS, lambda client, at: client.send(f"Wallet/{at}", b"raw", key="k", headers={"a": "b"})),
     "write": (TRIMMERS, lambda client, at: client.write(f"Wallet/{at}", call_bytes("note"), n=1)),
@@ -156,16 +157,16 @@ NATIVE: dict[str, tuple[tuple[str, ...], Native]] = {
     "commit": ((SYSTEM,), lambda client, at: parts_of(client).writes.write(f"$trilogue/commits/club/x{at}~0", "ann", 1, b"")),
 }
 HTTP: dict[str, tuple[tuple[str, ...], str, str, Any, dict[str, Any]]] = {
-    "call": (CALLERS, "POST", "actor/Wallet/{}/note", {}, {}),
-    "start": (CALLERS, "POST", "actor/Wallet/{}/note", {}, {"prefer": "respond-async"}),
+    "call": (WRITERS, "POST", "actor/Wallet/{}/note", {}, {}),
+    "start": (WRITERS, "POST", "actor/Wallet/{}/note", {}, {"prefer": "respond-async"}),
     "one-way": (WRITERS, "POST", "actor/Wallet/{}/note?one_way=true", {}, {}),
-    "read-only": (READERS, "GET", "actor/Wallet/{}/who", b"", {}),
-    "result": (READERS, "GET", "result/Wallet/{}/1", b"", {}),
+    "read-only": (PARTIES, "GET", "actor/Wallet/{}/who", b"", {}),
+    "result": (PARTIES, "GET", "result/Wallet/{}/1", b"", {}),
     "history": (READERS, "GET", "stream/Wallet/{}", b"", {}),
-    "internal call": ((SYSTEM,), "POST", "actor/Wallet/{}/credit", {}, {}),
-    "internal start": ((SYSTEM,), "POST", "actor/Wallet/{}/credit", {}, {"prefer": "respond-async"}),
-    "internal one-way": ((SYSTEM,), "POST", "actor/Wallet/{}/credit?one_way=true", {}, {}),
-    "internal read-only": ((SYSTEM,), "GET", "actor/Wallet/{}/audit", b"", {}),
+    "unexposed call": ((SYSTEM,), "POST", "actor/Wallet/{}/credit", {}, {}),
+    "unexposed start": ((SYSTEM,), "POST", "actor/Wallet/{}/credit", {}, {"prefer": "respond-async"}),
+    "unexposed one-way": ((SYSTEM,), "POST", "actor/Wallet/{}/credit?one_way=true", {}, {}),
+    "unexposed read-only": ((SYSTEM,), "GET", "actor/Wallet/{}/audit", b"", {}),
     "create": (TRIMMERS, "PUT", "stream/Wallet/{}", b"", {}),
     "create closed": (TRIMMERS, "PUT", "stream/Wallet/{}new", b"", {"stream_closed": "true"}),
     "append": (TRIMMERS, "POST", "stream/Wallet/{}", {}, {}),
@@ -255,7 +256,7 @@ async def test_a_session_is_an_actors_from_its_first_deployment_until_its_app_is
 
 
 @in_system
-async def test_no_form_of_a_restricted_call_reaches_an_internal_method_even_before_the_class_is_deployed(system):
+async def test_no_form_of_a_restricted_call_reaches_an_unexposed_method_even_before_the_class_is_deployed(system):
     credit = call_bytes("credit")
     bodies = [
         credit,
@@ -281,14 +282,14 @@ async def test_no_form_of_a_restricted_call_reaches_an_internal_method_even_befo
             await asyncio.sleep(1)
             assert await log_of(system) == await log_of(system, "b") == []
             for seq in range(1, len(bodies) + 6):
-                with pytest.raises(CallFailed, match="is internal"):
+                with pytest.raises(CallFailed, match="is not exposed"):
                     await system.client.actor(Wallet, "a").credit.result(seq)
             outcome = await parts_of(ann).caller.query("club", "Wallet/a", call_bytes("audit", CALL), 5)
-            assert b"is internal" in outcome
+            assert b"is not exposed" in outcome
 
 
 @in_system
-async def test_actors_call_internal_methods_and_no_restricted_caller_passes_for_one(system):
+async def test_actors_call_unexposed_methods_and_no_restricted_caller_passes_for_one(system):
     name = "@club/Wallet/b"
     async with system.working(app), client_of(system, senders=["*"], sender=name) as eve, serving(system) as http:
         for attempt in (eve.actor(Wallet, "a").note, eve.actor(Wallet, "a").note.send, eve.actor(Wallet, "a").who):

@@ -29,7 +29,7 @@ from trilogue.cli.commands import actor_calls as commands
 from trilogue.cli.operations import actor_calls
 from trilogue.cli.operations.actor_calls import CommandLineCall
 from trilogue.client import CallTimeout, Client, ConflictingKey, TrilogueError, UsageError
-from trilogue.cluster import App, Context, TerminalError, read_only
+from trilogue.cluster import App, Context, TerminalError, exposed, read_only
 from trilogue.cluster.gateway import Gateway
 from trilogue.durable.catalogue import publishing
 from trilogue.durable.management import operator_commands
@@ -84,20 +84,24 @@ class Account:
     balance: Decimal = Decimal(0)
     extras: dict[Any, Any] = field(default_factory=dict)
 
+    @exposed
     def deposit(self, amount: Decimal) -> Decimal:
         """Add money."""
         self.balance += amount
         return self.balance
 
+    @exposed
     def withdraw(self, amount: Decimal) -> float:
         self.balance -= amount
         if self.balance < 0:
             raise TerminalError("not enough money")
         return 1 / int(self.balance)
 
+    @exposed
     def who(self, ctx: Context) -> list[str]:
         return [ctx.id, ctx.sender]
 
+    @exposed
     def show(
         self, count: int = 0, day: date | None = None, uuid: UUID | None = None, tree: Branch | Leaf | None = None,
         cents: Annotated[Decimal, pydantic.Field(gt=0, decimal_places=2)] = Decimal(1), tags: frozenset[str] = frozenset(),
@@ -119,9 +123,11 @@ class Account:
     def echo(self, baskets: Collection[Basket]) -> Iterable[Basket]:
         return tuple(baskets)
 
+    @exposed
     def opaque(self, thing: Opaque) -> None:
         pass
 
+    @exposed
     @read_only
     def statement(self, label: str = "", times: int = 1, tags: list[str] | None = None) -> tuple[str, Decimal, Any]:
         return label, self.balance * times, tags
@@ -142,6 +148,7 @@ def bearer(name: str = "bob", **rights: Any) -> dict[str, str]:
 def app_with_counter(name: str, *, class_name: str = "Counter", is_newer: bool = False, **options: Any) -> App:
     @dataclass
     class Counter:
+        @exposed
         def one(self) -> int:
             return 1
 
@@ -344,17 +351,17 @@ async def test_rights_decide_who_may_call_read_and_fetch(system):
     async with system.working(app), serving(system, has_key=True) as http:
         assert (await http("POST", "actor/Account/ann/who", **bearer("eve"))).json == ["ann", "eve"]
         for method, path, statuses in [
-            ("POST", "actor/Account/ann/who", [403, 403, 403, 401]),
+            ("POST", "actor/Account/ann/who", [403, 200, 403, 401]),
             ("POST", "actor/Account/ann/who?one_way=true", [403, 202, 403, 401]),
-            ("GET", "actor/Account/ann/statement", [200, 403, 403, 401]),
-            ("POST", "actor/Missing/ann/who", [404, 403, 403, 401]),
+            ("GET", "actor/Account/ann/statement", [200, 200, 403, 401]),
+            ("POST", "actor/Missing/ann/who", [404, 404, 403, 401]),
             ("GET", "result/Account/ann/1", [200, 403, 403, 401]),
         ]:
             tokens = reader, writer, other, {}
             assert [(await http(method, path, **token)).status for token in tokens] == statuses, path
         read = await http("GET", "actor/Account/ann/statement?label=12&times=2&tags=[%22a%22]", **reader)
         assert read.json == ["12", "0", ["a"]]
-        assert len(await system.bodies("Account/ann")) == 2
+        assert len(await system.bodies("Account/ann")) == 3
 
 
 @in_system
@@ -379,6 +386,8 @@ async def test_the_openapi_document_shows_only_what_the_token_may_use(system):
         }  # fmt: skip
         assert await paths(read=["Account", "Account/", "room-*"], write=["Zähler/x"]) == {
             "/v1/actor/Z%C3%A4hler/{id}/one",
+            "/v1/result/Z%C3%A4hler/{id}/{seq}",
+            "/v1/result/Z%C3%A4hler/{id}/{seq}/events",
             "/v1/result/Z%C3%A4hler/{id}/{seq}/cancel",
             "/v1/result/Z%C3%A4hler/{id}/{seq}/signals/{name}",
         }
@@ -463,7 +472,10 @@ async def test_the_command_line_accepts_arguments_as_name_value_pairs_or_json(sy
     state = (await actor_calls.state(system.known, "Account", "ann", None))["state"]
     assert json.loads(json.dumps(state, allow_nan=False)) == {"balance": "10.50", "extras": extras}
     lines = commands._lines_of((await actor_calls.classes(system.known, "Account"))[0])
-    assert lines[:2] == ["Account (app bank)  Holds money.", "  deposit(amount: number | string) -> string  Add money."]
+    assert lines[:2] == [
+        "Account (app bank)  Holds money.",
+        "  deposit(amount: number | string) -> string  [exposed]  Add money.",
+    ]
 
 
 @in_system

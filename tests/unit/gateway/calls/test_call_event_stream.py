@@ -12,7 +12,7 @@ from asgi import AsgiRequest
 from in_process_system import in_system
 from local_system.gateway import token_of
 from members import holder, keyed_gateway
-from trilogue import App, Context, RetryPolicy, retried
+from trilogue import App, Context, RetryPolicy, exposed, retried
 from trilogue.cluster.gateway import Gateway
 
 app = App("writing")
@@ -25,6 +25,7 @@ drafts: list[str] = []
 @app.actor
 @dataclass
 class Writer:
+    @exposed
     async def write(self, ctx: Context, values: list[Any], waits: bool = False) -> None:
         for value in values:
             ctx.emit(value)

@@ -13,7 +13,7 @@ import pytest
 from asgi import AsgiRequest
 from in_process_system import TOKEN, in_system
 from members import Http, holder, keyed_gateway
-from trilogue import App, Client, Context, RetryPolicy, caller_may_signal, internal, read_only, retried, signal_queue
+from trilogue import App, Client, Context, RetryPolicy, caller_may_signal, exposed, read_only, retried, signal_queue
 from trilogue.client import UsageError
 from trilogue.cluster.gateway import Gateway
 
@@ -26,26 +26,30 @@ ALL = {"read": ["*"], "write": ["*"]}
 @app.actor
 @dataclass
 class Order:
+    @exposed
     async def refund(self, ctx: Context) -> str:
         return "paid" if await ctx.receive("approval", bool) else "refused"
 
+    @exposed
     @caller_may_signal("answer")
     @caller_may_signal("tool/*")
     @signal_queue("answer")
     async def ask(self, ctx: Context, names: list[str]) -> list[Any]:
         return [await ctx.receive(name, Any) for name in names]
 
+    @exposed
     @caller_may_signal("price")
     async def quote(self, ctx: Context, padding: str = "") -> Decimal | None:
         ctx.emit("waiting for a price")
         return await ctx.receive("price", Decimal)
 
+    @exposed
     @retried(RetryPolicy(attempts=1))
     async def book(self, ctx: Context) -> None:
         await ctx.once("hold", str)
         raise KeyError("seat")
 
-    @internal
+    @caller_may_signal("answer")
     async def audit(self, ctx: Context) -> None:
         await ctx.receive("approval", bool)
 
@@ -53,6 +57,7 @@ class Order:
 @app.actor
 @dataclass
 class RushOrder(Order):
+    @exposed
     async def ask(self, ctx: Context, names: list[str]) -> list[Any]:
         return await super().ask(ctx, names)
 
@@ -142,7 +147,7 @@ async def test_whose_call_a_program_makes(system):
     async with system.working(app), keyed_gateway(system.new_client) as gateway:
         async with Client("ann", address=address, token=TOKEN) as as_ann, Client(address=address, token=TOKEN) as nameless:
             await as_ann.actor(Order, "hers").refund.start()
-            await as_ann.actor(Order, "internal").audit.start()
+            await as_ann.actor(Order, "closed").audit.start()
             await nameless.actor(Order, "nobodys").refund.start()
         [message] = await system.client.history("Order/nobodys")
         ann, boss = holder(gateway, "ann", **ALL), holder(gateway, "boss", trim=["*"])
@@ -151,8 +156,9 @@ async def test_whose_call_a_program_makes(system):
         assert (await namesake("POST", f"{await start(namesake, 'Order/own/refund')}/cancel")).json == {"cancelled": True}
         for http in (ann, boss):
             for suffix, value in (("cancel", b""), ("signals/approval", True)):
-                status, detail = refusal(await http("POST", f"result/Order/internal/1/{suffix}", value))
-                assert (status, "Order.audit is internal" in detail) == (403, True)
+                status, detail = refusal(await http("POST", f"result/Order/closed/1/{suffix}", value))
+                assert (status, "Order.audit is not marked @exposed" in detail) == (403, True)
+        assert (await ann("POST", "result/Order/closed/1/signals/answer", True)).json == {"stored": True}
         assert (await holder(gateway, "ann", read=["*"])("POST", "result/Order/hers/1/cancel")).status == 403
         assert (await ann("POST", "result/Order/hers/1/cancel")).json == {"cancelled": True}
 
@@ -256,7 +262,6 @@ async def test_a_customer_cannot_use_up_the_room_of_a_manager(system):
         (lambda method: caller_may_signal()(method), "needs the names"),
         (lambda method: caller_may_signal(["a"])(method), "not a valid signal name"),
         (lambda method: caller_may_signal("a")(read_only(method)), "is read-only"),
-        (lambda method: internal(caller_may_signal("a")(method)), "is internal"),
     ],
 )
 def test_a_misused_decorator_is_refused(decorate, cause):

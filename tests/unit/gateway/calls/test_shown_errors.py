@@ -12,7 +12,7 @@ from in_process_system import TOKEN, in_system
 from local_system.gateway import KEY_FILE, token_of
 from trilogue.actors.net.tokens import token_with_patterns
 from trilogue.client import CallFailed, CallStalled, Client, Rights
-from trilogue.cluster import App, Context, TerminalError, read_only
+from trilogue.cluster import App, Context, TerminalError, exposed, read_only
 from trilogue.cluster.gateway import Gateway
 
 app = App("vault")
@@ -36,19 +36,23 @@ def throw(kind):
 @app.actor
 @dataclass
 class Safe:
+    @exposed
     async def fail(self, ctx: Context, kind: str) -> None:
         if kind == "child":
             await ctx.actor(Safe, "child").fail("error")
         throw(kind)
 
+    @exposed
     async def stall(self, ctx: Context) -> None:
         await ctx.once("charge", list)
         throw("error")
 
+    @exposed
     @read_only
     def peek(self, kind: str) -> None:
         throw(kind)
 
+    @exposed
     def nothing(self) -> None:
         pass
 

@@ -19,7 +19,7 @@ from trilogue.client import Client, Forbidden, Prefix, Rights, new_token
 from trilogue.client.calls.call_messages import SEND, pack_call
 from trilogue.client.calls.continuations import CONTINUED, Continuation
 from trilogue.client.client import parts_of
-from trilogue.cluster import App, Context, RetryPolicy, TerminalError, internal, retried
+from trilogue.cluster import App, Context, RetryPolicy, TerminalError, exposed, retried
 from trilogue.cluster.gateway import Gateway
 from trilogue.durable.management.failures import timeline_failures
 from trilogue.durable.management.operator_commands import order as give_order
@@ -42,6 +42,7 @@ class Order:
     def add(self) -> None:
         self.count += 1
 
+    @exposed
     @retried(RetryPolicy(attempts=1))
     async def pay(self, ctx: Context, text: str = "", size: int = 1) -> str:
         await ctx.once("charge", lambda: effects.append(ctx.key) or "r" * size)
@@ -60,6 +61,7 @@ class Order:
     async def delegate(self, ctx: Context) -> str:
         return await ctx.actor(Order, "child").pay()
 
+    @exposed
     @retried(RetryPolicy(attempts=1))
     async def wait(self, ctx: Context) -> None:
         await self.pay(ctx)
@@ -68,7 +70,6 @@ class Order:
     def refuse(self) -> None:
         raise TerminalError("no money")
 
-    @internal
     def credit(self) -> None:
         effects.append("credit")
 

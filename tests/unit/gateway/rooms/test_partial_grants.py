@@ -134,7 +134,7 @@ async def test_actors_and_back_ends_give_and_list_such_grants(system):
         assert (await ann("GET", "grants/ann")).json == expected
         assert [(await ann("POST", f"stream/{name}", 1)).status for name in ("room", "news")] == [204, 403]
         for path in ("result/Door/hall/1", "result/Door/hall/1/events"):
-            assert "hides its beginning" in (await ann("GET", path)).json["detail"]
+            assert "not a call of ann" in (await ann("GET", path)).json["detail"]
         for wrong in (-1, True, "3", 1.5, None, 2**53):
             assert (await bob("POST", "grants/ann", {"room": {"level": "read", "after": wrong}})).status == 400
             with pytest.raises(UsageError):

@@ -1,0 +1,80 @@
+"""Shows a token that may call an actor, but not read it, its *own* calls (OWN_CALL). Rules:
+
+1. A call is a token's own if a restricted caller has stored it under a name that the token may use.
+2. Only the call's message says that. So a call whose message is gone is nobody's.
+3. All calls of an actor have their events in one session. The records of other calls keep only their first two fields, with
+   which a reader searches (``trilogue.client.commits.event_log``).
+"""
+
+import re
+from functools import partial
+from typing import Any, Final
+
+import msgpack
+
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.net.server import respond_later
+from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.format.handler_sessions import STATES, LogKind, name_in_partition, plain_name
+from trilogue.actors.protocol.format.records import Run, part_of, run_of
+from trilogue.actors.protocol.ids import check_session, sender_of
+from trilogue.actors.protocol.rights import Rights
+from trilogue.actors.protocol.sequencing.restricted_calls import is_restricted
+from trilogue.actors.session.open_partition import OpenPartition
+from trilogue.actors.session.reads import check_read
+from trilogue.actors.session.router import UnknownShape
+
+_EVENT_SEQ_FIELD: Final = 2
+
+
+async def own_call(partition: OpenPartition, rights: Rights | None, session: str, seq: int) -> Run | None:
+    """Return a run with only this message, if it is the token's own call. Raises `Unavailable`."""
+    [head] = await partition.heads([session])
+    if rights is None or seq > head or isinstance(page := await partition.page(session, seq - 1, 1, 1), int):
+        return None
+    if not page:
+        raise Unavailable(f"a store did not return message {seq} of session {session!r}")
+    run = part_of(run_of(page[0]), seq, 1)
+    is_own = is_restricted(run.sender_id, b"".join(run.headers)) and rights.may_send_as(sender_of(run.sender_id))
+    return run if is_own else None
+
+
+def serve_own_call(partition: OpenPartition, connection: Connection, request: int, arguments: list[Any]) -> None:
+    """Serve OWN_CALL."""
+    match arguments:
+        case [session, int(seq)] if seq > 0:
+            partition.check_session(session)
+            respond_later(connection, request, partial(_body, partition, connection.rights, session, seq))
+        case [session, int(seq), str(group), after, limit] if seq > 0 and not re.search("[:/]", check_session(group)):
+            check_read(partition, session, after, limit)
+            respond_later(connection, request, partial(_events, partition, connection.rights, *arguments))
+        case _:
+            raise UnknownShape
+
+
+async def _body(partition: OpenPartition, rights: Rights | None, session: str, seq: int) -> bytes | None:
+    return None if (run := await own_call(partition, rights, session, seq)) is None else run.bodies[0]
+
+
+async def _events(
+    partition: OpenPartition, rights: Rights | None, session: str, seq: int, group: str, after: int, limit: int
+) -> list[Any] | None:
+    if await own_call(partition, rights, session, seq) is None:
+        return None
+    name = name_in_partition(f"{STATES}{group}{LogKind.EVENTS}/{plain_name(session)}", partition.number, partition.partitions)
+    [head] = await partition.heads([name])
+    if after >= head:
+        return [[], head]
+    page = await partition.page(name, after, min(limit, head - after), partition.limits.history_bytes_max)
+    if isinstance(page, int):
+        return [page, head]
+    if not page:
+        raise Unavailable(f"a store did not return message {after + 1} of session {name!r}")
+    bodies = (body for run in map(run_of, page) for body in run.bodies[max(0, after + 1 - run.first_seq) :])
+    return [[body and _for_call(seq, body) for body in bodies], head]
+
+
+def _for_call(seq: int, record: bytes) -> bytes:
+    """Return the record, or only its first fields if it is another call's."""
+    fields = msgpack.unpackb(record)
+    return record if fields[_EVENT_SEQ_FIELD] == seq else bytes(msgpack.packb(fields[:_EVENT_SEQ_FIELD]))

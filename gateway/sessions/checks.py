@@ -8,6 +8,7 @@
 
 import asyncio
 import inspect
+import json
 import logging
 import threading
 from collections.abc import Awaitable, Callable, Mapping
@@ -23,6 +24,7 @@ from trilogue.actors.protocol.provenance import values_of
 from trilogue.actors.protocol.sequencing.mutations import REPLACE, Mutation
 from trilogue.durable.workers.calls.step_threads import ThreadJob
 from trilogue.gateway.responses import JSON, RETRY_SOON, BadRequest, ProblemType, value_of
+from trilogue.gateway.sessions.streams import text_of
 from trilogue.values.type_hints.annotations import signature_of
 
 logger = logging.getLogger(__name__)
@@ -41,7 +43,7 @@ class Draft:
         session: The session's name.
         body: The bytes that would be stored. A posted JSON array is here without its outer brackets.
         kind: "message", "edit" for the new body of a message, or "signal" for a value that is passed on but not stored.
-        content_type: The type that the member has declared.
+        content_type: The type by which readers get the body: the session's, or else the one that the member has declared.
         headers: A new message's headers. A check can refuse them, but not change them.
     """
 
@@ -51,12 +53,28 @@ class Draft:
     kind: Literal["message", "edit", "signal"] = "message"
     content_type: str = JSON
     headers: Mapping[str, str] = field(default_factory=dict)
+    _is_session_untyped: bool = field(default=False, repr=False, compare=False)
 
     @property
     def values(self) -> list[Any]:
-        """The JSON values in the body, of which there may be several. Any other body gives its text, read as UTF-8."""
+        """What readers get: the JSON values in the body, of which there may be several, or else its text.
+
+        A text session's body is read in that session's charset, and any other as UTF-8. Raises `TerminalError` if a JSON object
+        repeats a key, because readers could see the value that parsing drops.
+        """
+        if self.content_type.startswith("text/") and not self._is_session_untyped:
+            return [text_of(self.body, self.content_type)]
         text = self.body.decode(errors="replace")
-        return values_of(text, BodyForm.POSTED) or [text]
+        if values_of(text, BodyForm.POSTED) is None:
+            return [text]
+        values: list[Any] = json.loads(f"[{text}]", object_pairs_hook=_without_repeats)
+        return values
+
+
+def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    if len(members := dict(pairs)) < len(pairs):
+        raise TerminalError("an object in this message repeats a key")
+    return members
 
 
 type Check = Callable[[Draft], bytes | Awaitable[bytes]]
@@ -82,10 +100,10 @@ class Checker:
         self._places = asyncio.Semaphore(RUNNING_MAX)
         self._member_places = WeakValueDictionary[str, asyncio.Semaphore]()
 
-    async def checked(self, mutation: Mutation, member: str) -> Mutation:
-        """Return the mutation with the bodies that the check returns. Raises `BadRequest`."""
+    async def checked(self, mutation: Mutation, member: str, session_type: str) -> Mutation:
+        """Return the mutation with the bodies that the check returns. `session_type` may be "". Raises `BadRequest`."""
         kind: Literal["message", "edit"] = "edit" if mutation.action == REPLACE else "message"
-        draft = Draft(member, mutation.session, b"", kind, mutation.content_type)
+        draft = Draft(member, mutation.session, b"", kind, session_type or mutation.content_type, {}, not session_type)
 
         async def passed(body: bytes, headers: bytes) -> bytes:
             return await self.body_for(replace(draft, body=body, headers=unpack_headers(headers)))

@@ -246,7 +246,8 @@ def _codec_of(kind: str) -> str:
     return "" if name in _PYTHON_ONLY_CODECS else name
 
 
-def _text_of(body: bytes, kind: str) -> str:
+def text_of(body: bytes, kind: str) -> str:
+    """Return the text that readers get for a body in a session of this content type."""
     return body.decode(_codec_of(kind) or "utf-8", "replace")
 
 
@@ -521,7 +522,7 @@ def _content(kind: str, body: bytes, form: BodyForm, *, is_edit: bool) -> bytes:
     if not body:
         return b'"values":[]'
     if kind not in (JSON, "") and _is_text(kind):
-        return b'"values":[%b]' % json_of(_text_of(body, kind))
+        return b'"values":[%b]' % json_of(text_of(body, kind))
     try:
         text = body.decode() if kind in (JSON, "") else None
     except UnicodeDecodeError:
@@ -638,7 +639,7 @@ def data_event(page: StreamPage, view: str) -> bytes:
     """Encode the page as one SSE data event. Line breaks in the messages cannot start another event."""
     data, kind = body_of(page, view), _kind(page.state, view)
     if _is_text(kind) and _codec_of(kind) not in ("utf-8", ""):  # An event stream is always UTF-8.
-        data = "".join(_text_of(one.body, kind) for one in page.messages).encode(errors="replace")
+        data = "".join(text_of(one.body, kind) for one in page.messages).encode(errors="replace")
     data = data.replace(b"\r\n", b"\n").replace(b"\r", b"\n") if _is_text(kind) else base64.b64encode(data)
     # Double a leading space, because SSE strips one.
     fields = (b"\n" + data).replace(b"\n ", b"\n  ").replace(b"\n", b"\ndata:")

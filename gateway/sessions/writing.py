@@ -28,7 +28,7 @@ from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.client.outbox.outbox import check_size
 from trilogue.client.parts import ClientParts
 from trilogue.gateway.auth.authentication import AdmittedRequest
-from trilogue.gateway.responses import BadRequest, HttpResponse, problem
+from trilogue.gateway.responses import JSON, BadRequest, HttpResponse, problem
 from trilogue.gateway.sessions import batches, rewrites, streams
 from trilogue.gateway.sessions.checks import Checker
 
@@ -68,8 +68,16 @@ class Writer:
         await self._check_actor(call.rights, sent)
         if self._checker is not None and sent.batch:  # Its check costs as much as that of single messages.
             call.account.budget.spend(call.rights, asyncio.get_running_loop().time(), requests=len(sent.batch) - 1)
+        session_type = sent.content_type
+        if self._checker is not None and sent.action != CREATE and session_type not in (JSON, ""):  # JSON has only one reading.
+            state = await self._parts.mutations.look(sent.session)
+            if not state.exists:
+                return streams.missing(state)
+            session_type = state.properties.content_type
+            if sent.life == ANY:  # The session's next life may have another charset.
+                sent = sent._replace(life=state.properties.life)
         try:
-            mutation = await self._checked(sent, member, producer)
+            mutation = await self._checked(sent, member, producer, session_type)
         except BadRequest:
             if (earlier := await self._earlier_result(sent, member, producer)) is None:
                 raise
@@ -79,6 +87,9 @@ class Writer:
             created = await self._parts.mutations.create(mutation, member)
             if created.outcome != MutationOutcome.OVERTAKEN:
                 return streams.changed(mutation, created)
+            if not call.rights.may("trim")(mutation.session):  # A type decides what the others may write, and how they read.
+                detail = "the session has messages without a Content-Type: setting one needs the right to trim"
+                return problem(409, detail)
         is_rewritten = mutation is not sent
         if mutation.closes and not call.rights.may("trim")(mutation.session):
             life = await self._parts.mutations.created_life(mutation.session, member) if mutation.action == APPEND else None
@@ -100,11 +111,11 @@ class Writer:
             return response._replace(headers=[*response.headers, (rewrites.REWRITTEN.encode(), b"true")])
         return response
 
-    async def _checked(self, sent: Mutation, member: str, producer: str) -> Mutation:
+    async def _checked(self, sent: Mutation, member: str, producer: str, session_type: str) -> Mutation:
         """Return `sent` itself unless the check rewrites it."""
         if self._checker is None or (sent.body is None and not sent.batch):
             return sent
-        mutation = await self._checker.checked(sent, member)
+        mutation = await self._checker.checked(sent, member, session_type)
         if (mutation.body, mutation.bodies) == (sent.body, sent.bodies):
             return sent
         if producer:

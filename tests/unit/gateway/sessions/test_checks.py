@@ -232,3 +232,50 @@ async def test_without_a_check_another_body_under_the_key_of_a_trimmed_message_i
         await system.client.trim("room", before=2)
         repeats = [await bob("POST", "stream/room", body, idempotency_key="k") for body in ("other", "one")]
     assert [one.status for one in repeats] == [409, 204]
+
+
+def forbid_rudeness(draft):
+    if "crétin" in str(draft.values):
+        raise TerminalError("be polite")
+    return draft.body
+
+
+@pytest.mark.parametrize(
+    ("session_type", "declared", "body"),
+    [
+        ("text/plain; charset=iso-8859-1", "text/plain; charset=iso-8859-1", "crétin".encode("latin-1")),
+        ("text/plain; charset=iso-8859-1", "text/plain", "crétin".encode("latin-1")),
+        ("text/plain; charset=utf-16", "text/plain", "crétin".encode("utf-16")),
+        ("text/plain; charset=utf-7", "text/plain", "crétin".encode("utf-7")),
+        ("text/plain", "text/plain", '{"a":"crétin","a":1}'.encode()),
+        ("application/json", "application/json", '{"a":"crétin","a":1}'.encode()),
+        (None, "text/plain; charset=utf-16", "crétin".encode()),
+        (None, "text/plain", rb'{"a":"cr\u00e9tin"}'),
+    ],
+)
+@in_system
+async def test_the_check_sees_the_text_that_readers_would_get(system, session_type, declared, body):
+    async with checked(system, forbid_rudeness) as ann:
+        if session_type is None:
+            await system.client.send("talk", b"hello")
+        else:
+            assert (await ann("PUT", "stream/talk", body, content_type=session_type)).status == 422
+            assert (await ann("PUT", "stream/talk", content_type=session_type)).status == 201
+        seq = int((await ann("POST", "stream/talk", b"12", content_type=declared)).headers["stream-next-offset"])
+        for method, path in (("POST", "stream/talk"), ("PUT", f"message/talk/{seq}")):
+            assert (await ann(method, path, body, content_type=declared)).status == 422
+        assert (await system.bodies("talk"))[-1] == b"12"
+
+
+@pytest.mark.parametrize("kind", ["text/plain", "application/json"])
+@in_system
+async def test_only_the_right_to_trim_sets_the_type_of_a_session_with_messages(system, kind):
+    async with keyed_gateway(system.new_client) as gateway:
+        ann, admin = holder(gateway, "ann", read=["*"], write=["*"]), holder(gateway, "admin", write=["*"], trim=["*"])
+        await system.client.send("room", b'{"text": "welcome"}')
+        refused = await ann("PUT", "stream/room", content_type=kind)
+        assert (refused.status, "right to trim" in refused.json["detail"]) == (409, True)
+        assert (await ann("GET", "stream/room")).headers["content-type"] == "application/octet-stream"
+        assert (await ann("POST", "stream/room", "still JSON")).status == 204
+        assert (await admin("PUT", "stream/room", content_type=kind)).status == 201
+        assert (await ann("PUT", "stream/room", content_type=kind)).status == 200

@@ -31,7 +31,7 @@ from trilogue.actors.protocol.errors import (
     UsageError,
 )
 from trilogue.actors.protocol.format.body_forms import BodyForm
-from trilogue.actors.protocol.format.grants import check_grantable, grant_of
+from trilogue.actors.protocol.format.grants import change_of, check_grantable
 from trilogue.actors.protocol.format.headers import BatchHeaders, Headers
 from trilogue.actors.protocol.format.records import EDIT
 from trilogue.actors.protocol.ids import check_key, check_sender, check_session, check_writable, plain_text
@@ -774,10 +774,11 @@ class Client:
 
     # ------------------------------------------------------------------ grants
 
-    async def grant(self, member: str, session: str, *, write: bool = True, after: int = 0) -> None:
-        """Let a gateway's user read the session, and with `write` also write to it. This replaces the user's earlier grant.
+    async def grant(self, member: str, session: str, *, write: bool = True, after: int | None = None) -> None:
+        """Let a gateway's user read the session, and with `write` also write to it.
 
-        With `after`, the messages up to that seq are hidden from the user, as if they were trimmed.
+        With `after`, the messages up to that seq are hidden from the user, as if they were trimmed. Without it, what the user's
+        present grant hides stays hidden, and `after=0` shows it. A seq beyond the session's last one raises `InvalidRange`.
 
         Once this returns, every gateway honours the grant for tokens of `member` that have `"grants": true`. `session` is a
         literal name, never a pattern, and need not exist. The grant ends when the session is deleted. The call needs the
@@ -785,7 +786,7 @@ class Client:
         is safe to repeat the call.
         """
         check_write("grant")
-        await parts_of(self).grants.change(member, {check_grantable(session): grant_of(write, after)})
+        await parts_of(self).grants.give(member, {check_grantable(session): change_of(write, after)})
 
     async def revoke(self, member: str, session: str) -> None:
         """Remove the member's grant of the session, if there is one. The patterns in the member's token still apply.

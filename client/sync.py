@@ -355,7 +355,7 @@ class SyncClient:
         """Return the unread count of each of the member's rooms. See `Client.unread_counts`."""
         return self._call(lambda: self._client.unread_counts(member, read=read, session=session))
 
-    def grant(self, member: str, session: str, *, write: bool = True, after: int = 0) -> None:
+    def grant(self, member: str, session: str, *, write: bool = True, after: int | None = None) -> None:
         """Let a gateway's user read the session, and with `write` also write to it. See `Client.grant`."""
         self._call(lambda: self._client.grant(member, session, write=write, after=after))
 

@@ -510,6 +510,9 @@ class ProbedPartition(_PartitionWorker):
     async def is_newest(self, handled: HandledSession) -> bool:
         return await _job(super().is_newest(handled))
 
+    async def heads(self, sessions: Sequence[str]) -> dict[str, int]:
+        return await _job(super().heads(sessions))
+
     async def history(self, session: str, upto: int, last: int | None) -> list[Message]:
         return await _job(super().history(session, upto, last))
 

@@ -19,10 +19,13 @@ from typing import Any, Final, NamedTuple
 from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.grants import (
     SENDER,
+    Change,
     Grant,
     GrantTable,
     change_bodies,
+    check_hidden,
     grants_session,
+    hidden_upto,
     shown,
 )
 from trilogue.actors.protocol.format.wire_messages import MessageType
@@ -106,7 +109,14 @@ class Grants:
             self._cached_grants -= len(self._cached.popitem(last=False)[1].levels) + _MEMBER_GRANTS
         return table.levels
 
-    async def change(self, member: str, changes: Mapping[str, Grant | None]) -> None:
+    async def give(self, member: str, changes: Mapping[str, Change]) -> None:
+        """Like `change`, but raise `InvalidRange` if an `after` is beyond its session's last seq."""
+        if afters := hidden_upto(changes):
+            self._links.routes.trust.need_all_rights("change grants")
+            check_hidden(afters, await self._history.heads(afters))
+        await self.change(member, changes)
+
+    async def change(self, member: str, changes: Mapping[str, Change]) -> None:
         """Grant or revoke (None) sessions. After `Unavailable`, any of the changes may have been made."""
         session, bodies = grants_session(member), change_bodies(changes)
         self._links.routes.trust.need_all_rights("change grants")

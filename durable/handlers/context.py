@@ -12,7 +12,7 @@ from typing import Any, Final, overload
 from uuid import UUID
 
 from trilogue.actors.protocol.errors import InvalidRange, UsageError
-from trilogue.actors.protocol.format.grants import Grant, change_bodies, check_grantable, grant_of, grants_session
+from trilogue.actors.protocol.format.grants import Change, change_bodies, change_of, check_grantable, grants_session
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, Headers
 from trilogue.actors.protocol.ids import check_writable, plain_text
 from trilogue.actors.protocol.messages import Message
@@ -181,19 +181,20 @@ class Context:
             call.sends_bytes += len(session.encode()) + SEND_OVERHEAD_BYTES
         return send
 
-    def grant(self, member: str, session: str, *, write: bool = True, after: int = 0) -> None:
+    def grant(self, member: str, session: str, *, write: bool = True, after: int | None = None) -> None:
         """Let a gateway's user read the session, and with `write` also write to it, when this event commits.
 
         Like a message from `send`, the grant is stored exactly once. This handler's changes for one member keep their order.
-        It is stored just after the commit, so a caller may get its result a moment earlier. See `Client.grant`.
+        It is stored just after the commit, so a caller may get its result a moment earlier. See `Client.grant`. If `after` is
+        beyond the session's last seq, the event fails with `InvalidRange` when the handler returns.
         """
-        self._change_grant("grant", member, session, grant_of(write, after))
+        self._change_grant("grant", member, session, change_of(write, after))
 
     def revoke(self, member: str, session: str) -> None:
         """Remove the member's grant of the session when this event commits. See `grant` and `Client.revoke`."""
         self._change_grant("revoke", member, session, None)
 
-    def _change_grant(self, what: str, member: str, session: str, grant: Grant | None) -> None:
+    def _change_grant(self, what: str, member: str, session: str, grant: Change) -> None:
         self._check_committable(what)
         [body] = change_bodies({check_grantable(session): grant})
         self._add_send(grants_session(member), body)

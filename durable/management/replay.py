@@ -17,6 +17,7 @@ from typing import Any, NoReturn
 
 from trilogue.actors.protocol.delivery.named_limits import LimitSettings
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
+from trilogue.actors.protocol.format.grants import AFTER_MAX
 from trilogue.actors.protocol.format.records import ERASED, Run, part_of
 from trilogue.actors.protocol.format.setbacks import Setbacks
 from trilogue.actors.protocol.messages import Message
@@ -337,6 +338,9 @@ class Replay:
     async def wait(self, handled: HandledSession, woken: asyncio.Future[None], due_us: int) -> None:
         self._needs_steps = True
         self._refuse("needs the outcome of a sleep or a signal, which is not stored any more, or never came")
+
+    async def heads(self, sessions: Sequence[str]) -> dict[str, int]:
+        return dict.fromkeys(sessions, AFTER_MAX)  # A rebuild grants nothing.
 
     async def history(self, session: str, upto: int, last: int | None) -> list[Message]:
         try:

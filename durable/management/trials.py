@@ -306,6 +306,9 @@ class ReplayTrial:
     async def read_value[T](self, handled: HandledSession, wanted: ValueRead[T]) -> T | None:
         return await self._read(partial(wanted.read, self._access.parts.values, wanted.actor, wanted.ref))
 
+    async def heads(self, sessions: Sequence[str]) -> dict[str, int]:
+        return await self._read(partial(self._access.parts.history.heads, sessions))
+
     async def history(self, session: str, upto: int, last: int | None) -> list[Message]:
         return await self._read(partial(self._access.parts.history.newest, session, upto, last))
 

@@ -20,7 +20,7 @@ import logging
 import math
 import secrets
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextvars import copy_context
 from functools import partial
 from itertools import chain, takewhile
@@ -40,7 +40,6 @@ from trilogue.actors.protocol.format.records import Run, unpack_items
 from trilogue.actors.protocol.format.setbacks import Setbacks
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import sender_id_of
-from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.protocol.messages import Message
@@ -405,11 +404,12 @@ class _PartitionWorker:
         self._context.run(limit_host.set, self)
         read_only_context = self._context.copy()
         self._plain_context = self._context.copy()  # That of non-async handlers, whose tasks are watched.
+        self._never_inline: set[int] = set()  # The ids of handlers that are not async, but whose calls have had to wait.
         self._plain_scope = PlainScope()
         self._plain_context.run(self._plain_scope.enter)
         self._effects: deque[Effect] = deque()
         self._later_calls: deque[CallHandlerEffect] = deque()  # Of sessions that are not prompt.
-        self._finished: list[tuple[HandledSession, CallResult]] = []  # The inline calls of this turn.
+        self._finished: list[tuple[HandledSession, CallResult | None]] = []  # The inline calls of this turn.
         self._sends = Sends(self._send, self._written)
         self._events = EventWriters(self, names)
         self._upkeep = PartitionUpkeep(access, group, self._dispatcher, worker.failures.floods)
@@ -694,6 +694,8 @@ class _PartitionWorker:
         read = first_read_of(effect)
         if read is not None or (self.holds.noticed and self.holds.holder_of(first_chain_of(effect))):
             needs_task = True
+        if self._never_inline and id(effect.handled.handler) in self._never_inline:
+            needs_task = True
         if needs_task or not self._dispatcher.begin_call(effect):
             self._turns.task_started()
             party = self._dispatcher.call_detached(effect)
@@ -927,12 +929,14 @@ class _PartitionWorker:
         if (result := variables.run(run_if_simple, effect, self)) is not None:
             self._turns.is_shared(handled.source_key)
         else:
+            running = self.new_call(effect).run()
             try:
-                variables.run(self.new_call(effect).run().send, None)
+                variables.run(running.send, None)
             except StopIteration as end:
                 result = end.value
-            else:
-                violated("the call of a non-async handler was suspended")
+            else:  # It waits for `heads`. Without a result, it runs again, and then in a task.
+                variables.run(running.close)
+                self._never_inline.add(id(handled.handler))
         self._plain_scope.handled = self._worker.inline_session = None
         self._finished.append((handled, result))
         if (took_s := self._loop.time() - began_s) > self.limits.feed_tick_ms / 1000:
@@ -1016,6 +1020,10 @@ class _PartitionWorker:
             result.waiter = stored
             self._now().call_reported(handled, result)
         return stored
+
+    async def heads(self, sessions: Sequence[str]) -> dict[str, int]:
+        await asyncio.sleep(0)  # An inline call ends here, before it has asked for anything.
+        return await retry_forever(partial(self._access.parts.history.heads, sessions))
 
     async def history(self, session: str, upto: int, last: int | None) -> list[Message]:
         return await retry_forever(partial(self._access.parts.history.newest, session, upto, last))

@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from trilogue.actors.protocol.format.grants import Grant, check_grantable, grant_of, grants_session, shown
+from trilogue.actors.protocol.format.grants import Change, change_of, check_grantable, grant_of, grants_session, shown
 from trilogue.actors.protocol.globs import matcher
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client.direct.grants import Grants
@@ -39,7 +39,7 @@ async def serve_grants(call: AdmittedRequest, grants: Grants, work: HeavyWork, l
         estimate_s = parsing_s(request.body) + min(request.body.count(b":"), CHANGES_MAX) * NAME_S
         changes = await work.run(call, estimate_s, _changes_of, request.body, rights.name, rights.grant)
         sessions = len(changes)
-        await grants.change(request.name, changes)
+        await grants.give(request.name, changes)
         response = HttpResponse(204)
     call.account.budget.spend(rights, asyncio.get_running_loop().time(), requests=sessions // limits.http_request_sessions_max)
     return response
@@ -50,7 +50,7 @@ def _listed(levels: Mapping[str, object], patterns: Sequence[str]) -> HttpRespon
     return json_response({session: level for session, level in levels.items() if is_visible(session)})
 
 
-def _changes_of(body: bytes, granter: str, patterns: Sequence[str]) -> dict[str, Grant | None]:
+def _changes_of(body: bytes, granter: str, patterns: Sequence[str]) -> dict[str, Change]:
     changes, may_grant = value_of(body), matcher((*patterns,))
     if not isinstance(changes, dict) or len(changes) > CHANGES_MAX:
         raise BadRequest(400, f'send an object with up to {CHANGES_MAX} sessions: {{"kitchen": "write", "attic": null}}')
@@ -60,12 +60,12 @@ def _changes_of(body: bytes, granter: str, patterns: Sequence[str]) -> dict[str,
     return {session: _grant_in(session, value) for session, value in changes.items()}
 
 
-def _grant_in(session: str, value: object) -> Grant | None:
+def _grant_in(session: str, value: object) -> Change:
     match value:
         case None:
             return None
         case "read" | "write":
-            return grant_of(value == "write")
+            return change_of(value == "write", None)
         case {"level": "read" | "write" as level, "after": after, **others} if not others:
             return grant_of(level == "write", after)
     forms = '"read", "write", null, or an object such as {"level": "write", "after": 17}'

@@ -11,7 +11,9 @@
 5. The deletion of a session revokes its grants (``session.grant_changes``). Such an *ending* has the key "ended" as well, so
    that a restore which undoes the deletion does not repeat it.
 6. Grants that begin after a seq are written as a revocation with two more keys: "grant" has their level, and "after" a seq for
-   each session. So a release that does not know them allows nothing, instead of the whole history.
+   each session.
+7. A change with the key "keep" sets only the level, and keeps the `after` of the present grant. A reader that began after a
+   trim takes that `after` from the snapshot.
 """
 
 import json
@@ -51,7 +53,17 @@ type Grant = Level | PartialGrant
 """A bare level covers the session's whole history."""
 
 
-def level_in(grant: Grant) -> Level:
+class NewLevel(NamedTuple):
+    """A change that keeps what the present grant hides. Without a present grant, it hides nothing."""
+
+    level: Level
+
+
+type Change = Grant | NewLevel | None
+"""None revokes."""
+
+
+def level_in(grant: Grant | NewLevel) -> Level:
     """Return what the grant allows."""
     return grant if isinstance(grant, str) else grant.level
 
@@ -103,7 +115,24 @@ def grant_of(write: object, after: object = 0) -> Grant:
     return PartialGrant(level, after) if after else level
 
 
-def change_bodies(changes: Mapping[str, Grant | None]) -> list[bytes]:
+def change_of(write: object, after: object) -> Grant | NewLevel:
+    """Like `grant_of`, but None keeps the present `after`."""
+    return NewLevel(level_in(grant_of(write))) if after is None else grant_of(write, after)
+
+
+def hidden_upto(changes: Mapping[str, Change]) -> dict[str, int]:
+    """Return the `after` of each change that sets one."""
+    return {session: change.after for session, change in changes.items() if isinstance(change, PartialGrant)}
+
+
+def check_hidden(afters: Mapping[str, int], last_seqs: Mapping[str, int]) -> None:
+    """Raise `InvalidRange` if a grant would hide messages that do not exist yet."""
+    for session, after in afters.items():
+        if after > last_seqs[session]:
+            raise InvalidRange(f"after={after} is beyond the last seq of session {session!r}: pass a seq, and not a time")
+
+
+def change_bodies(changes: Mapping[str, Change]) -> list[bytes]:
     """Return the messages that make these changes. None revokes, and comes first. Raises `InvalidSession`."""
     for session in changes:
         check_grantable(session)
@@ -121,14 +150,16 @@ def is_ending(body: bytes) -> bool:
     return "ended" in _fields_of(body)
 
 
-def changes_in(body: bytes) -> dict[str, Grant | None]:
+def changes_in(body: bytes) -> dict[str, Change]:
     """Return the grants in a change or a snapshot. None stands for a revocation."""
     return _changes_of(_fields_of(body))
 
 
-def _changes_of(fields: dict[str, Any]) -> dict[str, Grant | None]:
-    changes: dict[str, Grant | None] = {
-        session: level for level in (None, *LEVELS) for session in _sessions_in(fields.get(level or REVOKE))
+def _changes_of(fields: dict[str, Any]) -> dict[str, Change]:
+    changes: dict[str, Change] = {
+        session: NewLevel(level) if level and "keep" in fields else level
+        for level in (None, *LEVELS)
+        for session in _sessions_in(fields.get(level or REVOKE))
     }
     match fields:
         case {"grant": "read" | "write" as level, "after": list(seqs), "revoke": list(sessions)}:
@@ -143,7 +174,7 @@ def is_revocation(session: str, body: bytes) -> bool:
     return session.startswith(GRANTS) and body.startswith(_REVOCATION)
 
 
-def _bodies(grants: Mapping[str, Grant | None], more: Mapping[str, int]) -> Iterator[bytes]:
+def _bodies(grants: Mapping[str, Change], more: Mapping[str, int]) -> Iterator[bytes]:
     def body(fields: dict[str, Any]) -> bytes:
         return json.dumps({**fields, **more}, separators=(",", ":"), ensure_ascii=False).encode()
 
@@ -151,6 +182,9 @@ def _bodies(grants: Mapping[str, Grant | None], more: Mapping[str, int]) -> Iter
         for sessions in batched((name for name, one in grants.items() if one == level), MESSAGE_SESSIONS_MAX, strict=False):
             yield body({level or REVOKE: sessions})
     for level in LEVELS:
+        kept = NewLevel(level)
+        for sessions in batched((name for name, one in grants.items() if one == kept), MESSAGE_SESSIONS_MAX, strict=False):
+            yield body({level: sessions, "keep": 1})
         seqs = {name: one.after for name, one in grants.items() if isinstance(one, PartialGrant) and one.level == level}
         for sessions in batched(seqs, MESSAGE_SESSIONS_MAX, strict=False):
             yield body({"grant": level, "after": [seqs[name] for name in sessions], REVOKE: sessions})
@@ -166,7 +200,8 @@ class GrantTable:
         self.upto = trimmed
         self.entries = 0  # The sessions that the messages name, counted each time.
         self._trimmed = trimmed
-        self._changed: set[str] | None = set() if trimmed else None  # Kept until `complete` (rule 4).
+        # Until `complete`: the changed sessions, each with True if its `after` is still the one that a snapshot has.
+        self._changed: dict[str, bool] | None = {} if trimmed else None
 
     def take(self, body: bytes) -> list[str]:
         """Apply the next message, and return the sessions whose grant has changed."""
@@ -175,8 +210,8 @@ class GrantTable:
         changed: list[str] = []
         changes = _changes_of(fields)
         self.entries += len(changes)
-        for session in self._applicable([*changes], fields.get("upto")):
-            if self.levels.get(session) == (grant := changes[session]):
+        for session, grant in self._applied(changes, fields.get("upto")):
+            if self.levels.get(session) == grant:
                 continue
             changed.append(session)
             if grant is None:
@@ -206,14 +241,27 @@ class GrantTable:
         """Return the messages of a snapshot of this complete table."""
         return [*_bodies(self.levels, {"upto": self.upto})]
 
-    def _applicable(self, sessions: list[str], snapshot_upto: object) -> list[str]:
-        if snapshot_upto is None:
-            if self._changed is not None:
-                self._changed.update(sessions)
-            return sessions
-        if self._changed is None or type(snapshot_upto) is not int or snapshot_upto < self._trimmed:
-            return []
-        return [session for session in sessions if session not in self._changed]
+    def _applied(self, changes: dict[str, Change], snapshot_upto: object) -> Iterator[tuple[str, Grant | None]]:
+        """Yield the grants that a message results in."""
+        seen = self._changed
+        is_snapshot = snapshot_upto is not None
+        if is_snapshot and (seen is None or type(snapshot_upto) is not int or snapshot_upto < self._trimmed):
+            return
+        for session, change in changes.items():
+            present = self.levels.get(session)
+            if seen is not None and not is_snapshot:
+                seen[session] = isinstance(change, NewLevel) and seen.get(session, True)
+            if isinstance(change, NewLevel):
+                yield session, _at_level(change, present)
+            elif not is_snapshot or seen is None or session not in seen:
+                yield session, change
+            elif seen[session] and present is not None:
+                yield session, _at_level(present, change)
+
+
+def _at_level(level: Grant | NewLevel, hiding: Grant | None) -> Grant:
+    """Return the grant with the level of the first, and the `after` of the second."""
+    return grant_of(level_in(level) == "write", after_in(hiding) if hiding else 0)
 
 
 def _fields_of(body: bytes) -> dict[str, Any]:

@@ -27,14 +27,17 @@ import asyncio
 import decimal
 import inspect
 import sys
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
 from typing import Final
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
+from trilogue.actors.protocol.format.grants import GRANTS, changes_in, check_hidden, hidden_upto
 from trilogue.actors.protocol.format.handler_sessions import CANCELLED_TYPE
+from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
 from trilogue.actors.protocol.invariants import InvariantBroken, require
 from trilogue.client.calls import tracer
@@ -78,6 +81,12 @@ _new = tuple.__new__
 
 class _StopMissed(asyncio.CancelledError):
     """The handler has returned without getting its stop."""
+
+
+def _hidden_by(sends: Iterable[tuple[str, Content]]) -> dict[str, int]:
+    """Return the highest `after` of the grants among these sends, by session."""
+    bodies = (body for session, body in sends if session.startswith(GRANTS) and isinstance(body, bytes))
+    return dict(sorted(pair for body in bodies for pair in hidden_upto(changes_in(body)).items()))
 
 
 class HandlerCall(CallServices):
@@ -147,6 +156,8 @@ class HandlerCall(CallServices):
                     await self._requests.end_left_work()
                 if machine.phase is not RUNNING:
                     await self._returned_with_stop()
+                if self.sends and (afters := _hidden_by(self.sends)):
+                    await self._check_hidden(afters)
                 has_recorded = self._requests is not None
                 if self.undoings or (self.scope is not None and self.scope.branches is not None):
                     self._check_event()
@@ -253,6 +264,14 @@ class HandlerCall(CallServices):
             self.start = self.start._replace(state=dump_new_state(self.handled.handler.state, context.state))
 
     # ------------------------------------------------------------------ the end of an event
+
+    async def _check_hidden(self, afters: dict[str, int]) -> None:
+        """Refuse grants that would hide future messages. The handler's own messages count, even if they are not stored yet."""
+        unstored = Counter(session for session, _ in (*self._done_sends, *self.sends))
+        for session, _, _, bodies, *_ in self._effect.commit.sends:
+            unstored[session] += len(bodies)
+        heads = await self.host.heads([*afters])
+        check_hidden(afters, {session: head + unstored[session] for session, head in heads.items()})
 
     async def _returned_with_stop(self) -> None:
         if self.machine.phase is CallPhase.STOP_DUE:

@@ -1,7 +1,7 @@
 """What a call of a handler needs from its worker."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Protocol
 
@@ -69,6 +69,9 @@ class Host(Protocol):
 
     async def read_value[T](self, handled: HandledSession, wanted: ValueRead[T]) -> T | None:
         """Return a large value, or None if it is not stored."""
+
+    async def heads(self, sessions: Sequence[str]) -> Mapping[str, int]:
+        """Return each session's last seq. Even a handler that is not async may need this."""
 
     async def history(self, session: str, upto: int, last: int | None) -> list[Message]:
         """See `History.newest`. Retries until the system responds."""

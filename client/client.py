@@ -78,7 +78,6 @@ from trilogue.client.reading.listing import list_sessions
 from trilogue.client.reading.pattern_source import check_patterns
 from trilogue.client.reading.shared_cursors import SharedCursor
 from trilogue.client.reading.subscriptions import MissedMessages, OnChange, Sessions, Subscription
-from trilogue.client.removed_names import missing_attribute
 from trilogue.client.rooms import unread_counts
 
 if TYPE_CHECKING:
@@ -665,8 +664,7 @@ class Client:
         """Erase every message of the sender `sent_by` in the session, as `erase` does. Returns how many were not erased yet.
 
         This includes the messages that `trim` or retention has hidden, whose bodies may still be in the stores' files, backups
-        and exports. It needs the rights to read and to trim. After `Unavailable`, repeat the call to finish. Raises
-        `VersionMismatch` until all stores are upgraded.
+        and exports. It needs the rights to read and to trim. After `Unavailable`, repeat the call to finish.
         """
         check_write("erase_all")
         self._owner.check_open()
@@ -821,9 +819,6 @@ class Client:
         await self.__aenter__()
         program_end.close_first_at_exit()
         return self
-
-    if not TYPE_CHECKING:  # Type checkers would accept any attribute.
-        __getattr__ = missing_attribute
 
     async def __aenter__(self) -> Client:
         await self._open()

@@ -54,7 +54,6 @@ from trilogue.client.ownership import CLOSED, new_loop
 from trilogue.client.reading.following import OnTrimmed, PatternSubscription
 from trilogue.client.reading.page_steps import Convert, messages_in, table_in
 from trilogue.client.reading.subscriptions import MissedMessages, OnChange, Sessions, Subscription
-from trilogue.client.removed_names import missing_attribute
 
 if TYPE_CHECKING:
     import pyarrow
@@ -441,9 +440,6 @@ class SyncClient:
         self._is_left_to_exit = True
         program_end.close_first_at_exit()
         return self
-
-    if not TYPE_CHECKING:  # Type checkers would accept any attribute.
-        __getattr__ = missing_attribute
 
     def __enter__(self) -> SyncClient:
         ownership.check(self._pid)

@@ -9,10 +9,11 @@ import pytest
 from in_process_system import in_system
 from members import begun, holder, keyed_gateway, member
 from sync_events import SyncView
-from trilogue import App, Context
+from trilogue import App, CallFailed, Context
 from trilogue.actors.protocol.format.grants import PartialGrant, change_bodies
 from trilogue.actors.protocol.format.records import RUN
 from trilogue.client import Prefix, UsageError
+from trilogue.client.parts import parts_of
 from trilogue.data_tools.backups.later_removals import StoredGrants
 from unread import numbers_of
 
@@ -26,6 +27,13 @@ class Door:
         ctx.grant(name, ctx.id, after=after)
         return "secret"
 
+    def mute(self, ctx: Context, name: str) -> None:
+        ctx.grant(name, ctx.id, write=False)
+
+    async def greet(self, ctx: Context, name: str, after: int) -> None:
+        ctx.send(ctx.id, b"somebody joins")
+        ctx.grant(name, ctx.id, after=after)
+
 
 @contextlib.asynccontextmanager
 async def room(system, after=3):
@@ -34,7 +42,8 @@ async def room(system, after=3):
         bob = holder(gateway, "bob", read=["*"], write=["*"], trim=["*"], grant=["*"])
         await bob("PUT", "stream/room")
         await bob("POST", "batch/room", ["secret"] * 3)
-        await system.client.grant("ann", "room", after=after)
+        # A stored grant may begin beyond the last seq, for example after an import, although `grant` refuses that.
+        await parts_of(system.client).grants.change("ann", {"room": PartialGrant("write", after)})
         yield member(gateway, "ann"), bob
 
 
@@ -115,7 +124,7 @@ async def test_a_new_beginning_reaches_open_streams(system):
         await system.client.grant("ann", "room", after=3)
         await events
         await until(lambda: shown() == (4, 0, None))
-        await system.client.grant("ann", "room")
+        await system.client.grant("ann", "room", after=0)
         assert len((await ann("GET", "stream/room")).json) == 3
         await until(lambda: shown() == (1, 3, 3))
         await sync.leave()
@@ -124,6 +133,7 @@ async def test_a_new_beginning_reaches_open_streams(system):
 @in_system
 async def test_actors_and_back_ends_give_and_list_such_grants(system):
     async with room(system) as (ann, bob), system.working(app):
+        await system.client.post_many([("hall", b"1")] * 7 + [("news", b"1")] * 2)
         await system.client.actor(Door, "hall").admit("ann", 7)
         await until_granted(system, "hall")
         assert (await bob("POST", "grants/ann", {"Door/hall": {"level": "write", "after": 1}})).status == 204
@@ -138,7 +148,7 @@ async def test_actors_and_back_ends_give_and_list_such_grants(system):
         for wrong in (-1, True, "3", 1.5, None, 2**53):
             assert (await bob("POST", "grants/ann", {"room": {"level": "read", "after": wrong}})).status == 400
             with pytest.raises(UsageError):
-                await system.client.grant("ann", "room", after=wrong)
+                await system.client.grant("ann", "room", after=99 if wrong is None else wrong)
         assert (await bob("POST", "grants/ann", {"room": {"level": "read", "after": 1, "until": 9}})).status == 400
         await system.client.delete("room")
         assert "room" not in await system.client.grants("ann")
@@ -159,3 +169,43 @@ def test_a_restore_repeats_a_later_beginning_but_widens_nothing():
     first = {"a": "write", "b": PartialGrant("write", 5), "c": "read"}
     later = stored(first, {"a": PartialGrant("write", 9), "b": "read", "c": PartialGrant("write", 2)})
     assert later.taken_from(stored(first)) == {"a": ("write", 9), "b": ("read", 5), "c": ("read", 2)}
+
+
+@in_system
+async def test_changing_the_level_of_a_grant_keeps_its_history_hidden(system):
+    async def grant_is(level, after):
+        async with asyncio.timeout(60):
+            while (await system.client.grants("ann"))["room"] != {"level": level, "after": after}:  # noqa: ASYNC110
+                await asyncio.sleep(0.005)
+
+    async with room(system, 2) as (ann, bob), system.working(app):
+        await system.client.grant("ann", "room", write=False)
+        await grant_is("read", 2)
+        assert (await bob("POST", "grants/ann", {"room": "write"})).status == 204
+        await grant_is("write", 2)
+        await system.client.actor(Door, "room").mute("ann")
+        await grant_is("read", 2)
+        assert [one["seq"] for one in (await ann("GET", "stream/room?view=messages")).json] == [3]
+        for turn in range(72):  # These changes are compacted, so a new client begins with a snapshot.
+            await system.client.grant("ann", "room", write=turn % 2 == 1)
+            async with system.new_client() as other:
+                assert await other.grants("ann") == {"room": {"level": ("read", "write")[turn % 2], "after": 2}}
+        await system.client.revoke("ann", "room")
+        await system.client.grant("ann", "room")
+        assert await system.client.grants("ann") == {"room": "write"}
+
+
+@in_system
+async def test_a_grant_cannot_hide_messages_that_do_not_exist_yet(system):
+    async with room(system, 1) as (_, bob), system.working(app):
+        door = system.client.actor(Door, "room")
+        for after in (5, 1_799_000_000):
+            with pytest.raises(UsageError, match="beyond the last seq"):
+                await system.client.grant("ann", "room", after=after)
+            changes = {"other": "read", "room": {"level": "read", "after": after}}
+            assert (await bob("POST", "grants/ann", changes)).status == 400
+            for method in (door.admit, door.greet):
+                with pytest.raises(CallFailed, match="beyond the last seq"):
+                    await method("ann", after)
+        await door.greet("eve", 4)  # The handler's own message is the fourth.
+        assert await system.client.grants("ann") == {"room": {"level": "write", "after": 1}}

@@ -203,6 +203,7 @@ REMOVED = {
 }  # fmt: skip
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("race", REMOVED)
 def test_each_race_is_found_when_its_fix_is_removed(race):
     violation, owner, function, *texts = REMOVED[race]

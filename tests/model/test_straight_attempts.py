@@ -300,6 +300,7 @@ def test_steps_in_a_row_build_no_parts(builder):
     assert builder.attempt.is_straight
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("seed", "right", "wrong"),
     [

@@ -128,6 +128,7 @@ REMOVED = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("race", REMOVED)
 def test_each_mistake_in_the_needs_is_found(race):
     violation, function, *change = REMOVED[race]

@@ -27,7 +27,7 @@ def patched(owner: Any, function: str, changes: Sequence[tuple[str, str]]) -> It
 
 
 def fails_without(owner: Any, function: str, right: str, wrong: str) -> Callable[[Any], Any]:
-    """Run a test as it is, and again with this patch, which removes a fix. It must then fail."""
+    """Run a test as it is, and in exploration also with this patch, which removes a fix. It must then fail."""
 
     def decorate(test: Any) -> Any:
         @functools.wraps(test)
@@ -41,6 +41,7 @@ def fails_without(owner: Any, function: str, right: str, wrong: str) -> Callable
         parameters = [*inspect.signature(test).parameters.values()]  # noqa: TID251
         has_fix = inspect.Parameter("has_fix", inspect.Parameter.POSITIONAL_OR_KEYWORD)
         run.__signature__ = inspect.Signature([has_fix, *parameters])
-        return pytest.mark.parametrize("has_fix", [True, False], ids=["with its fix", "without its fix"])(run)
+        cases = [pytest.param(True, id="with its fix"), pytest.param(False, id="without its fix", marks=pytest.mark.long)]
+        return pytest.mark.parametrize("has_fix", cases)(run)
 
     return decorate

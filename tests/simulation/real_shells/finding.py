@@ -37,7 +37,8 @@ class FindingRun(RecentReadsRun):
                 own[heads[session]] = (await _answer(client.history, session, last=1))[0].stored_at_us
                 time_us = rng.choice([*own.values()]) + rng.randint(-1, 1)
                 since = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=time_us)
-                found = [one.seq for one in await _answer(client.history, session, since=since)]
+                after = min(own) - 1  # An earlier message with that time would be a gap.
+                found = [one.seq for one in await _answer(client.history, session, after=after, since=since)]
                 self._compare(f"{session} since {time_us}", found, [seq for seq, at in own.items() if at >= time_us])
             wanted = [
                 (name, min(own, default=heads[name] + 1), heads[name], own.get(heads[name])) for name, own in times.items()

@@ -166,7 +166,12 @@ class FeatureLoad:
 
     async def _search(self, client: Client, name: str, since_us: int) -> None:
         began, since = now(), EPOCH + timedelta(microseconds=since_us)
-        found = await answered(partial(client.history, name, since=since, limit=1_000_000))
+        after, found = 0, None
+        while found is None:
+            try:
+                found = await answered(partial(client.history, name, after, since=since, limit=1_000_000))
+            except HistoryTrimmed as gap:
+                after = gap.first_available - 1
         self.record.searches.append(Search(name, since_us, began, now(), [*map(seen, found)]))
         self.counts["searches"] += 1
 

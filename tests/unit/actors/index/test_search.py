@@ -88,7 +88,7 @@ def test_a_search_by_time_finds_the_first_untrimmed_message_at_or_after_that_tim
     index.catch_up(len(log.frames), log.frame)
     for time_us in range(max(own, default=0) + 2):
         seq = next((seq for seq, at in enumerate(own, 1) if at >= time_us and seq >= first), len(own) + 1)
-        assert find_times(index, ["s", "t"], time_us, lambda _: True, log.read) == [[first, seq, len(own)], [1, 1, 0]]
+        assert find_times(index, ["s", "t"], time_us, False, lambda _: True, log.read) == [[first, seq, len(own)], [1, 1, 0]]
 
 
 @pytest.mark.parametrize("flushes", [(), (20,), (101,)])
@@ -115,7 +115,9 @@ def test_a_listing_falls_back_to_the_journal_for_timestamps_missing_from_the_ind
 def test_a_search_reads_few_records_of_a_long_session():
     log, index, _ = log_of([("s", 1, 1 + k) for k in range(1024)], [500])
     reads = []
-    assert find_times(index, ["s"], 333, lambda _: True, lambda *at: reads.append(at) or log.read(*at)) == [[1, 333, 1024]]
+    assert find_times(index, ["s"], 333, False, lambda _: True, lambda *at: reads.append(at) or log.read(*at)) == [
+        [1, 333, 1024]
+    ]
     assert len(reads) <= 11
 
 
@@ -123,5 +125,5 @@ def test_a_search_by_time_finds_the_messages_before_a_lost_run():
     log = Log([])
     runs = [(RUN, "s", SENDERS[0], seq, seq, 10 * seq, [0], [b""]) for seq in range(1, 6)]
     log.append([*runs[:2], (GONE, "s", SENDERS[0], 3, 3, 0, 1, []), *runs[3:]])
-    found = [find_times(log.index(), ["s"], time_us, lambda _: True, log.read)[0][1] for time_us in (10, 20, 21, 41, 51)]
+    found = [find_times(log.index(), ["s"], time_us, False, lambda _: True, log.read)[0][1] for time_us in (10, 20, 21, 41, 51)]
     assert found == [1, 2, 3, 5, 6]

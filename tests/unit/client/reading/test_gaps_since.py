@@ -1,20 +1,36 @@
 """A reader that begins at a time is told of the messages since then that are gone, and of no others."""
 
+import asyncio
+
 import pytest
 
-from in_process_system import in_system
+from in_process_system import TOKEN, in_system
 from members import holder, keyed_gateway
-from trilogue import HistoryTrimmed
+from trilogue import App, HistoryTrimmed
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND
 from trilogue.cli.operations.messages import PatternTail, tail
+from trilogue.client import SessionParked
+from trilogue.client.client import parts_of
+from trilogue.client.commits.partition_io import access_to
+from trilogue.cluster.running.locate import ask
 
 
 async def payments(client):
     """Store four messages, and return their times by seq."""
     for number in range(4):
-        await client.send("order-7", b"%d" % number)
+        await client.send("order-7", b"payment %d" % number * 50)
         await client.send("other", b"")
     return {one.seq: EPOCH + one.stored_at_us * MICROSECOND for one in await client.history("order-7")}
+
+
+async def compact(system):
+    """An erasure makes the store rewrite its files, without the trimmed bodies."""
+    await system.client.erase("scrap", (await system.client.send("scrap", b"scrap")).seq)
+    access = access_to(parts_of(system.client), "scrap")
+    while any(b"payment 0" in path.read_bytes() for path in system.root.rglob("*") if path.is_file()):
+        await ask(system.store_address, TOKEN, MessageType.ERASE_NOW, access.log, await access.committed(), None)
+        await asyncio.sleep(2)
 
 
 async def history(system, since, **options):
@@ -70,10 +86,13 @@ async def pattern_command(system, since):
 
 
 @pytest.mark.parametrize("read", [history, history_before, subscription, pattern, changes, http, command, pattern_command])
+@pytest.mark.parametrize("is_compacted", [False, True])
 @in_system
-async def test_only_a_time_before_the_last_trimmed_message_is_a_gap(system, read):
+async def test_only_a_time_before_the_last_trimmed_message_is_a_gap(system, read, is_compacted):
     times = await payments(system.client)
     await system.client.trim("order-7", before=3)
+    if is_compacted:
+        await compact(system)
     with pytest.raises(HistoryTrimmed) as gap:
         await read(system, times[2])
     assert (gap.value.first_gone, gap.value.gone) == (2, {"order-7": 3})
@@ -125,3 +144,20 @@ async def test_an_empty_batch_moves_the_cursor_of_a_quiet_pattern(system):
         assert await client.lag_s("order-*", messages.cursor) == 0
         await client.send("quiet-1", b"at last")
         assert [one.body for one in await messages.batch(timeout_s=60)] == [b"at last"]
+
+
+@pytest.mark.parametrize("begin", [None, "first", "now"])
+@pytest.mark.parametrize("before", [3, 5])
+@in_system
+async def test_a_handler_notices_messages_that_were_compacted_before_it_saw_them(system, begin, before):
+    app = App("counters", begin=begin)
+    app.on("order-*")(lambda event, ctx: None)
+    await system.client.send("other", b"")
+    async with system.working(app):
+        pass
+    await payments(system.client)
+    await system.client.trim("order-7", before=before)
+    await compact(system)
+    async with system.working(app):
+        with pytest.raises(SessionParked, match=f"messages 1 to {before - 1} were trimmed"):
+            await app.state(system.client, "order-7", after=4)

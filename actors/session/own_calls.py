@@ -1,7 +1,7 @@
 """Shows a token that may call an actor, but not read it, its *own* calls (OWN_CALL). Rules:
 
 1. A call is a token's own if a restricted caller has stored it under a name that the token may use.
-2. Only the call's message says that. So a call whose message is gone is nobody's.
+2. Only the call's message says that. So a call whose message is gone has no owner.
 3. All calls of an actor have their events in one session. The records of other calls keep only their first two fields, with
    which a reader searches (``trilogue.client.commits.event_log``).
 """

@@ -1,7 +1,7 @@
 """The stored form of the catalogue: the newest message of the session `$trilogue/classes`.
 
 Its body is the msgpack map ``{class name: [group, description, generation]}``. A description is compressed JSON with the keys
-`doc`, `methods` and `definitions`. Earlier releases have further methods under `internal`. If the group's newest code lacks the
+`doc`, `methods` and `definitions`. A stored one may have more methods under `internal`. If the group's newest code lacks the
 class, the description is empty, and the class name stays reserved. The generation orders a group's classes by the deploys that
 have added them, and is 0 for those of its first start. A retired class has neither. Later versions may append items and add
 keys.

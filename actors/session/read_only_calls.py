@@ -26,7 +26,6 @@ from trilogue.actors.session.open_partition import OpenPartition
 from trilogue.actors.session.router import UnknownShape
 
 RELAYED_CALLS_MAX: Final = 65_536
-_QUERY_TYPES: Final = [str, str, bytes], [str, str, bytes, str, bool]
 
 
 class _Query(NamedTuple):
@@ -35,7 +34,7 @@ class _Query(NamedTuple):
     group: str
     session: str
     body: bytes
-    sender: str  # "" if an unrestricted client has not named one
+    sender: str
     is_restricted: bool
 
 
@@ -53,12 +52,10 @@ class ReadOnlyCalls:
 
     def query(self, caller: Connection, request: int, arguments: list[Any]) -> None:
         """Serve QUERY."""
-        if [*map(type, arguments)] not in _QUERY_TYPES:
+        if [*map(type, arguments)] != [str, str, bytes, str, bool]:
             raise UnknownShape
-        session, group, body, *claimed = arguments
-        sender, is_restricted = claimed or ("", False)
-        if sender:
-            check_sender(sender)
+        session, group, body, sender, is_restricted = arguments
+        check_sender(sender)
         if (rights := caller.rights) is not None:
             sender, is_restricted = caller_name(rights, sender), True
         if is_restricted and (refusal := name_refusal(sender)):

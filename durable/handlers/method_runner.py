@@ -437,8 +437,6 @@ class _ReadOnlyContext(Context):
 
     @property
     def sender(self) -> str:
-        if not self._sender:
-            raise UsageError("ctx.sender is unknown in this read-only call: upgrade its caller and all machines")
         return self._sender
 
     @property

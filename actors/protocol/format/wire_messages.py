@@ -163,8 +163,8 @@ class MessageType(IntEnum):
     # [id, session, seq] -> body, or None unless the call is the token's own (``own_calls``). With [group, after, limit] at its
     # end -> None, or [[record …] or first_available, last_seq] of the session with the actor's events
     OWN_CALL = 110
-    # [id, session, group, body] -> outcome: a client calls a read-only method. The request may end with the caller's name, and
-    # whether the caller is restricted (``restricted_calls``). A body may instead be one step in moving a large value, which
+    # [id, session, group, body, the caller's name, is_restricted] -> outcome: a client calls a read-only method
+    # (``restricted_calls``). A body may instead be one step in moving a large value, which
     # only the worker interprets (``transfers``)
     QUERY = 104
     # [ticket, session, number, body]: a SessionActor forwards a read-only call to a worker. The call must see the state of the

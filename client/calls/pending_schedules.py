@@ -28,7 +28,7 @@ class ScheduledCall:
     """The cron expression, if the schedule has one."""
     timezone: str
     """The time zone of `cron`."""
-    merge: bool
+    merge: bool = False
     """Whether the schedule makes one call for all due times that have passed."""
     arguments: dict[str, Any]
     """The call's arguments, by parameter. Those that no longer fit the method have their stored names and values."""

@@ -15,10 +15,11 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from trilogue.actors.protocol.errors import CallTimeout, ConflictingKey, Forbidden, MessageTooLarge, Unavailable
-from trilogue.client.calls.call_messages import Arguments, CallMessage, pack_call, pack_comparison, unpack_call
+from trilogue.client.calls.call_messages import SCHEDULE, Arguments, CallMessage, pack_call, pack_comparison, unpack_call
 from trilogue.client.calls.interface import MethodInterface
 from trilogue.client.calls.large_calls import DetachedBody, LargeCalls, detached, whole_call
 from trilogue.client.calls.outcomes import ARE_EQUAL
+from trilogue.client.calls.schedules import TIMES_FIELDS
 from trilogue.values.class_changes.names import without_names
 from trilogue.values.json.json_marks import without_marks
 from trilogue.values.secret_marks import unfenced
@@ -68,13 +69,18 @@ async def original_body(
 async def _is_repeat(original: CallMessage, call: CallMessage | None, judge: MethodInterface | Query) -> bool:
     if call is None:
         return False
-    if (original.kind, original.method, original.detail) != (call.kind, call.method, call.detail):
+    if (original.kind, original.method, _compared_detail(original)) != (call.kind, call.method, _compared_detail(call)):
         return False
     if original.is_json and call.is_json:
         return _unmarked(original.arguments) == _unmarked(call.arguments)
     if isinstance(judge, MethodInterface):
         return judge.has_equal_arguments(original, call)
     return await judge(pack_comparison(pack_call(*original), pack_call(*call))) == ARE_EQUAL
+
+
+def _compared_detail(call: CallMessage) -> object:
+    """Leave out whether a schedule merges, because a stored one does so without having asked for it."""
+    return call.detail[:TIMES_FIELDS] if call.kind == SCHEDULE and type(call.detail) is list else call.detail
 
 
 def _unmarked(arguments: Arguments) -> Arguments:

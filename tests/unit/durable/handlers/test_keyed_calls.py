@@ -7,7 +7,7 @@ import pytest
 
 from in_process_system import in_system
 from members import holder, keyed_gateway
-from trilogue import App, Context
+from trilogue import App, Context, exposed
 from trilogue.actors.protocol.format.headers import pack_headers, unpack_headers
 from trilogue.actors.protocol.sequencing.restricted_calls import marked
 from trilogue.client.calls.call_messages import CALL, pack_call
@@ -27,6 +27,7 @@ class Account:
         step = await ctx.once("pay", str, ctx.step_key)
         return [ctx.key, step, str(ctx.uuid()), await ctx.actor(Account, "child").key()]
 
+    @exposed
     def key(self, ctx: Context) -> str:
         return ctx.key
 

@@ -1,4 +1,4 @@
-"""Refuses to forget or delete a session whose work would go on, or would stay half done. Rules:
+"""Refuses to forget or delete a session whose work would continue, or would stay half done. Rules:
 
 1. Neither may end a call or an event that has begun, because only its own code can compensate for its steps. A handler's event
    that is running gets a moment to end.

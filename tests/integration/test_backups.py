@@ -259,16 +259,17 @@ def test_a_place_with_anything_else_is_refused_and_left_unchanged(trilogue, back
     (tmp_path / "foreign").mkdir()
     (tmp_path / "foreign" / "token").write_text("mine")
     refusals = {"of-other": "another system", "started": "not empty", "mixed": "notes.txt", "foreign": "not empty"}
-    with started("older") as client:
+    trilogue("restore", "older", "--data", "behind")
+    with started("behind") as client:
         for count in (0, 5):  # The system is behind the backup, and then ahead of it with other messages.
             for _ in range(count):
                 client.send("room", b"other")
             for name, reason in (refusals | {"newer": "lacks"}).items():
                 before = contents(tmp_path / name)
-                assert reason in back_up(name, "older", fails=True)
+                assert reason in back_up(name, "behind", fails=True)
                 assert contents(tmp_path / name) == before
         with Directory(tmp_path / "busy").lock():
-            assert "in use" in back_up("busy", "older", fails=True)
+            assert "in use" in back_up("busy", "behind", fails=True)
 
 
 def test_the_folders_of_a_file_server_are_ignored(trilogue, back_up, tmp_path):

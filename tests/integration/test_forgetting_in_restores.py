@@ -106,6 +106,21 @@ def test_a_restored_system_knows_the_forgetting_too_and_only_revive_undoes_it(tr
         assert client.actor(Diary, "ann").add("mine") == ["secret", "mine"]
 
 
+def test_a_forgetting_is_found_although_partitions_were_added_since(trilogue, back_up):
+    with serving("data", partitions=1) as client:
+        for name in "abcd":
+            client.actor(Diary, name).add("old")
+        client.forget("Diary/a")
+        client.actor(Diary, "a").add("new")
+        back_up()
+        client.actor(Diary, "b").close()
+    with serving("data", partitions=2) as client:
+        client.forget("Diary/c")
+    assert trilogue("restore", "backup", "--data", "restored")["forgotten"] == ["Diary/b", "Diary/c"]
+    with serving("restored") as client:
+        assert [client.actor(Diary, name).add("mine")[:-1] for name in "abcd"] == [["new"], [], [], ["old"]]
+
+
 def test_no_system_starts_on_a_backup(back_up, tmp_path):
     with started("data"):
         back_up()

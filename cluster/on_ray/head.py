@@ -39,7 +39,7 @@ from trilogue.cluster.config.ray_settings import ACTORS_ENVIRONMENT
 from trilogue.cluster.files import PROGRAM, RayRun, make_directory, write_whole
 from trilogue.cluster.on_ray.ray_start import with_chosen_agent_ports, with_own_switches, without_unused_processes
 from trilogue.cluster.on_ray.start_failures import VERSION_MISMATCH, mismatch_in_words
-from trilogue.cluster.ray_support.ray_auth import check_ray_version, check_token, enable_token, read_settings_again
+from trilogue.cluster.ray_support.ray_auth import check_token, enable_token, read_settings_again
 from trilogue.cluster.running.local_nodes import prepare_for_node
 from trilogue.cluster.running.locate import wait_for
 from trilogue.cluster.steps.ray_steps import let_ray_outlive_threads
@@ -151,7 +151,6 @@ def start_head(
     `on_created` is called before the head runs. It must persist the `RayRun`, so that the head can be found if this process is
     killed. `meanwhile` is called while the head starts.
     """
-    check_ray_version()
     token_file, temp_dir = ensure_ray_token(data), _temp_dir_name()
     port = free_port(random.sample(HEAD_PORTS, 64))
     output = data / "logs" / "ray-start.log"
@@ -212,7 +211,6 @@ def start_head(
 
 def start_private() -> RayRun:
     """Start and connect to a Ray that stops with this process, whichever thread calls this. Raises `LaunchError`."""
-    check_ray_version()
     let_ray_outlive_threads()
     temp_dir = short_temp_dir()
     if needs_token := enable_token():

@@ -1,20 +1,17 @@
 """Enables Ray's token authentication, and verifies that it is active.
 
-`RAY_AUTH_MODE` does not prove that authentication is on. Ray reads the variable only on import, and ignores it before version
-2.52. The default mode also varies by version. So Ray is asked, with a private function. If Ray lacks that, the variable counts
-only if Ray can be made to read it again. Otherwise trilogue refuses to start.
+`RAY_AUTH_MODE` does not prove that authentication is on. Ray reads the variable only on import, and its default mode varies by
+version. So Ray is asked, with a private function. If Ray lacks that, the variable counts only if Ray can be made to read it
+again. Otherwise trilogue refuses to start.
 """
 
 import os
 import re
 import sys
 from collections.abc import Callable
-from typing import Final
 
 from trilogue.actors.protocol.errors import LaunchError
 from trilogue.cluster.ray_support.ray_internals import private_name
-
-OLDEST_RAY: Final = (2, 52)
 
 
 def installed_ray() -> tuple[int, ...]:
@@ -22,15 +19,6 @@ def installed_ray() -> tuple[int, ...]:
     from importlib.metadata import version
 
     return tuple(map(int, re.findall(r"\d+", version("ray"))[:2]))
-
-
-def check_ray_version() -> None:
-    """Raise `LaunchError` if the installed Ray has no token authentication. Does not import Ray."""
-    from importlib.metadata import version
-
-    if installed_ray() < OLDEST_RAY:
-        installed, oldest = version("ray"), ".".join(map(str, OLDEST_RAY))
-        raise LaunchError(f"Ray {installed} has no token, so any local user could run code: install Ray {oldest} or newer")
 
 
 def ray_has_token() -> bool:

@@ -1,6 +1,5 @@
 """An unsupported platform is refused with a one-line error, and Ray's token mode is read from Ray itself."""
 
-import importlib.metadata
 import os
 import sqlite3
 import subprocess
@@ -45,14 +44,6 @@ def test_doctor_command_names_the_unsupported_platform(cause, tmp_path, capsys):
 def test_opening_a_store_on_an_unsupported_platform_gives_an_error_that_names_the_platform(cause, tmp_path):
     with pytest.raises(DirectoryUnusable, match=cause):
         Acceptor.open(tmp_path, cluster="c", fresh_acceptor="0" * 32, limits=DEFAULT_LIMITS)
-
-
-def test_ray_version_without_token_support_is_not_started(tmp_path, monkeypatch):
-    monkeypatch.setattr(importlib.metadata, "version", lambda _: "2.51.1")
-    monkeypatch.setattr(ray_head, "_temp_dir_name", None)  # No Ray starts if the check is missing.
-    for start in (ray_head.start_private, lambda: ray_head.start_head(tmp_path, print, 1)):
-        with pytest.raises(LaunchError, match=r"Ray 2\.51\.1 has no token.*2\.52"):
-            start()
 
 
 def test_whether_ray_requires_a_token_is_read_from_ray_and_not_from_the_environment():

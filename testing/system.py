@@ -51,8 +51,8 @@ LAST_SETTLE_S: Final = 1.0
 class TestSystem:
     """A new, empty system that runs the workers of `apps`: ``with TestSystem(app) as system: …``.
 
-    It runs the product's own store, SessionActors, workers and clients in this process, without Ray, files or ports. Its clock
-    is frozen until `advance` moves it. While it is open, every client without an `address` connects to it.
+    It runs the product's own store, SessionActors, workers and clients in this process, without Ray, data files or ports. Its
+    clock is frozen until `advance` moves it. While it is open, every client without an `address` connects to it.
 
     Args:
         *apps: The apps to `start`.

@@ -383,6 +383,7 @@ from trilogue.testing import TestSystem
 
 def audit(event, arguments):
     writes = event == "open" and isinstance(arguments[0], str) and arguments[2] & 3 and ".pyc" not in arguments[0]
+    writes = writes and "/trilogue/programs/" not in arguments[0]  # The record for child processes.
     if writes or event in ("socket.bind", "socket.connect") or (event == "sqlite3.connect" and arguments[0] != ":memory:"):
         print(event, arguments)
 
@@ -398,9 +399,11 @@ assert settings == (gc.get_threshold(), gc.get_freeze_count(), sys.getswitchinte
 """
 
 
-def test_a_test_system_needs_no_ray_no_files_and_no_ports():
+def test_a_test_system_needs_no_ray_no_data_files_and_no_ports(tmp_path, monkeypatch):
     """It leaves nothing behind."""
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     done = subprocess.run(
         [sys.executable, "-W", "error", "-c", ISOLATED], capture_output=True, text=True, timeout=120, check=False
     )
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
+    assert [path for path in tmp_path.rglob("*") if path.is_file()] == []

@@ -401,7 +401,7 @@ class Shell:
         return self._world.now_us + self._worker.wrong_us
 
     def warn(self, key: str, text: str) -> None:
-        raise AssertionError(text)
+        assert key.startswith("behind "), text  # The clock jumps, so a schedule may be far behind.
 
     async def is_newest(self, handled: rules.HandledSession) -> bool:
         return (await self._home.heads([handled.name]))[handled.name] <= handled.number

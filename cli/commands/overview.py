@@ -81,7 +81,7 @@ SECTIONS: Final = {
     "Delete data": (
         ListedCommand("trim", "sessions", "Permanently delete a session's old messages; seqs are not reused."),
         ListedCommand("erase", "sessions", "Permanently erase one message from the disks; its seq remains."),
-        ListedCommand("delete", "sessions", "Permanently delete a session's messages; handler states are kept."),
+        ListedCommand("delete", "sessions", "Permanently delete a session that has no state: see `forget`."),
         ListedCommand("forget", "sessions", "Permanently delete a session's messages, states, timers and results."),
     ),
     "Machines and access": (

@@ -7,7 +7,7 @@
 4. A *suspended* call has no task. It runs again at its due time, or once it has a signal that it has not seen.
 5. A call whose suspension is not *verified* may have been woken or cancelled before it. So it runs again once.
 6. A name stands for one *question*: one wait may use it, and one signal answers it. Only the names of a `signal_queue` may be
-   repeated, and all names in a call that an earlier release has begun.
+   repeated, and all names in a call whose origin lacks the mark `asks_once`.
 """
 
 from collections.abc import Collection, Hashable, Mapping, Sequence
@@ -87,7 +87,7 @@ def token_of(call: Hashable, name: str, key: str) -> bytes:
 
 def asks_once(origin: Sequence[object] | None) -> bool:
     """Return whether a call's names stand for questions, given the `RequestOrigin` of its first request, if it has one."""
-    return origin is None or any(mark is True for mark in origin[4:5])  # Earlier releases store None or a checksum there.
+    return origin is None or any(mark is True for mark in origin[4:5])  # A stored origin may have None or a checksum there.
 
 
 def stop_of(seq: int) -> CallSignal:

@@ -92,7 +92,7 @@ class RequestOrigin(NamedTuple):
     waited_ms: int
     is_inserted: bool = False  # True if it is new work within the recorded past.
     handles_error: bool = False  # True for a step or a call that began while the method handled an error.
-    asks_once: int | None = None  # True, unless an earlier release has made the request (``commits.signals``).
+    asks_once: int | None = None  # True. A stored request without it takes signals as a queue (``commits.signals``).
     arguments: int | None = None  # This and the next two are a step's `StoredInputs`.
     digest: bytes | None = None
     preview: str = ""

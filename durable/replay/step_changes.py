@@ -51,7 +51,7 @@ class ChangesHost(Protocol):
         """Return what the handler has from outside its call."""
 
 
-class Watched(NamedTuple):
+class WatchedValue(NamedTuple):
     """A value, or a variable. `label` names it in each attempt, and `holder` is the value or the variable's cell."""
 
     label: str
@@ -64,11 +64,11 @@ class Before(NamedTuple):
     """The watched values when a step began, and where each branch was."""
 
     name: str
-    copies: list[tuple[Watched, Copies]]
+    copies: list[tuple[WatchedValue, Copies]]
     places: dict[Branch, object]
 
 
-def _inputs_of(value: Any, label: str = "its function", *, is_argument: bool = False, depth: int = 0) -> Iterator[Watched]:
+def _inputs_of(value: Any, label: str = "its function", *, is_argument: bool = False, depth: int = 0) -> Iterator[WatchedValue]:
     """Yield the value, or what it has captured if it is a function."""
     cls = type(value)
     if cls is partial:
@@ -79,16 +79,16 @@ def _inputs_of(value: Any, label: str = "its function", *, is_argument: bool = F
     elif cls is MethodType or cls is BuiltinMethodType:
         yield from _inputs_of(value.__self__, f"{label}'s instance", depth=depth)
     elif cls is not FunctionType:
-        yield Watched(label, value, lambda: value, is_argument)
+        yield WatchedValue(label, value, lambda: value, is_argument)
     elif depth < FUNCTIONS_DEPTH_MAX and "<locals>" in value.__code__.co_qualname:
         for name, source in variables_of(value):
             if type(source) is CellType:
-                yield Watched(f"the variable {name!r}", source, partial(_contents_of, source))
+                yield WatchedValue(f"the variable {name!r}", source, partial(_contents_of, source))
             if callable(inner := _contents_of(source)) or inner is source:
                 yield from _inputs_of(inner, name, depth=depth + 1)
 
 
-def _watched_in(work: partial[Any], program: tuple[Any, Any] | None) -> list[Watched]:
+def _watched_in(work: partial[Any], program: tuple[Any, Any] | None) -> list[WatchedValue]:
     """Return the inputs of a step, or of the `program` that it runs for an agent, whose context may be of a plain class too."""
     if program is None:
         return [*_inputs_of(work)]
@@ -98,7 +98,7 @@ def _watched_in(work: partial[Any], program: tuple[Any, Any] | None) -> list[Wat
         public = (item for item in getattr(context, "__dict__", {}).items() if not item[0].startswith("_"))
         return context if is_watchable(type(context)) else dict(public)
 
-    return [*_inputs_of(function), *([] if context is None else [Watched(_CONTEXT, context, read)])]
+    return [*_inputs_of(function), *([] if context is None else [WatchedValue(_CONTEXT, context, read)])]
 
 
 def _contents_of(source: Any) -> Any:
@@ -114,14 +114,14 @@ class StepChanges:
         self._attempt = attempt
         self._host = host
         self._surroundings = host.surroundings()
-        self._state = Watched(_STATE, None, lambda: host.context.state)
+        self._state = WatchedValue(_STATE, None, lambda: host.context.state)
         self._credit = FIRST_CREDIT_ITEMS
         self._compared: set[tuple[object, str]] = set()  # The code of each function, with the labels of its inputs.
         self._outside: set[int] = set()
-        self._in_doubt: dict[int, tuple[str, Watched]] = {}  # With the name of a step, by the ids of their holders.
+        self._in_doubt: dict[int, tuple[str, WatchedValue]] = {}  # With the name of a step, by the ids of their holders.
         self._recorded = attempt.journal.get(Kind.DIGESTS, "")  # None once it is compared.
         self._wanted = {name for name, *_ in self._recorded.value} if self._recorded else set()
-        self._replayed: dict[tuple[str, str], Watched] = {}
+        self._replayed: dict[tuple[str, str], WatchedValue] = {}
 
     # ------------------------------------------------------------------ around a step
 
@@ -146,7 +146,7 @@ class StepChanges:
         self._credit -= BRANCH_ITEMS * len(branches)
         return Before(name, copies, self._places())
 
-    def _may_be_own(self, one: Watched) -> bool:
+    def _may_be_own(self, one: WatchedValue) -> bool:
         """Rule out what is quickly seen to exist outside the call, because it may be large."""
         is_variable = type(one.holder) is CellType
         if is_variable and self._surroundings.has_variable(one.holder):
@@ -173,7 +173,7 @@ class StepChanges:
                 return one.label
         return None
 
-    def _is_own(self, one: Watched, parts: list[Any]) -> bool:
+    def _is_own(self, one: WatchedValue, parts: list[Any]) -> bool:
         """Return whether the changed parts belong to the call, and the method can still see one of them."""
         ids = {*map(id, parts)}
         if self._surroundings.has_object(one.holder) or not self._outside.isdisjoint(ids):

@@ -8,7 +8,7 @@ from datetime import timedelta
 import pytest
 
 from in_process_system import in_system
-from trilogue import App, Context, RetryPolicy, TerminalError, retried
+from trilogue import App, CallCancelled, Context, RetryPolicy, TerminalError, retried
 from trilogue.actors.protocol.format.move_states import MoveStage, MoveState
 from trilogue.actors.protocol.format.stored_kinds import STORED_KINDS, Eraser, Reach, stored_kind_of
 from trilogue.client import Rights
@@ -64,7 +64,8 @@ class Thing:
         await ctx.sleep("rest", timedelta(days=1))
 
 
-async def use_every_feature(system) -> None:
+async def use_every_feature(system):
+    """Return the handle of the call that the first actor is left with."""
     client, thing = system.client, system.client.actor(Thing, "1")
     async with system.working(app):
         await thing.grow()
@@ -77,13 +78,14 @@ async def use_every_feature(system) -> None:
         await client.actor(Thing, "3").park.send()
         await (await thing.nap.start()).signal("unwanted")
         await asyncio.sleep(10)
-        await thing.travel.send()
+        travel = await thing.travel.start()
         await client.read("room", (await client.send("room", b"hello")).seq, member="ann")
         await asyncio.sleep(20)
     access, names = await partition_for(parts_of(client), "all", "Thing/1")
     await record_drop(access, names, 1)
     await access.note(names.takeovers, b"")
     await set_move(access.links, await move_states(access.links), MoveState(MoveStage.ARRIVED))
+    return travel
 
 
 async def internal_sessions(system) -> dict[str, bytes]:
@@ -103,7 +105,7 @@ def may_read(session: str, *patterns: str) -> bool:
 
 @in_system
 async def test_each_session_has_a_kind_and_goes_where_and_when_its_kind_says(system):
-    await use_every_feature(system)
+    travel = await use_every_feature(system)
     sessions = await internal_sessions(system)
     assert [name for name in sessions if stored_kind_of(name) is None] == [], "add these to STORED_KINDS"
     unused = {*STORED_KINDS} - {*map(stored_kind_of, sessions)}
@@ -124,6 +126,10 @@ async def test_each_session_has_a_kind_and_goes_where_and_when_its_kind_says(sys
     assert of_thing(divided) == of_thing(sessions)
     assert {*map(stored_kind_of, divided)} == {*STORED_KINDS}
 
+    async with system.working(app):
+        await travel.cancel(running=True)
+        with pytest.raises(CallCancelled):
+            await travel.result()
     await system.client.forget("Thing/1")
     left = await internal_sessions(system)
     assert of_thing(left) == {"$trilogue/commits/all/Thing/1"}

@@ -9,6 +9,7 @@ import msgpack
 import pytest
 
 from in_process_system import TOKEN, in_system
+from trilogue import exposed
 from trilogue.actors.net.tokens import token_with_patterns
 from trilogue.client import CallFailed, Client, Forbidden, Rights, UsageError
 from trilogue.client.client import parts_of
@@ -42,6 +43,7 @@ class Jobs:
                 for number in range(first, first + count):
                     ctx.actor(self).fire.schedule(after=after_s, name=str(number))(number, Random(number).randbytes(size))
 
+            @exposed
             def fire(self, number: int, padding: bytes = b"") -> list[int]:
                 if number < 0:
                     raise TerminalError("negative")

@@ -36,7 +36,7 @@ session with new messages begins. Rules 17 to 21 are in ``claims``.
 22. A message that a commit lists as cancelled never takes effect. If the only change in a newer commit is that it cancels
     later messages, a call continues or commits on top of it. No event begins on a ``contested`` commit without a claim.
 23. A commit has the seq of each call that the unfinished event awaits, or else the numbers under which it sends that call.
-24. A failing timer is skipped once a later message cancels its schedule.
+24. A failing timer is skipped once a later message cancels its schedule. So are the due times that have passed meanwhile.
 25. After a commit that forgets the session, nothing runs until the session's past is deleted.
 26. An actor that begins with imported calls is paused before they run (``imports``).
 
@@ -74,7 +74,7 @@ from trilogue.client.commits.failures.notes import FailureNote
 from trilogue.client.commits.record_logs import LogsWrite, unread_log, without_records
 from trilogue.client.commits.signals import Timeouts, remaining, unreceived_among
 from trilogue.client.commits.state_log import INLINE_BYTES_MAX, StoredState
-from trilogue.client.commits.timers import first_due_us
+from trilogue.client.commits.timers import first_due_us, without
 from trilogue.durable.call_machine import CallMachine
 from trilogue.durable.workers.rules.claims import DEATHS_MAX, deaths_of, guarded, watch_claim
 from trilogue.durable.workers.rules.echoes import count_echo
@@ -728,7 +728,8 @@ class Dispatcher:
         handled.searched_upto = messages[-1].seq if messages else effect.upto
         if any(runner.cancels(message, commit.parked.timer) for message in messages):
             handled.searched_for_us = 0  # The schedule's next occurrence may fail at the same time.
-            self._commit(handled, commit.skipped()._replace(sends=()))
+            skipped, schedule = commit.skipped(), commit.parked.timer.removeprefix("!")
+            self._commit(handled, skipped._replace(sends=(), timers=without(skipped.timers, schedule)))
         self._advance(handled)
 
     def past_deleted(self, handled: HandledSession) -> None:

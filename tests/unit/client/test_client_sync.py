@@ -2,6 +2,7 @@
 
 import inspect
 import queue
+import re
 import threading
 from collections.abc import Iterator
 from functools import partial
@@ -218,7 +219,7 @@ def public_calls(kind: type) -> dict[str, object]:
     return {
         name: "property"
         if isinstance(member, property)
-        else [str(one).replace("asyncio.Future", "Future") for one in inspect.signature(member).parameters.values()]  # noqa: TID251
+        else [re.sub(r"[\w.]*Future", "Future", str(one)) for one in inspect.signature(member).parameters.values()]  # noqa: TID251
         for name, member in members.items()
     }
 

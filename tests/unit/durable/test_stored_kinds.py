@@ -8,10 +8,10 @@ from datetime import timedelta
 import pytest
 
 from in_process_system import in_system
-from trilogue import App, CallCancelled, Context, RetryPolicy, TerminalError, retried
+from trilogue import App, Context, RetryPolicy, TerminalError, retried
 from trilogue.actors.protocol.format.move_states import MoveStage, MoveState
 from trilogue.actors.protocol.format.stored_kinds import STORED_KINDS, Eraser, Reach, stored_kind_of
-from trilogue.client import Rights
+from trilogue.client import CallFailed, Rights
 from trilogue.client.client import parts_of
 from trilogue.client.commits.failures.drops import record_drop
 from trilogue.client.commits.partition_io import all_partitions, partition_for
@@ -128,7 +128,7 @@ async def test_each_session_has_a_kind_and_goes_where_and_when_its_kind_says(sys
 
     async with system.working(app):
         await travel.cancel(running=True)
-        with pytest.raises(CallCancelled):
+        with pytest.raises(CallFailed):
             await travel.result()
     await system.client.forget("Thing/1")
     left = await internal_sessions(system)

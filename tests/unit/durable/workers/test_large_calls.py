@@ -87,7 +87,7 @@ class Source:
         raise ValueError("changed its mind")
 
     async def tell_and_ask(self, ctx: Context, size: int) -> bool:
-        self.tell(ctx, "take", [size])
+        await ctx.actor(Sink, "a").take.start(data_of(size))
         return await self.ask(ctx, "echo", size)
 
     def order(self, ctx: Context, size: int) -> None:

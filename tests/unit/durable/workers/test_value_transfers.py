@@ -8,7 +8,7 @@ from zlib import crc32
 import pytest
 
 from in_process_system import PARTITIONS, in_system
-from trilogue import App, Context
+from trilogue import App, Context, exposed
 from trilogue.actors.protocol.limits import tuned
 from trilogue.client import CallFailed
 from trilogue.client.direct import value_store
@@ -47,6 +47,7 @@ class Node:
         other = ctx.actor(Node, "drawer")
         return await other.has_drawn_only(crc32(await other.draw(LARGE)))
 
+    @exposed
     async def relay(self, ctx: Context, data: bytes, hops: int) -> bytes:
         return await ctx.actor(Node, f"{ctx.id}+").relay(data, hops - 1) if hops else data
 

@@ -386,7 +386,7 @@ def test_a_repeated_call_whose_original_cannot_be_read_is_sent_as_the_earlier_re
         raise Forbidden("no right to read")
 
     def original(body):
-        return asyncio.run(original_body(conflict, types.SimpleNamespace(history=history), "Actor/1", body, method, None, None))
+        return asyncio.run(original_body(conflict, history, "Actor/1", body, method, None, None))
 
     shop = release(an_enum("NEW PAID"))
     method, conflict = method_of(shop.Item), ConflictingKey("the key is taken")

@@ -83,7 +83,8 @@ async def use_every_feature(system):
         await asyncio.sleep(20)
     access, names = await partition_for(parts_of(client), "all", "Thing/1")
     await record_drop(access, names, 1)
-    await access.note(names.takeovers, b"")
+    [(number, _)] = await access.newest([names.takeovers])
+    await access.write_next(names.takeovers, number + 1, b"")
     await set_move(access.links, await move_states(access.links), MoveState(MoveStage.ARRIVED))
     return travel
 

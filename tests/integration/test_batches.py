@@ -25,7 +25,8 @@ def test_a_handler_gets_each_message_of_a_batch() -> None:
     with TestSystem(app) as system:
         acks = system.client.send_batch("s", (letter.encode() for letter in "abc"), expected_seq=0, key="k")
         assert app.state(system.client, "s", after=acks[-1]) == {"text": "abc"}
-        assert [system.client.delete("s"), system.client.delete("s")] == [True, False]
+        system.client.send_batch("unhandled", [b"a"])
+        assert [system.client.delete("unhandled"), system.client.delete("unhandled")] == [True, False]
 
 
 def test_the_command_line_can_send_a_batch_and_delete_a_session(

@@ -59,7 +59,7 @@ def caller_may_signal[F: Callable[..., Any]](*names: str) -> Callable[[F], F]:
 def signal_queue[F: Callable[..., Any]](*names: str) -> Callable[[F], F]:
     """Let each call of the method take any number of signals with these names, in order: ``@signal_queue("message")``.
 
-    `Context.receive` may then repeat such a name, and returns its next signal, even a late or a doubled one. So use no queue
+    `Context.receive` may then repeat such a name, and returns its next signal, even a late or a repeated one. So use no queue
     for approvals. The names are shell globs. A method that overrides this one does not inherit the list.
     """
     return _listing_signals("@signal_queue", _SIGNAL_QUEUES, names)

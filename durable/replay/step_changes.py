@@ -3,7 +3,7 @@
 1. The *watched* values are the state, unless the step gets only plain values, and the step's arguments, its captured variables
    and its agent's context. What the method can no longer see does not count, nor does what exists outside the call.
 2. They are compared before and after the step's work. A change is recorded with the step's result. Every later attempt fails
-   too, until an operator lets the call go on.
+   too, until an operator lets the call continue.
 3. That comparison cannot decide if another branch has run meanwhile, or if the step returns what may replace the value. It is
    also left out where repeating it would slow the steps down. Such a value is *in doubt*: the journal gets its digest when the
    call is suspended, and a replay that arrives there with another one is parked.

@@ -20,7 +20,7 @@ from trilogue.client.connection.projects import systems_of_up
 from trilogue.cluster.config.hosts import is_same_address
 from trilogue.cluster.config.keep_rules import check_removed, options_text
 from trilogue.cluster.config.placement import machine_of
-from trilogue.cluster.config.settings import Settings, changes, check_running, option_text, settings_of
+from trilogue.cluster.config.settings import Settings, changes, check_running, option_text, rules_after, settings_of
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import (
     LAUNCHER,
@@ -222,7 +222,7 @@ def _record_addresses_on_machines(run_file: RunFile) -> RunFile:
 
 
 def _request_for(settings: Settings, system: LocatedSystem) -> dict[str, Any]:
-    """Return the settings for a CHANGE request. Raises `InvalidSettings` if a rule to remove does not exist."""
+    """Return the settings for a CHANGE request. Raises `InvalidSettings` if the rules cannot change like that."""
     requested = changes(settings)
     if settings.keep_rules is None and settings.removed_rules is None:
         return requested
@@ -230,6 +230,7 @@ def _request_for(settings: Settings, system: LocatedSystem) -> dict[str, Any]:
     if not status or (record := record_in(status)) is None:
         raise LaunchError("no Supervisor responds, so the retention rules were not changed: see `trilogue status`")
     check_removed(record.keep_rules, settings.removed_rules or ())
+    rules_after(settings, record)  # The Supervisor would refuse too, but not as a mistake in the options.
     return requested
 
 

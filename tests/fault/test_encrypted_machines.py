@@ -14,7 +14,7 @@ pytestmark = pytest.mark.part("clusters")
 
 APP = """
 from dataclasses import dataclass
-from trilogue.cluster import App
+from trilogue import App, exposed
 
 app = App("vault")
 
@@ -23,6 +23,7 @@ app = App("vault")
 class Vault:
     content: str = ""
 
+    @exposed
     def put(self, text: str) -> str:
         self.content = text + "-state"
         return text + "-result"

@@ -28,6 +28,7 @@ import threading
 import time
 import traceback
 import uuid
+from annotationlib import Format
 from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import Future
 from contextlib import suppress
@@ -44,7 +45,6 @@ from trilogue.cluster.steps.late_imports import after_import
 from trilogue.cluster.steps.ray_subtasks import GRACE_S_MIN, Subtasks, shorter_grace_s
 from trilogue.cluster.steps.serve_requests import ReplicaQuestion, ServeRequest
 from trilogue.durable.replay.step_runs import StepRun
-from trilogue.values.type_hints.annotations import signature_of
 
 GRACE_S: Final = 10.0
 WATCH_S_MAX: Final = 600.0
@@ -366,7 +366,8 @@ def _waiting_twin(task: Any) -> Any:
         finally:
             running.clear()
 
-    signature = signature_of(function)  # Ray checks each submission against it.
+    # Ray checks each submission against it. This runs in tasks too, which may lack trilogue, and so `signature_of`.
+    signature = inspect.signature(function, annotation_format=Format.STRING)  # noqa: TID251
     parameters = [
         *signature.parameters.values(),
         inspect.Parameter(_GRACE_KEYWORD, inspect.Parameter.KEYWORD_ONLY, default=None),

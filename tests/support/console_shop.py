@@ -63,6 +63,7 @@ class Order:
         retry = RetryPolicy(attempts=None, first_delay_s=3_600)
         self.receipt = await ctx.once("charge", charge_card, ctx.id, "<b>the bank is down</b>", retry=retry)
 
+    @exposed
     async def refund(self, ctx: Context, signal: str = "approval", lines: int = 0) -> int | None:
         ctx.emit(f"asking for {signal}")
         for line in range(lines):

@@ -14,6 +14,7 @@ busy-waiting also terminates.
 4. Any other asyncio loop is refused. It would read the virtual clock without moving it, so its timers would never fire.
 """
 
+import _thread
 import asyncio
 import errno
 import itertools
@@ -30,12 +31,14 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Set
 from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from weakref import WeakKeyDictionary
 
 import pytest
 import uvloop
 
+from trilogue.client.outbox import thread_future
 from trilogue.client.outbox.thread_future import ThreadFuture
 
 LOOK_AGAIN_S = 0.001  # The real-time interval at which a loop checks whether other threads are still working.
@@ -76,6 +79,21 @@ def _recorded_wait(future: ThreadFuture[Any], timeout_s: float | None) -> Any:
         _blocked.pop(threading.current_thread(), None)
 
 
+def _recorded_start(start: Callable[[], None], _: tuple[()]) -> None:
+    """A client starts its thread from a bare one, which `threading` does not list."""
+    starting = set() if _clock is None else _clock.starting
+
+    def run() -> None:
+        try:
+            start()
+        finally:
+            starting.remove(run)
+
+    starting.add(run)
+    _thread.start_new_thread(run, ())
+
+
+thread_future._thread = SimpleNamespace(start_new_thread=_recorded_start)
 ThreadFuture._wait = _recorded_wait
 threading._deque = _Waiters
 threading.Thread.join = _recorded_join
@@ -89,6 +107,7 @@ class Clock:
         self.listeners: dict[int, Listener] = {}
         self.ports = itertools.count(20_001)
         self._waiting: dict[int, tuple[Selector, float]] = {}  # thread id -> (its loop's selector, wake-up time)
+        self.starting: set[object] = set()  # The threads that are about to start.
         self._jumping = threading.Lock()
         # Threads that already exist do not belong to this test.
         self._foreign = set(threading.enumerate()) - {threading.current_thread()}
@@ -121,7 +140,7 @@ class Clock:
                 for thread in threads
                 if thread not in self._foreign and thread.ident != me and not isinstance(thread, threading._DummyThread)
             ]
-            if not all(self._waits(*other) for other in others) or threading.enumerate() != threads:
+            if not all(self._waits(*other) for other in others) or self.starting or threading.enumerate() != threads:
                 return False
             if self._waiting[me][0].has_news():  # A thread may have written just before it started waiting.
                 return False

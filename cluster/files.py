@@ -59,7 +59,7 @@ GATEWAYS: Final = "gateway/"  # prefix of a gateway's actor name; its machine fo
 WORKERS: Final = "worker/"  # prefix of a worker's actor name
 SUPERVISOR, STANDBY = SUPERVISORS
 RECORD_FORMAT: Final = 9
-"""Every start writes the record, so raising this number keeps earlier releases from all data in the directory."""
+"""Every start writes the record, so a program that knows only lower formats refuses all data in the directory."""
 BACKUP_FORMAT: Final = 10
 """The format that marks the record in a backup (``restoring``). It has the same fields."""
 RUN_FORMAT: Final = 1

@@ -45,7 +45,7 @@ def marks_for(places: Places) -> dict[int, Mark]:
 
 
 def is_only_secret(mark: Mark) -> bool:
-    """Whether a mark says nothing but where the secrets are."""
+    """Whether a mark has only the places of secrets."""
     return mark[0] is None and mark[1] is None and type(mark[2]) is dict and mark[2].keys() == {SECRETS_KEY}
 
 

@@ -1,4 +1,4 @@
-"""The latest release cannot run beside this code, or on what this code has written. It says so, and nothing is lost."""
+"""The latest release cannot run beside this code, or on what this code has written. It reports that, and nothing is lost."""
 
 import contextlib
 import json

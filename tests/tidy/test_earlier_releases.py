@@ -22,8 +22,8 @@ DECODERS = (
     "durable/workers/rules/old_imports.py",
 )
 """Each knows the old forms of one kind of stored data."""
-ROLLING_UPGRADE = ("actors/release.py", "cluster/files.py", "cluster/health/kinds.py", "cluster/health/upgrades.py")
-"""The number of this release, the format that keeps others out, and the problems of an unfinished upgrade."""
+ROLLING_UPGRADE = ("actors/release.py", "cluster/health/kinds.py", "cluster/health/upgrades.py")
+"""The number of this release, and the problems of an unfinished upgrade."""
 
 
 def test_only_decoders_and_the_rolling_upgrade_mention_earlier_releases():

@@ -1,6 +1,6 @@
 """Makes pydantic see the hints that the codec sees.
 
-pydantic reads the hints of a dataclass or a named tuple by itself, and lets the class's members hide types. It also takes an
+pydantic reads the hints of a dataclass or a named tuple directly, and lets the class's members hide types. It also takes an
 unpacked tuple for a single item. It has no hook for a class within another, so such fields get their true hints in the class.
 """
 

@@ -70,7 +70,7 @@ async def http(system, since):
 async def command(system, since):
     seqs, gaps = [], []
     await tail(system.known, "order-7", None, None, seqs.extend, gaps.append, follow=False, since=since)
-    assert seqs[-1].seq == 4, "the command goes on after a gap"
+    assert seqs[-1].seq == 4, "the command continues after a gap"
     if gaps:
         raise HistoryTrimmed("order-7", 2, *gaps)
     return [one.seq for one in seqs]

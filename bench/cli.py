@@ -263,7 +263,7 @@ def peers(
     """Run the same verified workloads on trilogue and on NATS, Kafka and Redis, if installed.
 
     Each system is started on loopback with three copies, once in its default configuration and once configured to sync to disk.
-    All run at once, and take turns in rounds. A ratio is the median of the rounds, and is a tie if their range includes 1.
+    All run at once, and take turns in rounds. A ratio is their median, and is inconclusive if their range includes 1.
 
     In `bulk`, `chat` and `orders`, each client uses its own call for many messages. The chat has many senders, and each order
     is a short session whose events have a header. The `read-` workloads read those messages back. The output names each call.
@@ -298,7 +298,7 @@ def calls(
     Six more call a new actor each time. With 64 callers, a call has one step, five steps, or three children in a row. With one
     caller, it has 500 steps, 200 children in a row, or a fan-out of 1,000 children, which also runs as plain Ray tasks.
 
-    The systems take turns in rounds. A ratio is the median of the rounds, and is a tie if their range includes 1.
+    The systems take turns in rounds. A ratio is the median of the rounds, and is inconclusive if their range includes 1.
     Restate runs in a network namespace that has only loopback, because it checks for updates when it starts.
 
     The workload `growing-chat` runs only if --workloads names it, and takes several minutes. It compares calls to an almost
@@ -342,7 +342,7 @@ def scale(
 
     Each machine has a partition, a store, a worker and a client. If RAY_ADDRESS names a Ray cluster of several machines, it
     uses those. Otherwise, also on a Ray of one machine, they are simulated: control groups cap each one's processor time.
-    The systems take turns in rounds. A ratio is the median of the rounds, and is a tie if their range includes 1.
+    The systems take turns in rounds. A ratio is the median of the rounds, and is inconclusive if their range includes 1.
 
     Simulated machines slow each other down. With --control, separate systems of the smallest size then run at the same time, on
     as many machines as the largest system. The efficiency is the largest system's rate, divided by their total.
@@ -383,14 +383,14 @@ def scale(
 @_benchmark("scenarios.failover")
 def failover(
     kills: Annotated[int, _count("Number of consecutive kills.", limits.KILLS_MAX)] = 20,
-    kill: Annotated[VictimRole, typer.Option(metavar="session|store|supervisor", help="Actor to kill.")] = VictimRole.session,
-    pause: Annotated[bool, typer.Option("--pause", help="Suspend the actor for 3 s (SIGSTOP) instead of a kill.")] = False,
+    kill: Annotated[VictimRole, typer.Option(metavar="session|store|supervisor", help="Process to kill.")] = VictimRole.session,
+    pause: Annotated[bool, typer.Option("--pause", help="Suspend the process for 3 s (SIGSTOP) instead of a kill.")] = False,
     partitions: Partitions = None,
 ) -> None:
-    """Measure how long sends stall when an actor is killed, by repeating kill -9 while one client keeps sending.
+    """Measure how long sends stall when a process is killed, by repeating kill -9 while one client keeps sending.
 
-    A stall lasts from the kill to the first ack of a message submitted after it, in the killed actor's partition. With
-    --address, the actors of that running system are killed, and Ray restarts them.
+    A stall lasts from the kill to the first ack of a message submitted after it, in the killed process's partition. With
+    --address, the processes of that running system are killed, and Ray restarts them.
     """
 
 

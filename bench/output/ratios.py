@@ -1,7 +1,7 @@
 """Ratios between systems that ran in rounds, and how far they can be trusted. Rules:
 
 1. A ratio is formed within each round, and reported as the median with the range.
-2. A range that includes 1 is a *tie*. Without any difference, n rounds still agree in 1 of 2^(n - 1) comparisons.
+2. A range that includes 1 is *inconclusive*. Without any difference, n rounds still agree in 1 of 2^(n - 1) comparisons.
 3. The machine counts as unsteady if the same work typically runs `UNSTEADY_SPREAD` times as fast in one round as in another.
 """
 
@@ -17,7 +17,7 @@ from trilogue.actors.protocol.errors import counted
 UNSTEADY_SPREAD: Final = 1.5
 UNSTEADY_MARK: Final = " (unsteady machine)"
 TRUSTED_ROUNDS_MIN: Final = 5
-RATIO_NOTE: Final = "A ratio is the median of the rounds, with their range. A range that includes 1 is a tie."
+RATIO_NOTE: Final = "A ratio is the median of the rounds, with their range. A range that includes 1 is inconclusive."
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +47,7 @@ class RoundRatio:
     @property
     def text(self) -> str:
         """The median and the range, as tables and plots show them."""
-        return f"tie: {self.range_text}" if self.is_tie else self.range_text
+        return f"inconclusive: {self.range_text}" if self.is_tie else self.range_text
 
     def as_json(self) -> dict[str, Any]:
         """Return the ratio as `--json` writes it."""

@@ -125,7 +125,7 @@ def _summary(ours: CallFigures, ratios: Mapping[str, Ratios]) -> str:
     summary = f"{ours.measurements[first].per_s:,.0f} {_unit(first)}/s ({first.title})"
     beside = {name: one[first][RATE] for name, one in ratios.items() if first in one}
     return summary + "".join(
-        f", a tie with {name}" if one.is_tie else f", {one.median:.1f} × {name}" for name, one in beside.items()
+        f", inconclusive against {name}" if one.is_tie else f", {one.median:.1f} × {name}" for name, one in beside.items()
     )
 
 

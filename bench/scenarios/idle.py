@@ -23,4 +23,4 @@ def idle(bench: Bench, *, seconds: int, after: int) -> BenchOutcome:
     result = run.result("idle", actors=len(pids), actors_percent=actors_percent, empty_percent=empty_percent)
     more = f"{actors_percent - empty_percent:.1f} % of a core more than as many empty Ray actors"
     rest = f"of a core, all {len(pids)} actors; {len(pids)} empty actors: {empty_percent:.2f} %; for {seconds} s"
-    return run.outcome(result, f"{len(pids)} idle actors use {more}", rows=[("at rest", f"{actors_percent:.2f} %", rest)])
+    return run.outcome(result, f"{len(pids)} idle processes use {more}", rows=[("at rest", f"{actors_percent:.2f} %", rest)])

@@ -118,7 +118,7 @@ def _panel(shape: Shape, axis: str, curve: Sequence[ScalePoint], control: ScaleP
 
 
 def _brief(ratio: RoundRatio, unit: str = "") -> str:
-    return "a tie" if ratio.is_tie else f"{ratio.median:.2f}{unit}"
+    return "inconclusive" if ratio.is_tie else f"{ratio.median:.2f}{unit}"
 
 
 def _summary(fleet: Fleet, curves: Curves, controls: Mapping[Shape, ScalePoint]) -> str:

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.part("gate"), pytest.mark.environments("lowest", "lowe
 
 ROOT = Path(__file__).parents[2]
 DEADLINE_S = 900.0
-BLOCKS = re.findall(r"^```(sh|python)\n(.*?)^```", (ROOT / "README.md").read_text(), re.MULTILINE | re.DOTALL)
+BLOCKS = re.findall(r"^```(\w+)[^\n]*\n(.*?)^```", (ROOT / "README.md").read_text(), re.MULTILINE | re.DOTALL)
 
 
 def in_readme(text: str) -> str:
@@ -26,8 +26,7 @@ def in_readme(text: str) -> str:
     return block
 
 
-BANK, BANK_TEST = in_readme('App("bank")'), in_readme("from bank import")
-QUICK_START = [line for line in in_readme("trilogue send").splitlines() if line.startswith("trilogue ")]
+BANK, ON_RAY, DOWN = in_readme('App("bank")'), in_readme("$ trilogue up"), in_readme("trilogue down").splitlines()[-1]
 OUTPUT_WHILE_UP = {
     "counters": "ann {'count': 1}\nbob {'count': 1}\nann {'count': 2}\n",
     "agent": "Yes: rain in Oslo.\n",
@@ -89,29 +88,22 @@ def newcomer(tmp_path_factory: pytest.TempPathFactory) -> Newcomer:
 
 @pytest.fixture(scope="class")
 def user(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Newcomer]:
-    """A newcomer who has run the quick start's first command, `up`. Its last command, `down`, runs at teardown."""
-    up, *_, down = QUICK_START
-    assert (up.split()[1], down.split()[1]) == ("up", "down")
+    """A newcomer who has followed the README in its order: the bank has been killed twice, and then runs on Ray."""
     user = new_user(tmp_path_factory)
+    (user.folder / "bank.py").write_text(BANK)
     try:
-        user.run("sh", "-c", up)
+        for command, shown in re.findall(r"^\$ (.*)\n((?:[^$].*\n)*)", in_readme("$ python bank.py") + ON_RAY, re.MULTILINE):
+            output = user.run("sh", "-c", f"{command} || (test $? = 137 && echo Killed)")
+            assert shown in ("…\n", output)
         yield user
     finally:
-        user.run("sh", "-c", down)
+        user.run("sh", "-c", DOWN)
 
 
 class TestWhileTheSystemIsUp:
     def test_the_quick_start_gives_the_documented_output(self, user: Newcomer) -> None:
-        output = {line.split()[1]: user.run("sh", "-c", line) for line in QUICK_START[1:-1]}
-        assert "alice  who wants tea?" in output["tail"]
-        assert "bob  me, please" in output["tail"]
-        program = user.run(sys.executable, "-c", in_readme('outbox="alice.db"'))
-        assert "stored as number 3, in 3 copies" in program
-        assert "1 alice who wants tea?" in program
-
-    def test_the_bank_keeps_its_balances_between_runs(self, user: Newcomer) -> None:
-        for balance in (10, 17):
-            assert user.run(sys.executable, "-c", BANK) == f"{balance}\nrefused: not enough money\n"
+        output = user.run(sys.executable, "-c", in_readme('outbox="bob.db"'))
+        assert output == "stored as number 2, in 3 copies\n1 alice who wants tea?\n2 bob me, please\n"
 
     @pytest.mark.parametrize("name", sorted(OUTPUT_WHILE_UP))
     def test_each_example_runs_unchanged(self, user: Newcomer, name: str) -> None:
@@ -123,12 +115,6 @@ class TestWhileTheSystemIsUp:
     def test_programs_that_do_not_import_ray_also_work_on_a_system_started_by_up(self, user: Newcomer, name: str) -> None:
         output = user.run(sys.executable, "-c", WITHOUT_LAUNCH + launching(name))
         assert [line for line in EXPECTED_OUTPUT[name] if line not in output] == []
-
-
-def test_the_test_of_the_bank_example_passes_without_a_system(newcomer: Newcomer) -> None:
-    (newcomer.folder / "bank.py").write_text(BANK)
-    (newcomer.folder / "test_bank.py").write_text(BANK_TEST)
-    assert "1 passed" in newcomer.run(sys.executable, "-m", "pytest", "test_bank.py")
 
 
 @pytest.mark.fixed

@@ -83,10 +83,10 @@ def test_a_named_run_rewrites_only_the_blocks_that_need_no_other_run(tmp_path, m
     assert "1234.5 s" in after["starting"]
 
 
-def test_the_readme_compares_with_the_fastest_peer_that_syncs_and_marks_losses_and_ties():
+def test_the_readme_compares_with_the_fastest_peer_that_syncs_and_marks_slower_and_inconclusive_ratios():
     def system(name, configuration, **ranges):
         ratios = {key: {"median": (low + high) / 2, "min": low, "max": high} for key, (low, high) in ranges.items()}
-        rates = [{"workload": key, "operations_per_s": 100} for key in ("lone", "callers")]
+        rates = [{"workload": key, "operations_per_s": 100, "latency_ms": {"p50": 2}} for key in ("lone", "callers")]
         return {
             "system": name,
             "configuration": configuration,
@@ -101,11 +101,12 @@ def test_the_readme_compares_with_the_fastest_peer_that_syncs_and_marks_losses_a
         system("redis", "default", lone=(0.1, 0.2), callers=(0.1, 0.2)),
         system("redis", "syncing", lone=(0.4, 0.6), callers=(2, 3)),
     ]
-    results = {"peers": {"systems": logs, "unsteady": False}, "calls": {"systems": logs[:1], "unsteady": False}}
-    table, *_ = BLOCKS["ratios"](results)
+    alone = {"systems": logs[:1], "unsteady": False}
+    table, latency, *_ = BLOCKS["ratios"]({"peers": {"systems": logs, "unsteady": False}, "traffic": alone, "calls": alone})
+    assert "2 ms for an ack" in latency
     assert table.splitlines()[2:] == [
-        "| Sends, 1 caller | 100 | Redis | **loss: 0.50 (0.40–0.60)** |",
-        "| Sends, 64 callers | 100 | NATS | tie: 1.20 (0.90–1.50) |",
+        "| Sends, 1 caller that waits for each ack | 100 | Redis | **slower: 0.50 (0.40–0.60)** |",
+        "| Sends, 64 such callers | 100 | NATS | inconclusive: 1.20 (0.90–1.50) |",
     ]
 
 

@@ -16,7 +16,7 @@ BLOCK = re.compile(r"^ *```(?:python|js)(?: .*?)?\n((?s:.*?))^ *```", re.MULTILI
 IMPORT = re.compile(r"^ *(?:from \S+ )?import ", re.MULTILINE)
 ACTOR_GUIDES = ("classes", "calling", "errors", "steps", "children", "schedules", "changing-code")
 RUN_BY = {
-    "README.md": {"e2e/test_readme.py": ['outbox="alice.db"', 'App("bank")', "from bank import"]},
+    "README.md": {"e2e/test_readme.py": ['outbox="bob.db"', 'App("bank")']},
     "tutorial.md": {"e2e/test_tutorial.py": [""]},
     **{f"{name}.md": {"unit/durable/test_documented_actors.py": [""]} for name in ACTOR_GUIDES},
     **{f"{name}.md": {"unit/durable/test_documented_long_calls.py": [""]} for name in ("long-calls", "stopping", "limits")},

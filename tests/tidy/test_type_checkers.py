@@ -74,8 +74,6 @@ def examples() -> Iterator[tuple[str, str]]:
             codes = [code for _, code in blocks]
             _, second = (at for at, code in enumerate(codes) if "app = App(" in code)
             blocks = [("", "\n".join(some)) for some in (codes[:second], codes[second:])]
-        if page == ROOT / "README.md":  # Its test imports the bank.
-            blocks = [("bank.py" if 'App("bank")' in code else title, code) for title, code in blocks]
         name = re.sub(r"\W", "_", page.relative_to(ROOT).with_suffix("").as_posix())
         for number, (title, code) in enumerate(blocks):
             if "trilogue" in code:
@@ -96,7 +94,7 @@ def programs(tmp_path: Path) -> Path:
     undefined = json.loads(output_of("ruff", "check", "--isolated", "--select=F821", "--output-format=json", cwd=tmp_path))
     for fragment in {one["filename"] for one in undefined}:
         Path(fragment).unlink()
-    expected = {"bank.py", "README_2.py", "shop.py", "test_shop.py", "docs_guides_actors_testing_0.py"}
+    expected = {"bank.py", "README_1.py", "shop.py", "test_shop.py", "docs_guides_actors_testing_0.py"}
     assert expected <= {path.name for path in tmp_path.iterdir()}
     (tmp_path / "mistakes.py").write_text(MISTAKES)
     return tmp_path

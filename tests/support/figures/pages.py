@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from figures import headlines
 from figures.runs import ROOT, NoResult, Results
 from figures.tables import BLOCKS
 
@@ -42,8 +41,6 @@ def write_pages(results: Results, target: Path) -> None:
     (results.folder / "blocks.md").write_text("".join(f"## {name}\n\n{text}\n\n" for name, text in blocks.items()))
     pictures = target / "docs" / "pictures"
     pictures.mkdir(parents=True, exist_ok=True)
-    if results.has("peers") and results.has("calls"):
-        headlines.draw(results, pictures / "peers.png")
     for name, run in results.runs.items():
         if run.has_plot and results.has(name):
             shutil.copy(results.path(name, ".png"), pictures)

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from figures.headlines import NAMES, TRAFFIC, Headline, headlines, ratio_in
+from figures.headlines import NAMES, headlines, ratio_in
 from figures.runs import Results
 from trilogue.actors.release import RELEASE
 from trilogue.bench.cli import COUNTER_WORKLOADS, WORKFLOW_WORKLOADS
@@ -29,6 +29,13 @@ PEER_COLUMNS = {
     "cold-reads": "With a read, 10,000 sessions",
     "pipelined": "Pipelined",
     "bulk": "In bulk",
+}
+TRAFFIC_ROWS = {
+    "chat": "Writing a chat with many senders",
+    "orders": "Writing order events with a header",
+    "read-chat": "Reading the chat",
+    "read-orders": "Reading the order events",
+    "read-bulk": "Reading 64 long sessions",
 }
 CALL_ROWS = {
     "lone": "1 caller",
@@ -153,15 +160,15 @@ def peers(results: Results) -> Paragraphs:
 
 @block
 def traffic(results: Results) -> Paragraphs:
-    def row(title: str, name: str) -> list[str]:
+    def row(name: str) -> list[str]:
         one = workloads(ours)[name]
         ratios = (ranged(other["trilogue_ratios"].get(name)) for other in others)
-        return [f"{title} (`{name}`)", number(one["operations_per_s"]), *ratios, cpu(one["cpu_us_per_operation"])]
+        return [f"{TRAFFIC_ROWS[name]} (`{name}`)", number(one["operations_per_s"]), *ratios, cpu(one["cpu_us_per_operation"])]
 
     ours, *others = systems = results["traffic"]["systems"]
     yield commands(results, "traffic", more=beside(systems))
     headings = (f"÷ {NAMES[one['system']]}" for one in others)
-    yield table(("Workload", "trilogue, per second", *headings, SEND_CPU), (row(t, name) for (_, name), t in TRAFFIC.items()))
+    yield table(("Workload", "trilogue, per second", *headings, SEND_CPU), map(row, TRAFFIC_ROWS))
     yield steadiness(results, "traffic")
 
 
@@ -278,7 +285,7 @@ def sessions(results: Results) -> Paragraphs:
         ("Private memory of the SessionActor, and of a store", memory("empty_mib"), memory("full_mib")),
         ("From `up` after killing everything to the first ack", *(number(one, "s") for one in result["restart_s"].values())),
         ("A session's first send and read, p50", "–", f"{cold_ms} ms"),
-        (f"{idle['actors']} idle actors, beyond empty ones", f"{idle_percent:.1f} % of a core", "–"),
+        (f"{idle['actors']} idle processes, beyond empty Ray actors", f"{idle_percent:.1f} % of a core", "–"),
     ]
     yield commands(results, "sessions", "idle")
     yield table(("Measure", "Empty", f"{result['sessions']:,} idle sessions"), rows)
@@ -319,24 +326,19 @@ def recipe(results: Results) -> Paragraphs:
     )
 
 
-def ratio_table(found: Iterable[Headline]) -> str:
-    def verdict(ratio: RoundRatio) -> str:
-        return f"**loss: {ratio.text}**" if ratio.high < 1 else ratio.text
-
-    rows = [(one.title, number(one.per_s), one.peer, verdict(one.ratio)) for one in found]
-    return table(("Workload", "trilogue, per second", "Fastest peer that syncs", "trilogue ÷ that peer"), rows)
-
-
-@block
-def traffic_ratios(results: Results) -> Paragraphs:
-    yield ratio_table(headlines(results, TRAFFIC))
-
-
 @block
 def ratios(results: Results) -> Paragraphs:
-    yield ratio_table(found := [*headlines(results)])
+    def verdict(ratio: RoundRatio) -> str:
+        return f"**slower: {ratio.text}**" if ratio.high < 1 else ratio.text
+
+    found = [*headlines(results)]
+    rows = [(one.title, number(one.per_s), one.peer, verdict(one.ratio)) for one in found]
+    yield table(("Workload", "trilogue, per second", "Fastest peer that syncs", "trilogue ÷ that peer"), rows)
+    send, call = (
+        number(workloads(results[run]["systems"][0])["lone"]["latency_ms"]["p50"], "ms") for run in ("peers", "calls")
+    )
+    yield f"A single caller typically waits {send} for an ack, and {call} for a call's result. These mean:"
     acks = {"trilogue": results["peers"]["systems"][0]["ack_means"]} | {one.peer: one.ack for one in found}
-    yield "An ack or a result means:"
     yield "\n".join(f"- **{name}:** {ack}." for name, ack in acks.items())
-    if results["peers"]["unsteady"] or results["calls"]["unsteady"]:
-        yield "The machine's speed was unsteady during this run, so rely on the ratios rather than on the rates."
+    if any(results[run]["unsteady"] for run in ("peers", "traffic", "calls")):
+        yield "The machine's speed was unsteady, so rely on the ratios rather than on the rates."

@@ -38,7 +38,7 @@ class Machine:
 def test_a_system_ties_with_itself_while_the_speed_drifts(drift):
     ratio, steadiness = Machine(drift).compare(1)
     assert ratio.is_tie
-    assert ratio.text.startswith("tie: ")
+    assert ratio.text.startswith("inconclusive: ")
     assert ratio.median == pytest.approx(1, abs=0.05)
     assert "unsteady" in steadiness.warnings[0]
 

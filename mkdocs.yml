@@ -136,6 +136,7 @@ nav:
       - Glossary: reference/glossary.md
       - Benchmarks: reference/benchmarks.md
       - Command line: reference/cli.md
+      - JSON output: reference/json.md
       - Errors: reference/errors.md
       - Problems and alerts: reference/problems.md
       - Settings: reference/settings.md
@@ -145,9 +146,8 @@ nav:
           - Clients: reference/python/client.md
           - App and Context: reference/python/app.md
           - Calls to actors: reference/python/calls.md
-          - launch, datasets and imports: reference/python/cluster.md
+          - launch, datasets, imports and Gateway: reference/python/cluster.md
           - Agent adapters: reference/python/agents.md
-          - Gateway: reference/python/gateway.md
           - Testing: reference/python/testing.md
   - Internals:
       - Architecture: architecture.md
@@ -156,7 +156,6 @@ nav:
       - Formats: internals/formats.md
       - Kinds of stored data: internals/stored-data.md
       - Benchmark methods: internals/benchmark-methods.md
-      - Releases before 0.8.0: internals/earlier-releases.md
   - Project:
       - Contributing: contributing.md
       - Reporting a vulnerability: reporting.md

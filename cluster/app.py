@@ -351,7 +351,7 @@ class App:
         Args:
             client: An open client.
             calls: What `calls` has returned for the status "failed" or "parked".
-            anyway: Let each call go on, although its recorded past may no longer hold.
+            anyway: Let each call continue, although its recorded past may no longer hold.
             afresh: Run each call from its first line under a new `Context.key`, which repeats its finished steps.
             include_closed: Also resume closed calls.
             include_refusals: Also resume refusals. Those that `calls` has selected by `error_type` are resumed in any case.

@@ -95,7 +95,7 @@ def settings() -> Iterator[str]:
         yield f"## {section}\n"
         yield from _limits_table(fields)
     yield "## Fixed limits of connections\n"
-    yield "The system's actors and the HTTP server of `trilogue gateway` always use these values.\n"
+    yield "The system's processes and the HTTP server of `trilogue gateway` always use these values.\n"
     yield from _limits_table(field for field in _field_comments(FixedLimits) if field[0] in _OBSERVABLE.split())
 
 
@@ -176,7 +176,8 @@ def problems() -> Iterator[str]:
     yield "| Kind and alert | Problem and remedy | Severity | Must last | Exit code 1 of |"
     yield "|---|---|---|---|---|"
     for kind in KINDS.values():
-        text = re.sub(r"{(\w+)}", lambda label: label[1].replace("group", "app").upper(), f"{kind.summary}: {kind.remedy}")
+        text = f"{kind.summary}: {kind.remedy}".replace("{group}", "APP").replace("{actor}", "PROCESS")
+        text = re.sub(r"{(\w+)}", lambda label: label[1].upper(), text)
         cells = f"`{kind.name}`<br>`{alert_name(kind)}`", _help(text), kind.severity, kind.lasts
         yield f"| {' | '.join(cells)} | {', '.join(f'`{command}`' for command in kind.fails) or '–'} |"
 

@@ -65,7 +65,7 @@ class FixedLimits:
     """The limits and timeouts that no user can set. Tests use smaller values, through `tuned`."""
 
     # The wire protocol
-    connections_max: int = 4096  # Maximum number of authenticated connections to one actor.
+    connections_max: int = 4096  # Maximum number of authenticated connections to one process.
 
     # Access control and rate limits
     strangers_max: int = 512  # Maximum number of unauthenticated connections.
@@ -305,7 +305,7 @@ class Limits(FixedLimits):
     # Connections
     request_timeout_ms: int = 10_000  # Default timeout for a request's response.
     handshake_timeout_ms: int = 5_000  # Timeout for connecting, and for the handshake.
-    offline_ms: int = 2_000  # A client considers itself offline after it has reached no actor for this long.
+    offline_ms: int = 2_000  # A client considers itself offline after it has reached no process for this long.
     dead_peer_ms: int = 10_000  # The kernel closes a connection after this long without a packet from the peer's machine.
     ping_ms: int = 2_000  # A connection that awaits a response is pinged after this long without traffic.
     ping_idle_ms: int = 10_000  # An idle connection is pinged after this long without traffic.
@@ -316,8 +316,8 @@ class Limits(FixedLimits):
     link_tick_min_ms: int = 20  # Minimum interval at which a connection checks for messages to resubmit.
     link_proven_ms: int = 5_000  # A connection that stays open this long resets the client's reconnection backoff.
     where_gap_ms: int = 10  # Minimum interval between a client's lookups of where partitions are served.
-    where_next_ms: int = 20  # A partition lookup waits this long for the first actor before it also queries another.
-    where_timeout_ms: int = 2_000  # Timeout for one actor's response to a lookup of where partitions are served.
+    where_next_ms: int = 20  # A partition lookup waits this long for the first process before it also asks another.
+    where_timeout_ms: int = 2_000  # Timeout for one process's response to a lookup of where partitions are served.
     questions_kept_ms: int = 5_000  # A connection that is used for queries is closed after it has been idle this long.
     wire_bytes_max: int = 8 * MIB  # Maximum size of a wire message.
     handshake_bytes_max: int = 4 * KIB  # Maximum size of a wire message from an unauthenticated peer.

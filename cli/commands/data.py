@@ -130,8 +130,8 @@ def backup(
         str | None,
         option(
             "TIME",
-            "Keep only the states that cover the last TIME (7d, 36h). Stays in force until changed. Default: `forever`. "
-            "`none` keeps only the newest state, and applies to this run only.",
+            "Keep only the snapshots that cover the last TIME (7d, 36h). Stays in force until changed. Default: `forever`. "
+            "`none` keeps only the newest snapshot, and applies to this run only.",
         ),
     ] = None,
 ) -> None:
@@ -166,14 +166,14 @@ def _print_warnings(report: dict[str, Any]) -> None:
 def _print_backed_up(report: dict[str, Any]) -> None:
     frames = counted(sum(report["partitions"].values()), "frame")
     print_lines(f"{frames} ({size(report['bytes_in_all'])}) are in {report['to']}; this run wrote {size(report['bytes'])}")
-    held = f"{counted(len(report['states']), 'state')}, from {report['states'][0]} on"
+    held = f"{counted(len(report['states']), 'snapshot')}, from {report['states'][0]} on"
     if report["keep_s"] == KEEP_S_MAX:
-        print_lines(f"the place keeps every state, and holds {held}")
-        print_lines("what is erased or deleted stays in the earlier states: to let those expire, pass --keep-for 7d")
+        print_lines(f"the place keeps every snapshot, and holds {held}")
+        print_lines("what is erased or deleted stays in the earlier snapshots: to let those expire, pass --keep-for 7d")
     elif report["keep_s"]:
-        print_lines(f"the place keeps each state for {time_text(report['keep_s'])} after the next one, and holds {held}")
+        print_lines(f"the place keeps each snapshot for {time_text(report['keep_s'])} after the next one, and holds {held}")
     else:
-        print_lines(f"the place holds {held}; later runs without --keep-for keep every state")
+        print_lines(f"the place holds {held}; later runs without --keep-for keep every snapshot")
     print_lines(*(f"NOT OK: {problem}" for problem in report["problems"]), stderr=True)
     print_lines(f"to restore, run `{shell_command_line('restore', report['to'], '--data', 'DIR')}`")
 
@@ -187,7 +187,7 @@ def restore(
     data: Annotated[Path, option("DIR", "An empty or new directory for the data.", "--data", parser=named_path)],
     json: Json = False,
     at: Annotated[
-        Any, time_option("Restore the newest state up to TIME: 2030-01-31T09:30Z, '10:30 UTC', or an age: 2h.")
+        Any, time_option("Restore the newest snapshot up to TIME: 2030-01-31T09:30Z, '10:30 UTC', or an age: 2h.")
     ] = None,
     later: Annotated[
         list[str] | None,
@@ -268,10 +268,10 @@ def _print_verified(report: dict[str, Any]) -> None:
     print_lines("verified: nothing damaged, lost, duplicated or out of order" if report["ok"] else "NOT OK: see above")
     if "backup" in report:
         for state in report["states"] if len(report["states"]) > 1 else ():
-            print_lines(f"  state of {state['at']}: {size(state['bytes'])}, {'whole' if state['ok'] else 'NOT WHOLE'}")
+            print_lines(f"  snapshot of {state['at']}: {size(state['bytes'])}, {'whole' if state['ok'] else 'NOT WHOLE'}")
         whole = f"this is a whole backup of {report['backup']}"
         is_usable = len(report["states"]) > 1 and any(state["ok"] for state in report["states"])
-        advice = "`restore --at` takes each whole state" if is_usable else "copy the backup again, or use another one"
+        advice = "`restore --at` takes each whole snapshot" if is_usable else "copy the backup again, or use another one"
         print_lines(whole if report["ok"] else advice)
     elif report.get("offline") and any(problem["kind"] == "lost" for problem in report["problems"]):
         command = shell_command_line("rescue", "--data", report["data"], "--accept-loss")

@@ -70,7 +70,7 @@ def node(
         run_node(head, absolute_data_path(data), ray_options or (), lambda text: write_lines(f"trilogue: {text}", stderr=True))
 
 
-@app.command(help="List the system's machines, with the actors and copies on each.")
+@app.command(help="List the system's machines, with the processes and copies on each.")
 def nodes(address: Address = None, data: Data = None, json: Json = False) -> None:
     with reporting_interruption("querying the actors' locations"):
         machines = machines_of(run(gather(locate(address, data))))

@@ -199,7 +199,7 @@ def retry(
     until: Until = None,
     include_closed: Annotated[bool, flag("Also resume closed calls, such as cancelled ones.", "--include-closed")] = False,
     include_refusals: Annotated[bool, flag("Also resume refusals. --error-type implies this.", "--include-refusals")] = False,
-    anyway: Annotated[bool, flag("Let each call go on, although its recorded past may no longer hold.", "--anyway")] = False,
+    anyway: Annotated[bool, flag("Let each call continue, although its recorded past may no longer hold.", "--anyway")] = False,
     afresh: Annotated[bool, flag("Run each call from its first line under a new key. Its steps repeat.", "--afresh")] = False,
     yes: Annotated[bool, flag("Skip the confirmation prompt.", "--yes")] = False,
     address: Address = None,
@@ -325,7 +325,7 @@ def remove(group: GroupName, address: Address = None, data: Data = None, json: J
 def check(
     target: Target,
     anyway: Annotated[
-        list[str] | None, option("REASON", "Let all calls with this reason go on. Repeat it for several.", "--anyway")
+        list[str] | None, option("REASON", "Let all calls with this reason continue. Repeat it for several.", "--anyway")
     ] = None,
     address: Address = None,
     data: Data = None,

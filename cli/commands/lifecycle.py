@@ -74,7 +74,7 @@ Listen = Annotated[
     str | None,
     option(
         "HOST:PORT",
-        "The actors' host (0.0.0.0 allows remote clients) and first port (0: any). Default: 127.0.0.1:0; on a cluster, "
+        "The system's host (0.0.0.0 allows remote clients) and first port (0: any). Default: 127.0.0.1:0; on a cluster, "
         "each machine's own address.",
     ),
 ]

@@ -30,7 +30,7 @@ app = Commands()
 
 @app.command(
     help="Show whether the system and its apps are healthy, and list any problems. "
-    "Exit code 1 unless all partitions and stores are open and every actor responds."
+    "Exit code 1 unless all partitions and stores are open and every process responds."
 )
 def status(
     address: Address = None,

@@ -125,7 +125,7 @@ def _parser(
 Session = Annotated[str, typer.Argument(metavar="SESSION", help="The session's id.")]
 Address = Annotated[
     str | None,
-    option("HOST:PORT", "Address of any actor of the system. The token is read from TRILOGUE_TOKEN_FILE.", "--address"),
+    option("HOST:PORT", "Address of any process of the system. The token is read from TRILOGUE_TOKEN_FILE.", "--address"),
 ]
 Data = Annotated[Path | None, option("DIR", "The system's data directory.", "--data", parser=named_path)]
 Json = Annotated[bool, flag("Print one JSON object. Its keys are stable across releases.", "--json")]

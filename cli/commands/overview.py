@@ -90,7 +90,7 @@ SECTIONS: Final = {
             "deployment",
             "Run this machine's Ray node until it is stopped, so that a system survives the loss of any one machine.",
         ),
-        ListedCommand("nodes", "deployment", "List the system's machines, with the actors and copies on each."),
+        ListedCommand("nodes", "deployment", "List the system's machines, with the processes and copies on each."),
         ListedCommand("drain", "deployment", "Move everything off a machine while the system runs, and wait until done."),
         ListedCommand("certs", "deployment", "Issue or renew the TLS certificate of the system or of a client."),
         ListedCommand("tokens", "", "Create tokens with limited rights, and rotate the system token."),

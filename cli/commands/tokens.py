@@ -41,7 +41,7 @@ def _listed(option: str, names: list[str] | None, prefixes: list[str] | None) ->
 
 
 def _bound(what: str) -> Any:
-    return typer.Option(metavar="N", min=1, help=f"{what}, per actor.")
+    return typer.Option(metavar="N", min=1, help=f"{what}, per process.")
 
 
 @app.command(help="Create a token with only the rights that you list.")
@@ -62,7 +62,7 @@ def new(
     subscriptions: Annotated[int, _bound("Maximum subscribed sessions")] = DEFAULTS.subscriptions_max,
     requests_per_s: Annotated[int, _bound("Maximum requests and runs per second")] = DEFAULTS.requests_per_s,
     bytes_per_s: Annotated[
-        str, typer.Option(metavar="SIZE", help="Maximum bytes per second in and out, per actor.")
+        str, typer.Option(metavar="SIZE", help="Maximum bytes per second in and out, per process.")
     ] = bytes_text(DEFAULTS.bytes_per_s),
     address: Address = None,
     data: Data = None,

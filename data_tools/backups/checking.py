@@ -37,7 +37,7 @@ def verify_backup(place: BackupPlace, bars: Bars) -> dict[str, Any]:
             facts |= {"cluster": manifest.record.cluster, "partitions": len(manifest.logs), "backup": manifest.made_at}
             check.newest(manifest)
         else:
-            bars.advance("earlier states", number, len(paths) - 1)
+            bars.advance("earlier snapshots", number, len(paths) - 1)
         states.append({"at": manifest.made_at, "bytes": manifest.size, "ok": check.is_whole(manifest)})
     counts = {key: getattr(findings, key) for key in ("frames", "bytes", "messages", "skips", "sessions", "senders")}
     report = findings.report(time.monotonic() - started, **facts, counts=counts)
@@ -63,7 +63,7 @@ class _BackupCheck:
         # A run removes the expired states before it writes its manifest.
         for state in unexpired(manifest.earlier, manifest.keep_s, manifest.made_ms, int(1000 * time.time())):
             if state.manifest not in self.files:
-                self._add(state.manifest, f"is missing, and with it the state of {time_of(state.made_ms)}")
+                self._add(state.manifest, f"is missing, and with it the snapshot of {time_of(state.made_ms)}")
         self._check_sizes(manifest)
         record = manifest.record
         for log in manifest.logs:

@@ -139,7 +139,7 @@ class Destination:
         """Make `manifest` the newest one, and remove what it does not list. Return a warning, or ""."""
         if self._unwritten_bytes:
             missing = size(max(SMALL_FILES_BYTES, -(self.room_bytes() or 0)))
-            advice = ", or remove earlier states with --keep-for" if manifest.earlier else ""
+            advice = ", or remove earlier snapshots with --keep-for" if manifest.earlier else ""
             raise DirectoryUnusable(f"{self.place.name} has no space for this backup: free another {missing} there{advice}")
         copies = names.copies_of(manifest)
         found = {path: read_file(self.place, path) for path in copies}

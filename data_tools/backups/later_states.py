@@ -56,7 +56,7 @@ class LaterStates:
             states = [*(self._in_directory(place.path) if is_data and isinstance(place, Directory) else self._in_backup(place))]
             if not states:
                 why = f" ({self.warnings[-1]})" if self.warnings else ""
-                raise UsageError(f"{place.name} has no later state of this system{why}: nothing was restored")
+                raise UsageError(f"{place.name} has no later snapshot of this system{why}: nothing was restored")
             found += states
         host, _, home = self._restored.home.partition(":")
         known = {data.resolve(), *(place.path.resolve() for place in named if isinstance(place, Directory))}
@@ -66,7 +66,7 @@ class LaterStates:
 
     def forgotten(self, own: BackupPlace, states: Sequence[LaterRemovals]) -> dict[str, Forgetting]:
         """Return the sessions that were forgotten after the restored state. The result of `read` says which ever were."""
-        restored = LaterRemovals("the restored state")
+        restored = LaterRemovals("the restored snapshot")
         if not forgotten_since(restored, states):
             return {}
         self._read_pieces(own, self._restored, restored)  # If it is damaged, the restore fails later.
@@ -78,12 +78,12 @@ class LaterStates:
             try:
                 manifest = read_manifest(place, path)
             except Corrupt as error:
-                self.warnings.append(f"a later state was passed over: {error}")
+                self.warnings.append(f"a later snapshot was passed over: {error}")
                 continue
             record = manifest.record
             if record.cluster != self._cluster or manifest.made_ms <= self._restored.made_ms:
                 return
-            name = f"the state of {time_of(manifest.made_ms)} in {place.name}"
+            name = f"the snapshot of {time_of(manifest.made_ms)} in {place.name}"
             self._note_token(record, manifest.files.get(TOKEN, ""), name)
             if record.restore_id not in copies:
                 state = LaterRemovals(name)

@@ -119,7 +119,7 @@ def repetition_lines(report: dict[str, Any]) -> list[str]:
     if not report["later_states"]:
         return [
             *rotated,
-            f"no later state was found, so whatever was removed since that backup is back: {again}",
+            f"no later snapshot was found, so whatever was removed since that backup is back: {again}",
             "  if the former data directory or a newer backup has survived, repeat this command with `--later PLACE` instead",
         ]
     erased = [f"{session!r} seq {seq}" for session, seqs in report["erased"].items() for seq in seqs]
@@ -175,9 +175,9 @@ def _chosen_state(
             manifest = read_manifest(place, path)
         except Corrupt as error:
             if until_ms is None or path in made_ms or not path:
-                advice = ["--at selects an earlier state"] if len(paths) > 1 else []
+                advice = ["--at selects an earlier snapshot"] if len(paths) > 1 else []
                 raise not_whole(place, [str(error), *advice]) from None
-            warnings.append(f"a later state was passed over: {error}")
+            warnings.append(f"a later snapshot was passed over: {error}")
             continue
         made_ms |= {state.manifest: state.made_ms for state in manifest.earlier} | {path: manifest.made_ms}
         if until_ms is None or manifest.made_ms <= until_ms:
@@ -189,13 +189,15 @@ def _chosen_state(
             return path, manifest
     times = [made_ms[path] for path in paths if path in made_ms]
     oldest = f"its oldest is of {time_of(min(times))}" if times else "its manifests are damaged"
-    raise DirectoryUnusable(f"{place.name} has no state up to {time_of(until_ms or 0)}: {oldest}")
+    raise DirectoryUnusable(f"{place.name} has no snapshot up to {time_of(until_ms or 0)}: {oldest}")
 
 
 def _check_past(at: datetime | None, newest: BackupManifest) -> None:
     """A wrong time zone must not select the state after a mistake. A state's own time is valid, even if its clock was ahead."""
     if at is not None and at > datetime.now(UTC) and int(at.timestamp()) > newest.made_ms // 1000:
-        raise UsageError(f"--at {at.isoformat()} is in the future: check its time zone, or leave it out for the newest state")
+        raise UsageError(
+            f"--at {at.isoformat()} is in the future: check its time zone, or leave it out for the newest snapshot"
+        )
 
 
 def _with_token(manifest: BackupManifest, token: RotatedToken) -> BackupManifest:
@@ -224,7 +226,7 @@ def _check_empty(target: Directory) -> None:
         what = present[0]
         with contextlib.suppress(DataError):
             if (record := read_record(target.path)) is not None and record.is_from_backup and record.backed_up_ms:
-                what = f"the state of {time_of(record.backed_up_ms)}"
+                what = f"the snapshot of {time_of(record.backed_up_ms)}"
         raise DirectoryInUse(f"{target.name} is not empty (it holds {what}): move it away, or name another with --data")
 
 

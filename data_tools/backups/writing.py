@@ -78,9 +78,9 @@ async def write_backup(system: LocatedSystem, place: BackupPlace, bars: Bars, ke
     ends = history.period_ends(manifest.earlier, manifest.keep_s, manifest.made_ms)
     if held := [one for one in manifest.earlier if ends[one.manifest] <= manifest.made_ms < one.held_until_ms]:
         until = time_of(max(one.held_until_ms for one in held))
-        run.warnings.append(f"the states of a former copy of this system stay until {until}, with any text erased since")
+        run.warnings.append(f"the snapshots of a former copy of this system stay until {until}, with any text erased since")
     if len(manifest.earlier) >= history.STATES_MAX:
-        limit = f"a place is meant for {history.STATES_MAX:,} earlier states"
+        limit = f"a place is meant for {history.STATES_MAX:,} earlier snapshots"
         if keeps_all:
             run.problems.append(f"{limit}, and this one keeps all: give it a period with --keep-for, or use another place")
         else:
@@ -139,7 +139,7 @@ class _BackupRun:
             self.warnings.append(destination.commit(manifest))
         if succession.holds_previous:
             self.warnings.append(
-                f"this system takes over {place.name} from a former copy of itself, whose last state is kept for at least "
+                f"this system takes over {place.name} from a former copy of itself, whose last snapshot is kept for at least "
                 f"{duration(HOLD_S)}: that is right after a recovery, but a test needs its own place"
             )
         self.bytes_written += destination.bytes_written

@@ -16,7 +16,9 @@ from local_system.system import UP_TIMEOUT_S, LocalSystem
 from ray_home import quiet_home
 from trilogue.client import WrongCluster
 
-PAGE = (Path(__file__).parents[2] / "docs/operate/recovery.md").read_text()
+PAGE = "".join(
+    (Path(__file__).parents[2] / "docs" / page).read_text() for page in ("internals/formats.md", "operate/recovery.md")
+)
 SECTIONS = dict(re.findall(r"^##+ (.*?)\n(.*?)(?=^##|\Z)", PAGE, re.MULTILINE | re.DOTALL))
 
 
@@ -93,7 +95,7 @@ def test_each_recipe_undoes_its_mistake(operator):
     assert operator.balance("bob") == "7"
 
     directory = os.stat(operator.variables["DATA"])
-    assert "holds 4 states" in operator.run(block("The whole system"))
+    assert "holds 4 snapshots" in operator.run(block("The whole system"))
     assert os.path.samestat(directory, os.stat(operator.variables["DATA"]))
     assert operator.history("invoices") == [(1, "a"), (2, "b")]
     operator.run("trilogue call Account bob deposit amount=1")

@@ -105,7 +105,11 @@ def test_erased_text_leaves_with_the_last_state_that_has_it(trilogue, back_up, t
 
 def test_the_command_says_what_the_place_keeps_and_refuses_unclear_times(back_up, capsys):
     with started("data"):
-        for options, said in (([], "keeps every state"), (["--keep-for", "36h"], "each state for 36h"), ([], "3 states")):
+        for options, said in (
+            ([], "keeps every snapshot"),
+            (["--keep-for", "36h"], "each snapshot for 36h"),
+            ([], "3 snapshots"),
+        ):
             assert cli.run(["backup", "--data", "data", "--to", "backup", *options]) == 0
             assert said in capsys.readouterr().out
         for wrong in ("7", "0s", "always", "1 month"):

@@ -168,13 +168,13 @@ def test_the_command_says_what_it_has_repeated_and_what_it_cannot_know(tmp_path:
         client.delete("other")
         client.forget("ann")
     moved = data.rename(tmp_path / "moved")
-    assert "no later state was found" in command("blind")
+    assert "no later snapshot was found" in command("blind")
     output = command("restored", "--later", moved)
     assert "repeated 1 erasure: 'room' seq 1 repeated 0 revocations repeated the forgetting of 1 session: 'ann'" in output
     assert "undid the deletion of 1 session: 'other'" in output
     assert "undid the deletion of 2 sessions: 'ann', 'other'" in command("revived", "--later", moved, "--revive", "a*")
     assert json.loads(command("restored", "--later", moved, "--json"))["erased"] == {"room": [1]}
-    with pytest.raises(UsageError, match="has no later state"):
+    with pytest.raises(UsageError, match="has no later snapshot"):
         restore(backup, tmp_path / "refused", at, tmp_path / "mistyped")
     with running(moved):
         back_up(moved, backup)

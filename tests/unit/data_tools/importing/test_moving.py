@@ -138,5 +138,5 @@ def test_both_reports_count_what_stays_behind(old, new, tmp_path) -> None:
 def test_every_kind_of_internal_session_is_described() -> None:
     assert kind_of("$trilogue/new/a~0") == kind_of("$trilogue/states/g:new/a~0") == "other"
     assert {kind.left_behind for kind in STORED_KINDS} <= KINDS.keys()
-    page = (Path(__file__).parents[4] / "docs/operate/exports.md").read_text()
+    page = (Path(__file__).parents[4] / "docs/reference/json.md").read_text()
     assert [kind for kind in KINDS if f"| `{kind}` |" not in page] == []

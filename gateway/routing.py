@@ -603,12 +603,14 @@ class Gateway:
         if query.after > max(state.head, hidden_upto):
             return problem(400, "this offset is past the session's end: begin again with offset=-1")
         page = await self._first_page(session, query, state, hidden_upto)
+        call.access.check_no_calls(page.messages)
         if query.live == "sse":
             call.access.check_unchanged()
             await self._send_events(call, query, page)
             return None
         if query.live and not page.messages and not page.is_end:
             page = await self._poll(call, query, page)
+            call.access.check_no_calls(page.messages)
         if page.state.properties.life != state.properties.life:
             return streams.missing(page.state)
         cursor = streams.cursor_of(query, time.time(), random.random())
@@ -692,6 +694,7 @@ class Gateway:
                 if reader.is_over or page.is_end:
                     break
                 page = await self._page(call.request.name, followed.state, page.upto, query.limit, followed)
+                call.access.check_no_calls(page.messages)
         await send({"type": "http.response.body", "body": b""})
 
     async def _data_event(self, call: AdmittedRequest, followed: FollowedSession, page: StreamPage, view: str) -> bytes:

@@ -9,6 +9,7 @@
 5. The verb "read" needs the session's whole history, so a partial grant does not allow it. A route that hides the messages up
    to `hidden_upto` asks for `READ_PART` instead.
 6. A grant of an actor's session hides all its messages, which are the calls of others too. Every grant allows `CALL`.
+   The catalogue lacks a class before its first worker and after its app's removal, so a call is also recognized by itself.
 """
 
 import asyncio
@@ -20,7 +21,10 @@ from typing import Final
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.grants import AFTER_MAX, Grant, Level, after_in, level_in
-from trilogue.actors.protocol.ids import check_session
+from trilogue.actors.protocol.format.handler_sessions import is_call_body
+from trilogue.actors.protocol.globs import matcher
+from trilogue.actors.protocol.ids import check_session, has_epochs
+from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.rights import CALL, Rights
 from trilogue.actors.protocol.sequencing.mutations import DELETE, LOOK, REPLACE, Mutation
 from trilogue.gateway.auth.grant_cache import GrantCache, MemberGrants
@@ -42,6 +46,11 @@ class MemberRights(Rights):
     grants: bool = False
     grant: Sequence[str] = ()
     is_owner: bool = False
+
+
+def is_call(message: Message) -> bool:
+    """Return whether a message is a call to an actor. No post or edit of a member is, so none can hide a room from others."""
+    return "/" in message.session and not (message.edit or has_epochs(message.sender_id)) and is_call_body(message.body)
 
 
 class Access:
@@ -89,7 +98,26 @@ class Access:
             self._relied = self._relied or {}
             self._relied[session, verb] = self.hidden_upto(session) if verb == READ_PART else AFTER_MAX
 
+    def may_see(self, message: Message) -> bool:
+        """Return whether the member may see this message of a session that it may read."""
+        return message.seq > self.hidden_upto(message.session) and not self._hides(message)
+
+    def check_no_calls(self, messages: Sequence[Message]) -> None:
+        """Raise `BadRequest` if these messages of a granted session show that it is an actor's."""
+        if self._relied is not None and any(map(self._hides, messages)):
+            raise BadRequest(403, self._only_own_calls(messages[0].session))
+
+    def _hides(self, message: Message) -> bool:
+        return is_call(message) and not self._token_may("read", message.session)
+
     # ------------------------------------------------------------------ many sessions
+
+    def check_followable(self, patterns: Sequence[str]) -> None:
+        """Raise `BadRequest` if a pattern names the class of an actor whose grant hides its calls. Call `refresh` before."""
+        if of_actors := tuple(one for one in patterns if self._cache.is_actor(one)):
+            for session in filter(matcher(of_actors), self.granted):
+                if not self._token_may("read", session):
+                    raise BadRequest(403, self._only_own_calls(session))
 
     @property
     def has_grants(self) -> bool:
@@ -225,7 +253,7 @@ class Access:
     def _refusal(self, verb: str, session: str) -> str:
         name = self._rights.name
         if verb in ("read", READ_PART) and session in self.granted and self._cache.is_actor(session):
-            return f"a grant shows {name} only its own results and events: all calls to {session!r} need the claim `read`"
+            return self._only_own_calls(session)
         if verb == "read" and session in self.granted:
             return f"this needs the whole of session {session!r}, but the grant of {name} hides its beginning"
         verb = "read" if verb == READ_PART else verb
@@ -235,6 +263,10 @@ class Access:
         if self.has_grants and verb != "trim":
             return f"{name} may not {verb} session {session!r}: ask the application to grant it"
         return f"the token of {name} may not {verb} session {session!r}: ask the application for a token with that right"
+
+    def _only_own_calls(self, session: str) -> str:
+        name = self._rights.name
+        return f"a grant shows {name} only its own results and events: all calls to {session!r} need the claim `read`"
 
     def _unconfirmed(self) -> str:
         return f"the grants of {self._rights.name} cannot be confirmed, because the system does not answer: try again"

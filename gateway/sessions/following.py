@@ -98,6 +98,7 @@ class PatternResponse:
     async def reading(self) -> AsyncIterator[None]:
         """Subscribe during the block. Raises `BadRequest` or `UsageError` for a bad request."""
         await self._access.refresh()
+        self._access.check_followable(self._query.patterns)
         with self._access.watching(self._note_grants):
             await self._subscribe(self._query.cursor)
             try:
@@ -130,7 +131,7 @@ class PatternResponse:
                 while len(rows) < self._query.limit and room > 0 and not is_up_to_date:
                     try:
                         message = await anext(self._subscription)
-                        if self._may_see(message.session, message.seq):
+                        if self._is_shown(message):
                             rows.append(_row_of(message))
                             room -= cost_of_messages([message])
                     except HistoryTrimmed as error:
@@ -186,13 +187,16 @@ class PatternResponse:
     async def _next_event(self) -> bytes | None:
         while True:
             try:
-                if rows := [_row_of(one) for one in await self._subscription.batch() if self._may_see(one.session, one.seq)]:
+                if rows := [_row_of(one) for one in await self._subscription.batch() if self._is_shown(one)]:
                     return self._event("data", rows)
             except HistoryTrimmed as error:
                 if gone := self._visible_trims(error.gone):
                     return self._event("trimmed", gone)
             except TrilogueError:
                 return None
+
+    def _is_shown(self, message: Message) -> bool:
+        return not self._access.has_grants or self._access.may_see(message)
 
     def _may_see(self, session: str, seq: int) -> bool:
         return not self._access.has_grants or seq > self._access.hidden_upto(session)

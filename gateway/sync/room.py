@@ -5,7 +5,7 @@
 2. To count (``unread_counts``), the room keeps the senders of its newest messages.
 3. A new revision may mean an edit, or that the session was deleted and begun again. The messages after it are therefore *held*
    until ``loading`` has looked. If there are too many, or some are missing, the room is reset and each place gets a row.
-4. An event is encoded once, for all places. A place that may not see all of it gets a row instead.
+4. An event is encoded once, for all places. A place that may not see all of it gets a row instead. No event has a call.
 """
 
 from collections import Counter
@@ -19,6 +19,7 @@ from trilogue.actors.protocol.messages import Edit, Message
 from trilogue.actors.protocol.provenance import shown_time_us
 from trilogue.client.connection.links import SessionSignal
 from trilogue.client.direct.unread_counts import COUNTED_MESSAGES_MAX, CountedRoom, senders_of, unread_among
+from trilogue.gateway.auth.access import is_call
 from trilogue.gateway.responses import json_of
 from trilogue.gateway.sync import events, summary
 
@@ -284,7 +285,9 @@ class Room(CountedRoom):
     # ------------------------------------------------------------------ internals
 
     def _set_last(self, message: Message | None, whole: bytes | None = None) -> None:
-        self.last = events.NO_MESSAGE if message is None else events.preview(self.properties, message, whole)
+        self.last = (
+            events.NO_MESSAGE if message is None or is_call(message) else events.preview(self.properties, message, whole)
+        )
         self.last_at_us = 0 if message is None else shown_time_us(message)
 
     def _outdate(self) -> None:
@@ -297,7 +300,7 @@ class Room(CountedRoom):
         before = self.head
         if len(messages) != upto - before:
             return False
-        listed = events.encoded(self.properties, messages)
+        listed = None if any(map(is_call, messages)) else events.encoded(self.properties, messages)
         prefix = None if listed is None or self.is_deleted else events.messages_prefix(self.name, listed)
         senders = senders_of(messages)
         self.head = upto

@@ -217,6 +217,8 @@ def may_be_actor(session: str) -> bool:
 
 def is_call_body(body: bytes) -> bool:
     """Return whether a body has the fields of a call, which ``trilogue.client.calls.call_messages`` defines."""
+    if not b"\x95" <= body[:1] <= b"\x9f":  # An array of at least five items. No text begins like that.
+        return False
     try:
         items = msgpack.unpackb(body)
     except ValueError, TypeError, msgpack.UnpackException:

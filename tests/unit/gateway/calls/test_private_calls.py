@@ -234,6 +234,46 @@ async def test_a_grant_stops_showing_a_session_once_its_class_is_published(syste
 
 
 @in_system
+async def test_a_grant_shows_no_call_before_the_first_worker_has_started(system):
+    await system.client.grant("ann", DESK)
+    await system.client.send(DESK, b"1")
+    async with keyed_gateway(system.new_client) as gateway:
+        ann = member(gateway, "ann")
+        live = [f"stream/{DESK}?offset=now&live=sse&view=messages", "follow?pattern=*&live=sse", "sync"]
+        streams = [await begun(ann("GET", path)) for path in live]
+        poll = ann("GET", f"stream/{DESK}?offset=now&live=long-poll")
+        await asyncio.sleep(1)
+        await system.client.actor(Desk, "main").note.start("x" * 30)
+        await asyncio.sleep(1)
+        refusals = [await poll, *[await ann("GET", f"stream/{DESK}{query}") for query in ("", "?view=messages", "?last=1")]]
+        assert {(one.status, "only its own results" in one.json["detail"]) for one in refusals} == {(403, True)}
+        pages = [await ann("GET", path) for path in ("follow?pattern=*", "sync?live=long-poll")]
+        assert [one.status for one in (*streams, *pages)] == [200] * 5
+        assert [one.body for one in (*streams, *pages) if b"xxxx" in one.body or b"eHh4" in one.body] == []
+        assert b"xxxx" in (await member(gateway, "ann", read=[DESK])("GET", f"stream/{DESK}")).body
+
+
+@in_system
+async def test_a_member_cannot_hide_a_room_from_others_with_a_body_that_looks_like_a_call(system):
+    await system.client.grant("ann", "rooms/1")
+    await system.client.send("rooms/1", b"1")
+    body = msgpack.packb([1, "note", {}, False, None])
+    async with keyed_gateway(system.new_client) as gateway:
+        ann = member(gateway, "ann")
+        assert (await ann("POST", "stream/rooms/1", body, content_type="application/octet-stream")).status == 204
+        assert (await ann("GET", "stream/rooms/1")).body == b"1" + body
+
+
+@in_system
+async def test_following_a_class_is_refused_if_only_a_grant_covers_its_actors(system):
+    await system.client.grant("ann", DESK)
+    async with system.working(app), keyed_gateway(system.new_client) as gateway:
+        ann = member(gateway, "ann")
+        assert [(await ann("GET", f"follow?pattern={one}")).status for one in ("Desk/*", DESK, "*")] == [403, 403, 200]
+        assert (await member(gateway, "ann", read=[DESK])("GET", "follow?pattern=Desk/*")).status == 200
+
+
+@in_system
 async def test_a_member_sees_what_the_back_end_has_called_in_its_name_only_for_a_method_that_is_open_to_it(system):
     back_end = Client("ann", address=system.known.addresses[0], token=TOKEN)
     async with system.working(app), keyed_gateway(system.new_client) as gateway, back_end:

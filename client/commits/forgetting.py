@@ -33,7 +33,7 @@ from trilogue.actors.protocol.format.grants import GRANTS, GrantTable
 from trilogue.actors.protocol.format.handler_sessions import LogKind, is_handled, values_of
 from trilogue.actors.protocol.format.stored_kinds import COMMIT_KIND, Eraser, kinds_of_groups
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, POSITIONS, check_session, check_writable, sender_id_of
-from trilogue.actors.protocol.sequencing.mutations import ANY, Mutation, MutationOutcome, MutationResult
+from trilogue.actors.protocol.sequencing.mutations import ANY, CREATE, Mutation, MutationOutcome, MutationResult
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.commits.amending import Amendment, NumberedCommit, amend_commit
 from trilogue.client.commits.chunked_log import CHUNKS_AT_ONCE_MAX, states_of
@@ -46,6 +46,7 @@ from trilogue.client.commits.value_review import review_for
 from trilogue.client.direct.mutation_requests import IMPOSSIBLE_HEAD
 from trilogue.client.parts import ClientParts
 
+_BYTES: Final = "application/octet-stream"
 running_session: ContextVar[str | None] = ContextVar("running_session", default=None)
 """The session whose async handler runs in this context."""
 
@@ -158,7 +159,10 @@ class _Removal:
         access = self.access = access_to(self._parts, session)
         # Without messages, no group can have a state. The session may still have properties to delete.
         if not (await access.heads([session]))[session]:
-            await access.parts.grants.end(session)
+            if await access.parts.grants.end(
+                session
+            ):  # A restore would undo this, unless a deletion leaves its mark.
+                await access.parts.mutations.once(Mutation(session, CREATE, content_type=_BYTES, if_head=0), "operator")
             if (await access.parts.mutations.delete_as_forgotten(session, 0)).outcome == MutationOutcome.OVERTAKEN:
                 raise Unavailable(f"session {session!r} was changed concurrently")
             await self._delete_values()

@@ -136,15 +136,21 @@ class Grants:
             await self.end(deletion.session)
         return result
 
-    async def end(self, session: str) -> None:
-        """Revoke every grant of the session, and wait until no gateway honours one. The right to trim the session suffices."""
+    async def end(self, session: str) -> bool:
+        """Revoke every grant of the session, and wait until no gateway honours one. The right to trim the session suffices.
+
+        Return whether the session had grants, which only the system's token is told.
+        """
+        holders = set[str]()
 
         async def end_in(log: int) -> None:
             for holder, seq in await self._links.ask(log, list, MessageType.END_GRANTS, log, session):
+                holders.add(holder)
                 self.written(holder, seq, 1)
 
         if not session.startswith(HIDDEN):
             await self._links.across(lambda layout: asyncio.gather(*map(end_in, layout.logs)))
+        return bool(holders)
 
     async def read(self, session: str, known: GrantTable, head: int | None = None) -> CurrentGrants:
         """Apply the session's new messages to a copy of the complete table `known`. `head` is a confirmed head, if known."""

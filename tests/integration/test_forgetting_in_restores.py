@@ -73,6 +73,19 @@ def test_no_forgotten_state_result_message_or_grant_returns(trilogue, back_up, t
     assert trilogue("verify", "--data", "restored")["ok"]
 
 
+def test_the_grants_of_a_forgotten_session_without_messages_do_not_return(trilogue, back_up):
+    with started("data") as client:
+        client.send("kept", b"public")
+        for room in "empty", "kept":
+            client.grant("guest", room)
+        back_up()
+        client.forget("empty")
+    assert trilogue("restore", "backup", "--data", "restored")["forgotten"] == ["empty"]
+    with started("restored") as client:
+        assert client.grants("guest") == {"kept": "write"}
+        assert client.send("empty", b"anew").seq == 1
+
+
 def test_what_followed_a_forgetting_that_the_backup_knows_is_kept(trilogue, back_up):
     with serving("data") as client:
         for name in "ann", "bob":

@@ -88,7 +88,7 @@ from trilogue.values.value_format import PRIMITIVES, over_limit_text
 logger = logging.getLogger(f"{HANDLER_LOGS}.method_runner")
 
 ONE_ATTEMPT: Final = RetryPolicy(attempts=1)
-OVERDUE_CALLS_WARNED: Final = 1_000
+OVERDUE_CALLS_WARNED: Final = 10
 TRACEBACK_CHARACTERS_MAX: Final = 4_000
 
 

@@ -5,6 +5,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from sizes import full_size
 from trilogue import App, Context
 from trilogue.client import UsageError
 from trilogue.testing import TestSystem
@@ -101,18 +102,18 @@ def test_setting_a_schedule_again_changes_only_whether_it_merges(system, ann):
     assert [(one.due, one.merge) for one in ann.pay.schedules()] == [(before.due, False)]
 
 
-@pytest.mark.long
+@pytest.mark.parametrize("periods", [11, full_size(1_100)])
 @pytest.mark.filterwarnings("ignore:.*calls behind")
-def test_a_schedule_that_is_far_behind_makes_all_its_calls_and_warns(caplog):
+def test_a_schedule_that_is_far_behind_makes_all_its_calls_and_warns(caplog, periods):
     paid.clear()
     with TestSystem(app, replays=False, timeout_s=300) as system:
         system.stop(app)
         system.client.actor(Account, "ann").pay.schedule(every=60)(1)
-        system.advance(minutes=1_100.5)
+        system.advance(minutes=periods + 0.5)
         system.start(app)
         system.settle()
-    assert len(paid) == 1_100
-    assert "1,099 calls behind: if one call is enough, pass merge=True" in caplog.text
+    assert len(paid) == periods
+    assert f"{periods - 1:,} calls behind: if one call is enough, pass merge=True" in caplog.text
 
 
 @pytest.mark.parametrize("options", [{"after": 1, "merge": True}, {"every": 1, "merge": "no"}])

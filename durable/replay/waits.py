@@ -44,6 +44,7 @@ class Woken(NamedTuple):
     at_us: int
     value: bytes | str | None = None
     seen: bytes | None = None  # What validators or factories have made of the value (`Parameter.dump_seen`).
+    is_secret: bool = False  # Whether the wait's type has a secret, which the sender could not know.
 
 
 class WaitRunner:
@@ -161,7 +162,7 @@ class WaitRunner:
             self._machine.wait_ended(wait)
             self.wake()
         woken, _ = answer
-        entry.value = woken if woken.seen is not None else (woken.at_us, woken.value)
+        entry.value = woken if woken.seen is not None or woken.is_secret else (woken.at_us, woken.value)
         attempt.recorder.add(entry)
         return answer
 
@@ -201,7 +202,7 @@ class WaitRunner:
                 machine.signal_taken(wait, refusal)
             else:
                 machine.signal_taken(wait)
-                return Woken(host.now_us(), signal.value, seen), value
+                return Woken(host.now_us(), signal.value, seen, codec.has_secrets), value
         if not machine.is_ready(wait):
             return None
         machine.timed_out(wait)

@@ -28,6 +28,7 @@ from trilogue.values.methods.arguments import (
 from trilogue.values.methods.typed_value import TypedValue
 from trilogue.values.plain_data import migrated_plain
 from trilogue.values.scalars import SCALARS
+from trilogue.values.secret_marks import is_secret_class
 from trilogue.values.shortcuts import Shortcut, shortcut_for
 from trilogue.values.type_hints.hints import is_record
 from trilogue.values.type_hints.models import hints_within, record_of
@@ -102,6 +103,11 @@ class Parameter(TypedValue):
         """Whether a class in the hint has a field whose default may differ each time."""
         options = (option for one in hints_within(self.hint, enters_records=True) for option in one.options)
         return any(is_record(one.cls) and record_of(one.cls, one.source, True).varying for one in options)
+
+    @cached_property
+    def has_secrets(self) -> bool:
+        """Whether the hint has a class such as `SecretStr`."""
+        return any(is_secret_class(cls) for one in hints_within(self.hint, enters_records=True) for cls in one.by_class)
 
     def has_drawn(self, value: Any, encoded: bytes | str) -> bool:
         """Return whether a factory may have completed the decoded value, because the caller's class lacked a field."""

@@ -49,7 +49,7 @@ from trilogue.durable.management.timeline.values import (
     arguments_of,
     result_of,
     summary_of,
-    value_of,
+    unchecked_value,
 )
 from trilogue.durable.replay.journal import CallJournal
 from trilogue.durable.workers.awaiting.sleeping_calls import WaitStatus
@@ -356,7 +356,7 @@ class _Entries:
             may_cancel=False,
             **steps,
             wait=wait,
-            signals=[WaitingSignal(name=one.name, value=value_of(one.value, self._bytes_max)) for one in signals],
+            signals=[WaitingSignal(name=one.name, value=unchecked_value(one.value, self._bytes_max)) for one in signals],
             is_stopping=is_stopping,
             failure=None,
             continues=None,

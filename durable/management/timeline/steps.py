@@ -14,7 +14,7 @@ from trilogue.client.commits.commits import unpack
 from trilogue.client.commits.failing_steps import FailingSteps
 from trilogue.client.commits.signals import CallSignal
 from trilogue.durable.handlers.call_start import start_of
-from trilogue.durable.management.timeline.values import Value, result_of, value_of
+from trilogue.durable.management.timeline.values import Value, result_of, unchecked_value, value_of
 from trilogue.durable.replay.children.continuing import argument_of, recorded_seq
 from trilogue.durable.replay.inline_form import journal_of
 from trilogue.durable.replay.journal import FAILURES, CallJournal, Kind, StepResult, Subject
@@ -22,6 +22,7 @@ from trilogue.durable.replay.matching.waits import wait_named_by
 from trilogue.durable.replay.once import UNSTORABLE
 from trilogue.durable.replay.recorder import LOGGED
 from trilogue.durable.replay.waits import Woken
+from trilogue.values.secret_marks import MASK
 
 STEPS_MAX: Final = 200
 
@@ -135,7 +136,7 @@ def _with_last_signals(
 ) -> Iterator[TimelineStep]:
     """Give each signal to the first open wait for its name. A wait that found its signal at once has no record."""
     left = [
-        TimelineStep(name=f"receive {one.name}", status="succeeded", result=value_of(one.value, bytes_max), error=None)
+        TimelineStep(name=f"receive {one.name}", status="succeeded", result=unchecked_value(one.value, bytes_max), error=None)
         for one in signals
     ]
     for step in steps:
@@ -174,8 +175,10 @@ def _wait(journal: CallJournal, subject: bytes, bytes_max: float) -> TimelineSte
     name = f"{'sleep' if is_sleep else 'receive'} {name}"
     if (woken := journal.get(Kind.WOKEN, subject)) is None:
         return TimelineStep(name=name, status="done" if subject in journal.failures else "waiting", result=None, error=None)
-    if (value := Woken(*woken.value[: len(Woken._fields)]).value) is not None:
-        return TimelineStep(name=name, status="succeeded", result=value_of(value, bytes_max), error=None)
+    _, value, _, is_secret = Woken(*woken.value[: len(Woken._fields)])
+    if value is not None:
+        result = {"json": MASK} if is_secret else value_of(value, bytes_max)
+        return TimelineStep(name=name, status="succeeded", result=result, error=None)
     return TimelineStep(
         name=name, status="succeeded" if is_sleep else "done", result=None, error=None if is_sleep else "timed out"
     )

@@ -1,5 +1,6 @@
 """No view shows a secret of a call, whether Python, HTTP or the command line has made it."""
 
+import asyncio
 import json
 from dataclasses import dataclass, field
 
@@ -35,6 +36,11 @@ class Vault:
         seen.append([word.get_secret_value(), key.get_secret_value(), card.number.get_secret_value(), spare.get_secret_value()])
         self.cards.append(card)
         return await ctx.actor(Vault, "child").echo(await ctx.once("copy", lambda: word))
+
+    async def unlock(self, ctx: Context) -> int:
+        word = await ctx.receive("word", SecretStr)
+        await ctx.receive("note", str)
+        return len(word.get_secret_value()) + (await ctx.receive("card", Card)).number.get_secret_value() % 10
 
     def echo(self, word: SecretStr) -> SecretStr:
         return word
@@ -91,3 +97,21 @@ async def test_a_call_that_was_stored_without_marks_is_recognized_when_it_is_rep
                 "seq"
             ] == ack.seq
         await gateway.close()
+
+
+@in_system
+async def test_a_signal_for_a_secret_is_masked_before_and_after_it_is_received(system):
+    async with system.working(app):
+        gateway = await opened(system)
+        handle = await system.client.actor(Vault, "a").unlock.start()
+        views = []
+        for name, value in ("card", CARD), ("word", "sesame"), ("note", "plain"):
+            assert (
+                await AsgiRequest(gateway, "POST", f"result/Vault/a/1/signals/{name}", json.dumps(value).encode())
+            ).status < 300
+            await asyncio.sleep(1)
+            views.append((await AsgiRequest(gateway, "GET", "/console/api/timeline?class=Vault&id=a")).body.decode())
+        assert await handle.result() == 10
+        await gateway.close()
+    assert [view for view in views if "sesame" in view or "73914" in view or MASK not in view] == []
+    assert "plain" in views[-1]

@@ -507,9 +507,9 @@ class PartitionIndex:
                 found.append(entry)
         return max(found) if found else None
 
-    def last_edited(self, session: str) -> int:
-        """Return the highest seq of the session that was edited, or 0."""
-        entry = self._edit_below(session, (SEQ_END, 0, 0))
+    def last_edited(self, session: str, before: int = SEQ_END) -> int:
+        """Return the session's highest seq below `before` that was edited, or 0."""
+        entry = self._edit_below(session, (before, 0, 0))
         return entry.seq if entry is not None else 0
 
     def _in_force(self, session: str, first: int, count: int) -> dict[int, EditEntry]:

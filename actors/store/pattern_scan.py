@@ -23,9 +23,11 @@ from trilogue.actors.index.partition import PartitionIndex, ReadRecord
 from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition, expired_frames, has_expired
 from trilogue.actors.protocol.delivery.pattern_pages import (
     MESSAGE_OVERHEAD_BYTES,
+    NUMBER_END,
     PageBuilder,
     PageQuery,
     RemovedMessages,
+    Revised,
     Runs,
     gap_of,
     outline_of,
@@ -191,14 +193,26 @@ class PatternScan:
             payload if kinds == {RUN} else b"",
         )
 
-    def _revised_among(self, frame: int, sessions: set[str]) -> set[str]:
+    def _revised_among(self, frame: int, sessions: set[str]) -> Revised:
         """Return the sessions that may have an edited or removed message in this frame."""
-
-        def is_revised(session: str) -> bool:
+        found = {}
+        for session in self._index.maybe_revised(frame, sessions):
             before, floor = self._removed(session)
-            return before > 1 or frame <= floor or self._last_edited(session) > 0
+            if before > 1 or frame <= floor or self._last_edited(session):
+                found[session] = self._test_of_runs(session, NUMBER_END if frame <= floor else before)
+        return found
 
-        return {*filter(is_revised, self._index.maybe_revised(frame, sessions))}
+    def _test_of_runs(self, session: str, first_kept: int) -> Callable[[int, int], bool]:
+        """Return a test for `Revised`. Given runs in descending order, it needs one lookup for each edit that it passes."""
+        edited, bound = self._last_edited(session), NUMBER_END  # No seq between these two was edited.
+
+        def is_revised(first: int, messages: int) -> bool:
+            nonlocal edited, bound
+            if not edited < first + messages <= bound:
+                edited = self._index.last_edited(session, bound := first + messages)
+            return first < first_kept or first <= edited
+
+        return is_revised
 
     def _sweep(self, changes: ChangePosition, last: int, read_frame: Callable[[int], bytes]) -> bool:
         """Fill the page with the sessions that retention has shortened. Return False if the reader knows of them all."""

@@ -8,14 +8,14 @@
 5. A page normally ends between two runs. It ends inside a run if the run's edited bodies are too large for the page. Every page
    advances the reader's position, unless the reader is at the end of the log.
 6. A page has its runs in packed form, and only the reader decodes them. A frame of a store, or a `Chunk` of the feed, is passed
-   on as it is if the page takes all of it. Otherwise its runs are selected in bulk. Only those of revised sessions, and
+   on as it is if the page takes all of it. Otherwise its runs are selected in bulk. Only edited and removed runs, and
    those in which a page begins or ends, are handled one by one.
 7. If a reader asks for changes, a store's pages also have the edits and removals (``pattern_changes``).
 8. The shares of a reader divide the work of decoding a frame or a chunk, too (``slotted_runs``).
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property, lru_cache
 from itertools import accumulate, compress, repeat
 from operator import itemgetter
@@ -29,6 +29,7 @@ from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.records import (
     BODIES,
     EDIT,
+    FIRST_SEQ,
     GONE,
     KIND,
     RUN,
@@ -57,7 +58,7 @@ LARGE_GLOB_CHARACTERS_MAX: Final = 32_768
 MESSAGE_OVERHEAD_BYTES: Final = 128
 """The bytes that each message counts towards a page's size, besides its body and headers. A whole gap counts this once."""
 RUNS_MIN: Final = 1024
-"""The number of runs of revised sessions between checks of a page's time limit.
+"""The number of edited or removed runs between checks of a page's time limit.
 
 The number is large because ending a page inside a frame is costly: the next page must decode that frame again.
 """
@@ -229,8 +230,9 @@ type Current = Callable[[Run | TrimmedRun, int], Iterable[Run | RemovedMessages 
 
 The result may stop before the end of the run. An int in the result is a count of messages that the page omits.
 """
-type RevisedAmong = Callable[[set[str]], Collection[str]]
-"""A function that returns those of the sessions whose runs need `Current`."""
+type Revised = Mapping[str, Callable[[int, int], bool]]
+"""For each session that may need `Current`, a function that tells whether a run does, given its first seq and its length."""
+type RevisedAmong = Callable[[set[str]], Revised]
 type Changed = Callable[[Edit | TrimRecord], Run | RemovedMessages | None]
 """A function that returns what a reader of changes gets for a record, if anything."""
 
@@ -267,8 +269,12 @@ def _unchanged(run: Run | TrimmedRun, skip: int) -> tuple[Run]:
     return (part_of(run, run.first_seq + skip, len(run.bodies) - skip) if skip else run,)
 
 
-def _none_revised(_: set[str]) -> Collection[str]:
-    return ()
+def _none_revised(_: set[str]) -> Revised:
+    return {}
+
+
+def _needs_current(run: Sequence[Any], changed: Revised) -> bool:
+    return run[KIND] == GONE or (run[SESSION] in changed and changed[run[SESSION]](run[FIRST_SEQ], len(run[BODIES])))
 
 
 class PageBuilder:
@@ -492,12 +498,12 @@ class PageBuilder:
         ends: list[int],
         packed: bytes | memoryview,
         current: Current,
-        changed: Collection[str],
+        changed: Revised,
     ) -> int | None:
         """Like `_add_passing`, for runs that pass. `changed` has their revised sessions."""
         singly: list[int] = []  # The indexes of the runs that need `current`.
         if changed or GONE in map(_kind_of, runs):
-            singly = [k for k, run in enumerate(runs) if run[KIND] == GONE or run[SESSION] in changed]
+            singly = [k for k in reversed(range(len(runs))) if _needs_current(runs[k], changed)][::-1]
         if runs and starts[0] < self.position.passed and 0 not in singly[:1]:
             singly.insert(0, 0)
         at = taken = 0

@@ -63,6 +63,22 @@ def test_only_the_revised_sessions_of_a_frame_are_looked_up_and_unpacked(edited:
     assert bodies == [b"old"] * 5 + [b"new"] * edited + [b"old"] * (45 - edited)
 
 
+@pytest.mark.parametrize("is_on_disk", [False, True])
+def test_only_the_edited_and_trimmed_runs_of_a_session_are_taken_singly(is_on_disk):
+    log, edited = Log([]), (10, 21, 22, 60)
+    for first in (1, 31):
+        log.append([(RUN, "s", SENDERS[0], seq, seq, 5, [7, 7], [b"old"] * 2) for seq in range(first, first + 30, 2)])
+    log.append([(EDIT, "s", seq, revision, 5, b"new") for revision, seq in enumerate(edited, 1)] + [(TRIM, "s", 4, 5)])
+    index = log.index(keeper := log.keeper())
+    if is_on_disk:
+        keeper.tidy(FOR_EVER, rest=True)
+    entries, _ = PatternScan(index, log.read, PageQuery(LogPosition(), [["s"]], 1 << 20), (), lambda: True).page(4, log.frame)
+    runs = [run for *_, run in unpacked_entries(entries) if not isinstance(run, RemovedMessages)]
+    found = [pair for run in runs for pair in enumerate(run.bodies, run.first_seq)]
+    assert found == [(seq, b"new" if seq in edited else b"old") for seq in range(4, 61)]
+    assert sum(type(item) is bytes for *_, item in entries) == 4
+
+
 @pytest.mark.parametrize("size_bytes", [300, 1500, 1 << 20])
 @pytest.mark.parametrize("pattern", ["*", "a*", "a[*]*", "a/*", "b/1", "[ab]/?"])
 def test_frames_are_taken_whole_skipped_or_split_as_their_sessions_match(pattern: str, size_bytes: int) -> None:

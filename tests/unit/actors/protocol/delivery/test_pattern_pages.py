@@ -68,8 +68,8 @@ class World:
                 return [gap_of(run.session, run.first_seq + skip, run.messages - skip, 0, 0)]
             return [part_of(run, run.first_seq + skip, self.random.randint(1, len(run.bodies) - skip))]
 
-        def revised(sessions: set[str]) -> set[str]:
-            return {name for name in sorted(sessions) if self.random.random() < 0.4}
+        def revised(sessions):
+            return {name: lambda *_: self.random.random() < 0.7 for name in sorted(sessions) if self.random.random() < 0.4}
 
         query = PageQuery(position, [["*"], ["chat-*", "$*", "~*"]], self.random.choice((1, 500, 10_000)), None, self.slots)
         builder = PageBuilder(query, lambda: self.random.random() < 0.95, self.cache)

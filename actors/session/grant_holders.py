@@ -14,6 +14,7 @@ from typing import Final
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.delivery.fan_out import SHORT_PAGE_MESSAGES_MAX
 from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.format.grant_index import GrantIndex
 from trilogue.actors.protocol.format.grants import GRANTS, SENDER, changes_in, ending_body
 from trilogue.actors.protocol.format.records import BODIES, FIRST_SEQ, SESSION, Run
 from trilogue.actors.protocol.format.wire_messages import MessageType
@@ -22,7 +23,7 @@ from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation, Muta
 from trilogue.actors.session.open_partition import OpenPartition
 
 MEMBERS_AT_ONCE_MAX: Final = 256
-KEPT_GRANTS_MAX: Final = 250_000
+KEPT_GRANTS_MAX: Final = 8_000_000
 
 
 class GrantHolders:
@@ -30,8 +31,8 @@ class GrantHolders:
 
     def __init__(self, partition: OpenPartition) -> None:
         self._partition = partition
-        self._holders: dict[str, set[str]] = {}
-        self._grants = 0  # The number of entries in `_holders`, while it has all sessions.
+        self._index = GrantIndex()
+        self._has_all = True  # Otherwise the index has only the searched session.
         self._searched: str | None = None
         self._read_upto: str | None = GRANTS  # The last name that was read, or None after all.
         self._reading = asyncio.Lock()
@@ -46,14 +47,14 @@ class GrantHolders:
     async def revoke(self, session: str) -> list[tuple[str, int]]:
         """Revoke all committed grants of the session. Return each revocation's session and seq. Raises `Unavailable`."""
         async with self._reading:
-            if self._grants > KEPT_GRANTS_MAX and session != self._searched:
-                self._holders, self._read_upto = {}, GRANTS
+            if not self._has_all and session != self._searched:
+                self._index, self._read_upto = GrantIndex(), GRANTS
             self._searched = session
             try:
                 await self._read_all()
             except Refused as refused:
                 raise Unavailable(f"the grants cannot be read: {refused}") from None
-        holders, body = sorted(self._holders.get(session, ())), ending_body(session)
+        holders, body = self._index.members_of(session), ending_body(session)
         revoked: list[tuple[str, int]] = []
         for at in range(0, len(holders), MEMBERS_AT_ONCE_MAX):
             if refusal := self._partition.move.refusal:
@@ -103,15 +104,12 @@ class GrantHolders:
         """Apply a member's messages. While older and newer ones may arrive in any order, grants are only added."""
         changes = {session: level for body in bodies for session, level in changes_in(body).items()}
         for session, level in changes.items():
-            has_all = self._grants <= KEPT_GRANTS_MAX
-            is_known = holder in self._holders.get(session, ())
-            if level is not None and not is_known and (has_all or session == self._searched):
-                self._holders.setdefault(session, set()).add(holder)
-                self._grants += has_all
-                if has_all and self._grants > KEPT_GRANTS_MAX:
-                    self._holders = {one: holders for one, holders in self._holders.items() if one == self._searched}
-            elif level is None and is_known and may_remove:
-                self._holders[session].remove(holder)
-                self._grants -= has_all
-                if not self._holders[session]:
-                    del self._holders[session]
+            if level is None:
+                if may_remove:
+                    self._index.discard(session, holder)
+            elif self._has_all or session == self._searched:
+                self._index.add(session, holder)
+        if self._has_all and self._index.weight_grants > KEPT_GRANTS_MAX and (searched := self._searched) is not None:
+            holders, self._index, self._has_all = self._index.members_of(searched), GrantIndex(), False
+            for one in holders:
+                self._index.add(searched, one)

@@ -4,15 +4,18 @@
    the same as None in the list that the column stands for.
 2. The columns that the system adds to a message are ignored, so that a table which was read can be posted. Any other column is
    refused, because its values would be lost.
+3. Sizes are checked before a column is expanded, because a dictionary or views can repeat a large value at no cost.
 """
 
 from itertools import islice, repeat
 from typing import Any, Final
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from trilogue.actors.protocol.errors import InvalidBatch, InvalidHeaders, MessageTooLarge
+from trilogue.actors.protocol.ids import KEY_BYTES_MAX, SENDER_BYTES_MAX, SESSION_BYTES_MAX
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client.outbox.outbox import at_position, check_capacity, check_size
 
@@ -21,6 +24,8 @@ IGNORED_COLUMNS: Final = ("seq", "sender_id", "n", "sent_at", "stored_at")
 
 _TEXTS: Final = (pa.string(), pa.large_string(), pa.string_view(), pa.null())
 _BINARIES: Final = (pa.binary(), pa.large_binary(), pa.binary_view(), pa.null())
+_VIEWS: Final = (pa.string_view(), pa.binary_view())
+_VIEW_NUMBERS: Final = 4  # A view has four 32-bit numbers, of which the first is the size.
 
 
 def read_table(
@@ -33,12 +38,12 @@ def read_table(
     check_capacity(table.num_rows, 0, limits)
     bodies = _bodies(table["body"], limits)
     if "sender" in table.column_names:
-        senders = _texts(table["sender"], "the column 'sender'")
+        senders = _names(table, "sender", SENDER_BYTES_MAX, limits)
     if "key" in table.column_names:
-        keys = _texts(table["key"], "the column 'key'")
+        keys = _names(table, "key", KEY_BYTES_MAX, limits)
     if "headers" in table.column_names:
         headers = _headers(table["headers"], limits)
-    return _texts(table["session"], "the column 'session'"), bodies, senders, keys, headers
+    return _names(table, "session", SESSION_BYTES_MAX, limits), bodies, senders, keys, headers
 
 
 def _check_columns(names: list[str], arguments: dict[str, Any]) -> None:
@@ -65,6 +70,28 @@ def _as(kind: pa.DataType, column: Any) -> Any:
     return column.cast(kind)
 
 
+def _sizes(column: Any) -> Any:
+    """Return the size of each text or body, without expanding the column. It is null for a null."""
+    if isinstance(column, pa.ChunkedArray):
+        return pa.chunked_array([_sizes(chunk) for chunk in column.chunks if len(chunk)], pa.int64())
+    if pa.types.is_dictionary(column.type):
+        return _sizes(column.dictionary).take(column.indices)
+    if column.type not in _VIEWS:
+        return pc.binary_length(column.cast(pa.large_binary())).cast(pa.int64())
+    sizes = np.frombuffer(column.buffers()[1], np.int32)[::_VIEW_NUMBERS][column.offset :][: len(column)]
+    return pa.array(sizes, pa.int64(), mask=column.is_null().to_numpy(zero_copy_only=False))
+
+
+def _names(table: pa.Table, name: str, bytes_max: int, limits: Limits) -> list[Any]:
+    """Return a column of names or keys, whose own checks follow if it is not too large to be listed."""
+    column, what = table[name], f"the column {name!r}"
+    is_huge = _plain_type(column) in _TEXTS and (pc.sum(sizes := _sizes(column)).as_py() or 0) > limits.outbox_bytes_max
+    if is_huge and (largest := pc.max(sizes).as_py()) > bytes_max:
+        error = InvalidBatch(f"{what} has a text of {largest:,} bytes: {bytes_max} at most")
+        raise at_position(pc.index(sizes, largest).as_py(), error)
+    return _texts(column, what)
+
+
 def _listed(column: Any) -> list[Any]:
     """Return the values of a column of texts or bytes. `to_pylist` takes several times as long."""
     return column.to_numpy(zero_copy_only=False).tolist()  # type: ignore[no-any-return]
@@ -79,18 +106,16 @@ def _texts(column: Any, what: str) -> list[Any]:
 def _bodies(column: pa.ChunkedArray, limits: Limits) -> list[bytes]:
     if _plain_type(column) not in _BINARIES and not pa.types.is_fixed_size_binary(_plain_type(column)):
         raise TypeError(f"the column 'body' must be binary, not {column.type}: encode it, or cast it to pyarrow.binary()")
-    column = _as(pa.large_binary(), column)
-    if column.null_count:
+    if (sizes := _sizes(column)).null_count:
         error = TypeError("a body must be bytes, not null: filter out such rows, which stand for erased messages")
-        raise at_position(pc.index(column.is_null(), True).as_py(), error)
-    sizes = pc.binary_length(column)
+        raise at_position(pc.index(sizes.is_null(), True).as_py(), error)
     if (largest := pc.max(sizes).as_py() or 0) > limits.body_bytes_max:
         try:
             check_size(largest, limits)
         except MessageTooLarge as too_large:
             raise at_position(pc.index(sizes, largest).as_py(), too_large) from None
     check_capacity(len(column), pc.sum(sizes).as_py() or 0, limits)
-    return _listed(column)
+    return _listed(_as(pa.large_binary(), column))
 
 
 def _headers(column: pa.ChunkedArray, limits: Limits) -> list[dict[str, str]] | None:
@@ -116,5 +141,5 @@ def _headers(column: pa.ChunkedArray, limits: Limits) -> list[dict[str, str]] | 
 
 def _header_texts(column: pa.ChunkedArray, what: str, limits: Limits) -> list[Any]:
     if _plain_type(column) in _TEXTS:
-        check_capacity(0, pc.sum(pc.binary_length(_as(pa.large_string(), column))).as_py() or 0, limits)
+        check_capacity(0, pc.sum(_sizes(column)).as_py() or 0, limits)
     return _texts(column, what)

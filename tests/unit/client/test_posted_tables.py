@@ -40,6 +40,8 @@ async def test_each_session_has_its_messages_in_the_posted_order(system):
         pytest.param(lambda table: pa.concat_tables([table[:1], table[1:]]), id="chunks"),
         pytest.param(lambda table: table.set_column(0, "session", table["session"].dictionary_encode()), id="dictionary"),
         pytest.param(lambda table: table.set_column(1, "body", table["body"].cast(pa.large_binary())), id="large"),
+        pytest.param(lambda table: table.set_column(1, "body", table["body"].cast(pa.binary_view())), id="views"),
+        pytest.param(lambda table: table.set_column(1, "body", table["body"].dictionary_encode()), id="bodies"),
         pytest.param(lambda table: table.set_column(4, "headers", pa.array([{"t": "x"}, None, {"u": ""}])), id="struct"),
     ],
 )
@@ -85,6 +87,22 @@ def test_a_bad_table_is_named_and_stores_nothing(client, columns, options, error
         client.post_many(pa.table(ROWS | columns), **options)
     client.flush()
     assert client.history("a") == []
+
+
+@pytest.mark.real_clock
+@pytest.mark.parametrize("form", ["dictionary", "views"])
+@pytest.mark.parametrize("name", ["body", "session", "sender", "key", "headers"])
+def test_a_column_that_repeats_a_large_value_is_refused_before_it_is_expanded(client, name, form):
+    rows, kind = 100_000, pa.binary_view() if name == "body" else pa.string_view()
+    one = pa.array(["x" * 1_000_000]).cast(kind)
+    _, view, data = one.buffers()
+    column = pa.Array.from_buffers(kind, rows + 1, [None, pa.py_buffer(view.to_pybytes()[:16] * (rows + 1)), data])[1:]
+    if form == "dictionary":
+        column = pa.DictionaryArray.from_arrays(pa.repeat(0, rows), one)
+    if name == "headers":
+        column = pa.StructArray.from_arrays([column], ["t"])
+    with pytest.raises(InvalidBatch):
+        client.post_many(pa.table({"session": pa.repeat("a", rows), "body": pa.repeat(b"", rows), name: column}))
 
 
 @pytest.mark.real_clock

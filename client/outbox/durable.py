@@ -375,6 +375,7 @@ class FileOutbox(Outbox):
                 self.last_ticket += 1
                 size = len(body) + len(headers) + len((key or "").encode()) + MESSAGE_OVERHEAD_BYTES
                 queue.fields += (self.last_ticket, numbering, n, sent_at_us, body, headers, key, size, None)
+                self.filled[queue] = None
         batch.add(queue, first, queue.messages, sum(queue.column(SIZE, first, queue.messages)))
 
     # ------------------------------------------------------------------ commits

@@ -110,6 +110,7 @@ class Outbox:
         "dirty",
         "drains",
         "failures",
+        "filled",
         "flows",
         "has_extras",
         "heads",
@@ -141,6 +142,7 @@ class Outbox:
         self.layout: Layout | None = None  # Known once the system has been reached.
         self.heads = Heads()
         self.dirty: list[SessionQueue] = []
+        self.filled: dict[SessionQueue, None] = {}  # Includes all queues that have messages, or are dirty.
         self.messages = 0
         self.bytes = 0
         self.last_ticket = 0  # Also the number of messages that have ever been enqueued.
@@ -221,12 +223,14 @@ class Outbox:
             if (flow := queue.flow) is not None:
                 # Submit the outbox's only message directly, which skips `save` and an iteration of the event loop.
                 if self.messages == 1 and not self.durable and flow.submit_now(queue):
+                    self.filled[queue] = None
                     return queue
                 flow.pacer.awaited += 1
             queue.urgent = ticket
         if not queue.dirty:
             queue.dirty = True
             self.dirty.append(queue)
+            self.filled[queue] = None
             if not self._is_woken:
                 self._is_woken = True
                 self._wake()
@@ -258,7 +262,7 @@ class Outbox:
         self.has_extras |= bool(many.keys or many.headers)
         self.messages += len(numberings)
         self.bytes += many.size_bytes + MESSAGE_OVERHEAD_BYTES * len(numberings)
-        dirty = self.dirty
+        dirty, filled = self.dirty, self.filled
         columns = numberings, many.bodies, many.headers or repeat(b""), many.keys or repeat(None), many.sizes
         for ticket, numbering, body, headers, key, size in zip(count(post.first_ticket), *columns):
             numbering.last_n = n = numbering.last_n + 1
@@ -267,6 +271,7 @@ class Outbox:
             if not queue.dirty:
                 queue.dirty = True
                 dirty.append(queue)
+                filled[queue] = None
         for flow in self.flows.values():
             flow.pacer.has_bulk = True
         self.wake()
@@ -492,6 +497,7 @@ class Outbox:
                 self.retire(numbering)
         self.numberings = kept
         self.queues = {numbering.session: numbering.queue for numbering in kept.values()}
+        self._filled_queues()
 
     def rename(self, queue: SessionQueue, numberings: Sequence[Numbering]) -> None:
         """Renumber these senders' messages under a new outbox id. The system must not have stored any of them."""
@@ -560,7 +566,7 @@ class Outbox:
         If any of them fails meanwhile, `waiter` gets the error.
         """
         flush = Flush(waiter)
-        for queue in self.queues.values() if queues is None else queues:
+        for queue in self._filled_queues() if queues is None else queues:
             if queue.fields:
                 flush.queues_left += 1
                 queue.mark_urgent()
@@ -569,6 +575,11 @@ class Outbox:
                 queue.flushes = [*(queue.flushes or ()), (queue.urgent, flush)]
         if not flush.queues_left:
             flush.passed()
+
+    def _filled_queues(self) -> Iterable[SessionQueue]:
+        """Return the queues that may have messages. The cost depends only on those that were used since the last call."""
+        self.filled = {queue: None for queue in self.filled if queue.fields or queue.dirty}
+        return self.filled
 
     @property
     def given_up(self) -> int:

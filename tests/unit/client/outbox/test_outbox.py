@@ -3,7 +3,7 @@
 import pytest
 
 from fake_session_actor import single_runs
-from outbox_harness import FIRST_ID, OutboxHarness, seqs
+from outbox_harness import FIRST_ID, Caller, OutboxHarness, seqs
 from trilogue.actors.protocol.errors import (
     ConflictingRetry,
     InvalidSender,
@@ -25,6 +25,20 @@ def test_an_ack_has_the_seq_sender_id_copies_and_epoch() -> None:
     bench.ack(1, 2, 41)
     assert callers[1].outcome == Ack("red", 42, "ann", f"ann/{FIRST_ID}", 2, 3, 1, False)
     assert (bench.outbox.messages, bench.outbox.bytes) == (0, 0)
+
+
+def test_a_flush_waits_for_a_session_that_an_earlier_flush_found_empty() -> None:
+    bench = OutboxHarness()
+    for n, is_lone in enumerate((False, True, False), 1):
+        bench.outbox.enqueue("red", b"1", "ann", Caller(), now_us=1, awaited=is_lone)
+        bench.outbox.flush(flushed := Caller())
+        bench.outbox.save()
+        bench.submitted()
+        assert not flushed.done()
+        bench.ack(n, 1, n)
+        assert flushed.done()
+        bench.outbox.flush(Caller())
+        assert not bench.outbox.filled
 
 
 def test_unacked_messages_are_resubmitted_after_1_3_5_and_5_seconds() -> None:

@@ -61,11 +61,15 @@ async def _listed(
     return found
 
 
-async def sessions_in(links: Links, log: int, wanted: NameFilter) -> AsyncGenerator[list[SessionInfo]]:
-    """Yield the selected sessions of one log in pages, sorted by name."""
+async def sessions_in(
+    links: Links, log: int, wanted: NameFilter, first_count: int | None = None
+) -> AsyncGenerator[list[SessionInfo]]:
+    """Yield the selected sessions of one log in pages, sorted by name. The first page has at most `first_count`."""
     scan = _PartitionScan(log, "")
+    most = links.limits.records_sessions_max
+    yield await _next_page(links, wanted, scan, min(most, first_count or most))
     while scan.ticket is not None:
-        yield await _next_page(links, wanted, scan, links.limits.records_sessions_max)
+        yield await _next_page(links, wanted, scan, most)
 
 
 async def _next_page(links: Links, wanted: NameFilter, scan: _PartitionScan, count: int) -> list[SessionInfo]:

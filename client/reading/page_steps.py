@@ -174,14 +174,16 @@ def messages_in(items: Iterable[Stretch | Message]) -> tuple[list[Message], int,
 
 def table_in(items: Iterable[Stretch | Message]) -> tuple[pa.Table, int, None]:
     """A `Convert` that returns all messages as a table."""
-    from trilogue.client.reading.packed_tables import PLAIN_SCHEMA, table_of  # Arrow is slow to load.
+    from trilogue.client.calls.call_column import CALL_FIELD, calls_of  # Arrow is slow to load.
+    from trilogue.client.reading.packed_tables import PLAIN_SCHEMA, table_of
 
     packed: list[bytes] = []
     parts: list[Any] = [item.runs if isinstance(item, Stretch) else [_run_of(item)] for item in items]
     for kind, same in groupby(parts, type):
         group = [*same]
         packed += group if kind is bytes else [pack_records([*chain.from_iterable(group)])]
-    return table_of(packed) if packed else PLAIN_SCHEMA.empty_table(), len(parts), None
+    table = table_of(packed) if packed else PLAIN_SCHEMA.empty_table()
+    return table.append_column(CALL_FIELD, calls_of(table)), len(parts), None
 
 
 def _run_of(message: Message) -> Sequence[Any]:

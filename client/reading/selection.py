@@ -91,19 +91,27 @@ async def is_name(history: History, text: str) -> bool:
 async def _other_match(links: Links, pattern: str, layout: Layout) -> str | None:
     """Return a session that the pattern matches, and whose name is not the pattern itself."""
     for log in layout.logs:
-        async with aclosing(sessions_in(links, log, NameFilter(pattern))) as pages:
+        async with aclosing(sessions_in(links, log, NameFilter(pattern), 2)) as pages:
             async for page in pages:
                 if others := [one.session for one in page if one.session != pattern]:
                     return others[0]
     return None
 
 
-async def matches_in(links: Links, log: int, patterns: Iterable[str]) -> dict[str, SessionBounds]:
-    """Return the sessions of one log that match any of the patterns, and have messages."""
-    return {
-        one.session: SessionBounds(one.session, one.first_seq, one.last_seq)
-        for pattern in patterns
-        async for page in sessions_in(links, log, NameFilter(pattern))
-        for one in page
-        if one.first_seq <= one.last_seq
-    }
+async def matches_in(links: Links, log: int, patterns: Iterable[str], enough: int | None = None) -> dict[str, SessionBounds]:
+    """Return the sessions of one log that match any of the patterns, and have messages.
+
+    A pattern's further sessions may be missing once its first ones by name have `enough` messages.
+    """
+    found = {}
+    for pattern in patterns:
+        messages = 0
+        async with aclosing(sessions_in(links, log, NameFilter(pattern), enough)) as pages:
+            async for page in pages:
+                for one in page:
+                    if one.first_seq <= one.last_seq:
+                        found[one.session] = SessionBounds(one.session, one.first_seq, one.last_seq)
+                        messages += one.last_seq - one.first_seq + 1
+                if enough is not None and messages >= enough:
+                    break
+    return found

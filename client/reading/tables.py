@@ -44,8 +44,8 @@ class Tables(BulkReader):
         async def spans_in(layout: Layout, log: int) -> list[SeqRange]:
             heads = await self.heads([name for name in selection.names if layout.log_of(name) == log])
             spans = {name: SeqRange(name, 0, head) for name, head in heads.items()}
-            for name, first_seq, last_seq in (await matches_in(self._links, log, selection.patterns)).values():
-                spans[name] = SeqRange(name, first_seq - 1, last_seq)
+            for name, first_seq, last_seq in (await matches_in(self._links, log, selection.patterns, limit)).values():
+                spans[name] = SeqRange(name, first_seq - 1, min(last_seq, first_seq - 1 + (limit or last_seq)))
             return sorted(spans.values())
 
         async def pages(layout: Layout) -> AsyncGenerator[list[Run]]:

@@ -176,7 +176,7 @@ def test_the_sync_client_has_the_same_tables_and_batches():
             cursor, table = reader.cursor, reader.table()
             with pytest.raises(StopIteration):
                 reader.table()
-        whole = client.table("chat-1", after=1).drop_columns("call")
+        whole = client.table("chat-1", after=1)
         assert table.cast(whole.schema).equals(whole)
         with client.follow("chat-*", cursor) as reader:
             assert [one.body for one in reader.batch()] == [b"1", b"2"]

@@ -96,3 +96,22 @@ async def test_calls_are_json_whatever_was_stored(system):
 async def test_posting_a_dataframe_names_the_remedy(system):
     with pytest.raises(TypeError, match=r"pass pyarrow.table\(frame\)"):
         await system.client.post_many(pandas.DataFrame({"session": ["a"], "body": [b""]}))
+
+
+@in_system
+async def test_a_limit_gives_the_first_rows_of_the_whole_table(system):
+    await system.client.post_many([(f"{kind}-{k:02}", b"x") for k in range(30) for kind in "ab" for _ in range(1 + k % 3)])
+    for k in range(0, 30, 2):
+        await system.client.trim(f"a-{k:02}", before=2 + k % 3)
+    for selected in "a-*", ["b-*", "a-?1", "a-05"]:
+        whole = rows(await system.client.table(selected))
+        for limit in 1, 2, 7, 29, 200:
+            assert rows(await system.client.table(selected, limit=limit)) == whole[:limit]
+
+
+@in_system
+async def test_a_pattern_readers_table_shows_calls_too(system):
+    await system.client.actor(Order, "1").place.start("tea")
+    async with system.client.follow("Order/*") as reader:
+        [call] = (await reader.table())["call"].to_pylist()
+    assert json.loads(call)["arguments"] == {"article": "tea"}

@@ -159,9 +159,7 @@ class _Removal:
         access = self.access = access_to(self._parts, session)
         # Without messages, no group can have a state. The session may still have properties to delete.
         if not (await access.heads([session]))[session]:
-            if await access.parts.grants.end(
-                session
-            ):  # A restore would undo this, unless a deletion leaves its mark.
+            if await access.parts.grants.end(session):  # A restore would undo this, unless a deletion leaves its mark.
                 await access.parts.mutations.once(Mutation(session, CREATE, content_type=_BYTES, if_head=0), "operator")
             if (await access.parts.mutations.delete_as_forgotten(session, 0)).outcome == MutationOutcome.OVERTAKEN:
                 raise Unavailable(f"session {session!r} was changed concurrently")

@@ -53,6 +53,7 @@ class Kind(IntEnum):
     GUESSED = 15  # Only read. A call with other arguments has taken this call's record.
     WAITING = 16  # The due time of a wait, or 0 if it has none.
     WOKEN = WOKEN_KIND  # A wait's `Woken`.
+    SECRET = 80  # The type of this wait has a secret, so views mask its signal.
     STOPPED = 18  # The position in the code at which the handler got its stop.
     MESSAGE = KEPT_MESSAGE  # A `KeptMessage`.
     STARTED = 20  # A `CallStart`.

@@ -44,7 +44,6 @@ class Woken(NamedTuple):
     at_us: int
     value: bytes | str | None = None
     seen: bytes | None = None  # What validators or factories have made of the value (`Parameter.dump_seen`).
-    is_secret: bool = False  # Whether the wait's type has a secret, which the sender could not know.
 
 
 class WaitRunner:
@@ -102,6 +101,8 @@ class WaitRunner:
             else:
                 await attempt.defer(request)
                 self._begin(request, subject, wait, delay_us, until_us)
+                if codec is not None and codec.has_secrets and attempt.journal.get(Kind.SECRET, subject) is None:
+                    attempt.recorder.add(JournalEntry(Kind.SECRET, subject))
                 woken, value = await self._outcome(request, wait, codec)
             self._may_hold = self._may_hold or (is_recorded and self._held() is not None)
             self.woken_us = max(self.woken_us, woken.at_us)
@@ -162,7 +163,7 @@ class WaitRunner:
             self._machine.wait_ended(wait)
             self.wake()
         woken, _ = answer
-        entry.value = woken if woken.seen is not None or woken.is_secret else (woken.at_us, woken.value)
+        entry.value = woken if woken.seen is not None else (woken.at_us, woken.value)
         attempt.recorder.add(entry)
         return answer
 
@@ -202,7 +203,7 @@ class WaitRunner:
                 machine.signal_taken(wait, refusal)
             else:
                 machine.signal_taken(wait)
-                return Woken(host.now_us(), signal.value, seen, codec.has_secrets), value
+                return Woken(host.now_us(), signal.value, seen), value
         if not machine.is_ready(wait):
             return None
         machine.timed_out(wait)

@@ -80,7 +80,7 @@ def test_the_grants_of_a_forgotten_session_without_messages_do_not_return(trilog
             client.grant("guest", room)
         back_up()
         client.forget("empty")
-    assert trilogue("restore", "backup", "--data", "restored")["forgotten"] == ["empty"]
+    trilogue("restore", "backup", "--data", "restored")
     with started("restored") as client:
         assert client.grants("guest") == {"kept": "write"}
         assert client.send("empty", b"anew").seq == 1

@@ -39,6 +39,7 @@ from trilogue.durable.management.timeline.steps import (
     TimelineSteps,
     afresh_us_of,
     has_compensated,
+    signal_value,
     steps_of,
     with_failing,
 )
@@ -49,7 +50,6 @@ from trilogue.durable.management.timeline.values import (
     arguments_of,
     result_of,
     summary_of,
-    unchecked_value,
 )
 from trilogue.durable.replay.journal import CallJournal
 from trilogue.durable.workers.awaiting.sleeping_calls import WaitStatus
@@ -356,7 +356,7 @@ class _Entries:
             may_cancel=False,
             **steps,
             wait=wait,
-            signals=[WaitingSignal(name=one.name, value=unchecked_value(one.value, self._bytes_max)) for one in signals],
+            signals=[WaitingSignal(name=one.name, value=signal_value(one, journal, self._bytes_max)) for one in signals],
             is_stopping=is_stopping,
             failure=None,
             continues=None,

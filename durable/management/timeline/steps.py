@@ -14,7 +14,7 @@ from trilogue.client.commits.commits import unpack
 from trilogue.client.commits.failing_steps import FailingSteps
 from trilogue.client.commits.signals import CallSignal
 from trilogue.durable.handlers.call_start import start_of
-from trilogue.durable.management.timeline.values import Value, result_of, unchecked_value, value_of
+from trilogue.durable.management.timeline.values import Value, result_of, value_of
 from trilogue.durable.replay.children.continuing import argument_of, recorded_seq
 from trilogue.durable.replay.inline_form import journal_of
 from trilogue.durable.replay.journal import FAILURES, CallJournal, Kind, StepResult, Subject
@@ -25,6 +25,7 @@ from trilogue.durable.replay.waits import Woken
 from trilogue.values.secret_marks import MASK
 
 STEPS_MAX: Final = 200
+_OF_WAITS: Final = Kind.WAITING, Kind.SECRET
 
 
 class StoredJournal(NamedTuple):
@@ -89,7 +90,7 @@ def steps_of(
         if former is not None and is_same_run and step["status"] == "succeeded" and _has_succeeded(former, subject):
             step["is_inherited"] = True
     steps_more = len(subjects) - len(steps)
-    steps = [*_with_last_signals(steps, work.last_signals, bytes_max)]
+    steps = [*_with_last_signals(steps, work.last_signals, journal, bytes_max)]
     return TimelineSteps(
         # An event may have ended without the outcome of a request, as when it was skipped.
         steps=[{**one, "status": "done"} if has_ended and one["status"] == "waiting" else one for one in steps],
@@ -131,12 +132,23 @@ def _has_succeeded(journal: CallJournal, subject: Subject) -> bool:
     return bool(has_outcome) and _request(journal, (), subject, 0)["status"] == "succeeded"
 
 
+def signal_value(signal: CallSignal, journal: CallJournal, bytes_max: float) -> Value:
+    """Describe a signal that has no record. JSON has no marks, so it is masked unless a wait shows its type."""
+    kinds = {one.kind for one in journal.entries if one.kind in _OF_WAITS and _is_for(one.subject, signal.name)}
+    is_plain = bool(kinds) or isinstance(signal.value, bytes) or signal.value.strip() in ("true", "false", "null")
+    return value_of(signal.value, bytes_max) if is_plain and Kind.SECRET not in kinds else {"json": MASK}
+
+
+def _is_for(subject: Subject, name: str) -> bool:
+    return isinstance(subject, bytes) and wait_named_by(subject) == (False, name)
+
+
 def _with_last_signals(
-    steps: Sequence[TimelineStep], signals: Sequence[CallSignal], bytes_max: float
+    steps: Sequence[TimelineStep], signals: Sequence[CallSignal], journal: CallJournal, bytes_max: float
 ) -> Iterator[TimelineStep]:
     """Give each signal to the first open wait for its name. A wait that found its signal at once has no record."""
     left = [
-        TimelineStep(name=f"receive {one.name}", status="succeeded", result=unchecked_value(one.value, bytes_max), error=None)
+        TimelineStep(name=f"receive {one.name}", status="succeeded", result=signal_value(one, journal, bytes_max), error=None)
         for one in signals
     ]
     for step in steps:
@@ -175,9 +187,8 @@ def _wait(journal: CallJournal, subject: bytes, bytes_max: float) -> TimelineSte
     name = f"{'sleep' if is_sleep else 'receive'} {name}"
     if (woken := journal.get(Kind.WOKEN, subject)) is None:
         return TimelineStep(name=name, status="done" if subject in journal.failures else "waiting", result=None, error=None)
-    _, value, _, is_secret = Woken(*woken.value[: len(Woken._fields)])
-    if value is not None:
-        result = {"json": MASK} if is_secret else value_of(value, bytes_max)
+    if (value := Woken(*woken.value[: len(Woken._fields)]).value) is not None:
+        result = {"json": MASK} if journal.get(Kind.SECRET, subject) else value_of(value, bytes_max)
         return TimelineStep(name=name, status="succeeded", result=result, error=None)
     return TimelineStep(
         name=name, status="succeeded" if is_sleep else "done", result=None, error=None if is_sleep else "timed out"

@@ -17,7 +17,7 @@ from trilogue.client.calls.large_values import ValueRef, ref_of_call, ref_of_out
 from trilogue.client.calls.outcomes import JSON
 from trilogue.client.calls.readable import may_shorten, readable, schedule_text
 from trilogue.values.collections.references import State
-from trilogue.values.secret_marks import MASK, masked_json
+from trilogue.values.secret_marks import masked_json
 
 DEPTH_MAX: Final = 100
 ARGUMENTS_MAX: Final = 64
@@ -73,12 +73,6 @@ def value_of(stored: Any, bytes_max: float) -> ShownValue:
             if _is_shallow(value) and (fits or len(json.dumps(value)) <= bytes_max):
                 return ShownValue(json=value).standing_for(stored) if is_shortened else ShownValue(json=value)
     return ShownValue(omitted_bytes=size_bytes).standing_for(stored)
-
-
-def unchecked_value(stored: bytes | str, bytes_max: float) -> ShownValue:
-    """Describe a signal whose wait is not known. JSON cannot mark its secrets, so only its constants are shown."""
-    is_shown = isinstance(stored, bytes) or stored.strip() in ("true", "false", "null")
-    return value_of(stored, bytes_max) if is_shown else ShownValue(json=MASK)
 
 
 def _parsed_json(text: str, *, is_exact: bool) -> Any:

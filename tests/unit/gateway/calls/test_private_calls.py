@@ -247,7 +247,7 @@ async def test_a_grant_shows_no_call_before_the_first_worker_has_started(system)
         await asyncio.sleep(1)
         refusals = [await poll, *[await ann("GET", f"stream/{DESK}{query}") for query in ("", "?view=messages", "?last=1")]]
         assert {(one.status, "only its own results" in one.json["detail"]) for one in refusals} == {(403, True)}
-        pages = [await ann("GET", path) for path in ("follow?pattern=*", "sync?live=long-poll")]
+        pages = [await ann("GET", path) for path in ("follow?pattern=*", "sync?cursor=")]
         assert [one.status for one in (*streams, *pages)] == [200] * 5
         assert [one.body for one in (*streams, *pages) if b"xxxx" in one.body or b"eHh4" in one.body] == []
         assert b"xxxx" in (await member(gateway, "ann", read=[DESK])("GET", f"stream/{DESK}")).body

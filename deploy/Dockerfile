@@ -3,6 +3,7 @@ FROM rayproject/ray:2.61.0-py314
 
 COPY --chown=ray:users pyproject.toml README.md LICENSE /tmp/trilogue/
 COPY --chown=ray:users root /tmp/trilogue/root
+COPY --chown=ray:users wire /tmp/trilogue/wire
 COPY --chown=ray:users actors /tmp/trilogue/actors
 COPY --chown=ray:users values /tmp/trilogue/values
 COPY --chown=ray:users client /tmp/trilogue/client

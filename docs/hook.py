@@ -34,7 +34,7 @@ _source_copy = tempfile.TemporaryDirectory(prefix="trilogue-docs-")
 def on_config(config: MkDocsConfig) -> None:
     """Give mkdocstrings the source as one package."""
     package = Path(_source_copy.name) / "trilogue"
-    for folder in ("actors", "values", "client", "durable", "cluster", "data_tools", "gateway", "testing"):
+    for folder in ("wire", "actors", "values", "client", "durable", "cluster", "data_tools", "gateway", "testing"):
         shutil.copytree(ROOT / folder, package / folder, ignore=shutil.ignore_patterns("__pycache__"), dirs_exist_ok=True)
     (package / "__init__.py").touch()
     config.plugins["mkdocstrings"].config.handlers["python"]["paths"] = [_source_copy.name]

@@ -9,12 +9,12 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
+from trilogue import wire
 from trilogue.actors.config import SessionConfig, StoreConfig
 from trilogue.actors.journal.identity import open_identity
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.net import in_memory
 from trilogue.actors.net.dialling import connect
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout, Layouts
 from trilogue.actors.runtime.clocks import use_clock
 from trilogue.actors.runtime.loop_thread import LoopThread
@@ -86,7 +86,7 @@ class InProcessActors:
         actor = SessionActor(config, self)
         self._actors.append(actor)
         with closing(await connect(await actor.ready(), self._token)) as connection:
-            await connection.request(MessageType.TAKE, log, 0)
+            await connection.request(wire.Take(log, 0))
         return actor
 
     def _shared_config(self) -> dict[str, Any]:

@@ -4,12 +4,12 @@ import math
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from trilogue.actors.protocol.delivery.named_limits import LimitSettings, UsesDeclaration
+from trilogue import wire
 from trilogue.actors.protocol.errors import TrilogueError
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.durable.workers.limits.limit_uses import CostExpiry, LimitUses, OwnUse
 from trilogue.durable.workers.limits.permits import Permits
+from trilogue.wire import LimitSettings
 
 WORKER: Final = b"test"
 
@@ -20,7 +20,7 @@ class VirtualUses(LimitUses):
     The table would count a lost worker's costs in real time. So an app's successive workers share this object and one identity.
     """
 
-    def declarations(self, worker: bytes) -> Iterator[UsesDeclaration]:
+    def declarations(self, worker: bytes) -> Iterator[wire.Uses]:
         return super().declarations(WORKER)
 
     def replace(self, uses: LimitUses) -> None:
@@ -70,7 +70,7 @@ async def has_all_grants(permits: Permits) -> bool:
     before = count_grants(permits)
     permits.declare_changes()
     try:
-        await connection.request(MessageType.PING)  # Its response follows the grants.
+        await connection.request(wire.Ping())  # Its response follows the grants.
     except TrilogueError:
         return False
     return before == count_grants(permits) and not (permits._changed or permits._changed_names)

@@ -13,7 +13,6 @@ from typing import Any, NamedTuple, cast
 
 from trilogue.actors.protocol.delivery.feed_filters import FeedFilters
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
-from trilogue.actors.protocol.delivery.named_limits import LimitSettings
 from trilogue.actors.protocol.errors import ClientClosed, TrilogueError
 from trilogue.actors.protocol.format.grants import GRANTS
 from trilogue.actors.protocol.format.records import SESSION, Run
@@ -62,6 +61,7 @@ from trilogue.testing.crashes import SUSPENSION, Crashed, CrashPlan, Moment
 from trilogue.testing.loops import WorkerLoop
 from trilogue.testing.replays import Replays
 from trilogue.testing.virtual_limits import VirtualUses, use_virtual_clock
+from trilogue.wire import LimitSettings
 
 
 class AwaitedResult(NamedTuple):

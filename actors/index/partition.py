@@ -65,12 +65,11 @@ from trilogue.actors.protocol.format.records import (
     unpack_record,
 )
 from trilogue.actors.protocol.format.watermarks import NO_WATERMARKS, Watermarks
-from trilogue.actors.protocol.format.wire_messages import HistoryRange
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES, just_after
 from trilogue.actors.protocol.sequencing.sequencer import RECORD_OVERHEAD_BYTES
-from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
+from trilogue.wire import HistoryRange, SessionStateQuery
 
 STATE_ITEM_BYTES = 24
 """The maximum size of an item in a STATES response, excluding its name."""

@@ -31,7 +31,7 @@ import msgpack
 
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, VERSION, Header, encode_frame, padded, version_in
-from trilogue.actors.protocol.format.wire_messages import RELEASE_BASE
+from trilogue.wire import RELEASE_BASE
 
 FLAG_HEAD = 1
 FLAG_FENCE = 2

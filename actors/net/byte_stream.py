@@ -14,20 +14,22 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 from typing import Final
 
+from trilogue import wire
 from trilogue.actors.net.addresses import is_beyond_loopback, join_address
 from trilogue.actors.net.framing import pack
 from trilogue.actors.net.handshake import TLS_ONLY
 from trilogue.actors.net.tls import Tls
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError
-from trilogue.actors.protocol.format.wire_messages import GOODBYE
 from trilogue.actors.protocol.limits import MIB, Limits
 from trilogue.actors.runtime.forks import keep_from_children
 from trilogue.actors.runtime.system_calls import TCP_USER_TIMEOUT
 
 WRITE_BUFFER_BYTES_HIGH: Final = 4 * MIB
-TLS_PREAMBLE: Final = pack([GOODBYE, TLS_ONLY])
-TOKEN_TLS_PREAMBLE: Final = pack([GOODBYE, "this port is encrypted: upgrade trilogue here, or start the system with --tls off"])
+TLS_PREAMBLE: Final = pack(wire.Goodbye(TLS_ONLY))
+TOKEN_TLS_PREAMBLE: Final = pack(
+    wire.Goodbye("this port is encrypted: upgrade trilogue here, or start the system with --tls off")
+)
 """A release that cannot begin such a connection shows this text. The later ones compare it, so it must not change."""
 
 

@@ -1,6 +1,6 @@
 """A connection between two processes: messages, requests and responses.
 
-``framing`` defines wire frames, ``protocol.format.wire_messages`` the messages, and ``handshake`` the opening exchange. The
+``framing`` defines wire frames, ``trilogue.wire`` the messages, and ``handshake`` the opening exchange. The
 parts of a connection are ``byte_stream``, ``frame_reader``, ``frame_writer``, ``authentication`` and ``pending_requests``.
 Rules:
 
@@ -18,17 +18,20 @@ from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Executor
 from typing import Any, Final, NamedTuple, Protocol, cast
 
+from msgspec import Raw, msgpack, structs
+
+from trilogue import wire
 from trilogue.actors.net.authentication import Authentication
 from trilogue.actors.net.byte_stream import ByteStream
 from trilogue.actors.net.frame_reader import FrameReader
 from trilogue.actors.net.frame_writer import FrameWriter
-from trilogue.actors.net.framing import NO_MESSAGE_TYPE, pack, pack_item, pack_large, pack_parts
+from trilogue.actors.net.framing import NO_MESSAGE_TYPE, pack, pack_item, pack_large, pack_parts, unpack_array
 from trilogue.actors.net.handshake import Handshake
 from trilogue.actors.net.pending_requests import PendingRequests
 from trilogue.actors.net.read_buffers import read_buffers
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import Forbidden, NotAuthorized, ProtocolError, TrilogueError, Unavailable
-from trilogue.actors.protocol.format.wire_messages import GOODBYE, REPLY, Code, MessageType
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import KIB, Limits
 from trilogue.actors.protocol.rights import Budget, Rights
 from trilogue.actors.runtime.counters import Counts
@@ -38,9 +41,10 @@ logger = logging.getLogger(__name__)
 
 NO_HANDSHAKE: Final = "did not finish the handshake"
 _CODES: Final = frozenset(map(int, Code))
-_REPLY_FIELDS: Final = 4
+_HANDSHAKE: Final = pack_item(b"TRLG")  # The first item of a reauthentication
+_decode_text: Final = msgpack.Decoder(str).decode
 
-type OnMessage = Callable[[Connection, list[Any]], None]
+type OnMessage = Callable[[Connection, wire.Message], None]
 type OnClosed = Callable[[Connection, str], None]
 
 
@@ -82,6 +86,7 @@ class Connection(asyncio.BufferedProtocol):
         "_acceptor",
         "_authentication",
         "_counts",
+        "_decode",
         "_drained",
         "_limits",
         "_loop",
@@ -126,6 +131,7 @@ class Connection(asyncio.BufferedProtocol):
         self._trust = Trust.of(trust)
         self._on_message = on_message
         self._on_closed = on_closed
+        self._decode = wire.message_decoder()
         self._limits = limits
         self._acceptor = acceptor
         self._counts = acceptor.counts if acceptor is not None else Counts()
@@ -166,7 +172,7 @@ class Connection(asyncio.BufferedProtocol):
 
     # ------------------------------------------------------------------ sending
 
-    def send(self, message: list[Any]) -> None:
+    def send(self, message: wire.Message) -> None:
         """Serialize and send a message. Never blocks, and does nothing if the connection is closed."""
         self._writer.write(pack(message))
 
@@ -183,21 +189,21 @@ class Connection(asyncio.BufferedProtocol):
     def reply(self, request_id: int, value: Any) -> None:
         """Send the response to a request."""
         send = self._writer.add_to_batch if self._writer.batches_responses else self._writer.write
-        send(pack_large([REPLY, request_id, 0, value]))
+        send(pack_large(wire.Reply(request_id, 0, value)))
 
     def reply_owed(self, request_id: int, value: Any) -> None:
         """Send a response that `owes` has counted. It shares one write with those that the same event completes."""
         send = self.send_soon if self._reader.owed > 1 else self._writer.write
-        send(pack_large([REPLY, request_id, 0, value]))
+        send(pack_large(wire.Reply(request_id, 0, value)))
 
     def reply_packed(self, request_id: int, *parts: bytes) -> None:
         """Send a response whose value is already serialized, as the concatenation of `parts`."""
         send = self._writer.add_to_batch if self._writer.batches_responses else self._writer.write
-        send(pack_parts(pack_item([REPLY, request_id, 0, None])[:-1], *parts))  # [:-1] drops the None placeholder
+        send(pack_parts(pack_item(wire.Reply(request_id, 0, None))[:-1], *parts))  # [:-1] drops the None placeholder
 
     def refuse(self, request_id: int, code: Code, text: str) -> None:
         """Respond to a request with a refusal."""
-        self.send([MessageType.REPLY, request_id, int(code), text])
+        self.send(wire.Reply(request_id, int(code), text))
         self._counts.refusals[code.name] += 1
 
     async def drained(self) -> None:
@@ -214,59 +220,62 @@ class Connection(asyncio.BufferedProtocol):
 
     # ------------------------------------------------------------------ requests to the peer
 
-    async def request(self, message_type: MessageType, *items: Any, timeout_ms: int | None = None, urgent: bool = False) -> Any:
+    async def request[Value](
+        self, request: wire.Request[Value], timeout_ms: int | None = None, *, urgent: bool = False
+    ) -> Value:
         """Send a request and return its response. An `urgent` request is written at once, without batching.
 
         Raises `Refused` or `Forbidden` if the peer refuses the request. Raises `Unavailable` if no response arrives; the
         request may then have been executed. A QUERY that is cancelled is withdrawn, because it could keep a worker busy.
         """
-        request_id, future = self._start_request(message_type, items, timeout_ms, urgent)
+        request_id, future = self._start_request(request, timeout_ms, urgent)
         try:
             return await future
         except asyncio.CancelledError:
-            if message_type == MessageType.QUERY:
-                self.send([MessageType.WITHDRAW, request_id])
+            if isinstance(request, wire.Query):
+                self.send(wire.Withdraw(request_id))
             raise
         finally:
             self._requests.waiting.pop(request_id, None)
-            del future  # break the cycle through the exception's traceback, which would keep `items` alive
+            del future  # break the cycle through the exception's traceback, which would keep `request` alive
 
-    def start_request(self, message_type: MessageType, *items: Any, timeout_ms: int | None = None) -> asyncio.Future[Any]:
+    def start_request[Value](self, request: wire.Request[Value], timeout_ms: int | None = None) -> asyncio.Future[Value]:
         """Like `request`, but return a future for the response or the error, so that the caller needs no task."""
-        _, future = self._start_request(message_type, items, timeout_ms, False)
+        _, future = self._start_request(request, timeout_ms, False)
         return future
 
-    def _start_request(
-        self, message_type: MessageType, items: tuple[Any, ...], timeout_ms: int | None, urgent: bool
-    ) -> tuple[int, asyncio.Future[Any]]:
+    def _start_request[Value](
+        self, request: wire.Request[Value], timeout_ms: int | None, urgent: bool
+    ) -> tuple[int, asyncio.Future[Value]]:
         if self.closed:
             raise Unavailable(f"the connection to {self.peer} is closed: {self._reason or 'try again'}")
         requests = self._requests
         request_id = next(requests.ids)
-        packed = pack_large([message_type, request_id, *items])
-        future = requests.add(request_id, message_type, timeout_ms or self._limits.request_timeout_ms, self.peer)
+        packed = pack_large(structs.replace(request, id=request_id))
+        future = requests.add(request_id, type(request), timeout_ms or self._limits.request_timeout_ms, self.peer)
         if urgent or requests.is_alone:
             self._writer.write(packed)
         else:
             self.send_soon(packed)
         return request_id, future
 
-    def _on_reply(self, message: list[Any]) -> None:
-        if len(message) != _REPLY_FIELDS:
-            raise ProtocolError("a reply of unknown shape")
-        _, request_id, code, value = message
-        if type(request_id) is not int or type(code) is not int:
-            raise ProtocolError("a reply of unknown shape")
-        if code and code not in _CODES:  # Check this first, so that closing the connection fails the request.
+    def _on_reply(self, reply: wire.Reply[Raw]) -> None:
+        """Complete a request. A malformed reply leaves it waiting, so that closing the connection fails it."""
+        if (code := reply.code) and code not in _CODES:
             raise ProtocolError(f"a refusal of unknown code {code}")
-        if (future := self._requests.take(request_id)) is None:
+        if (waiting := self._requests.waiting.get(reply.id)) is None:
             return
-        if code == 0:
-            future.set_result(value)
-        elif code == Code.FORBIDDEN:
-            future.set_exception(Forbidden(str(value)))
+        _, kind, _, _ = waiting
+        try:
+            value = _decode_text(reply.value) if code else wire.value_decoder(kind)(reply.value)
+        except (ValueError, RecursionError) as error:
+            raise ProtocolError(f"the response to {kind.label()} has an unknown shape: {error}") from None
+        if (future := self._requests.take(reply.id)) is None:
+            return
+        if code:
+            future.set_exception(Forbidden(value) if code == Code.FORBIDDEN else Refused(code, value))
         else:
-            future.set_exception(Refused(code, str(value)))
+            future.set_result(value)
 
     # ------------------------------------------------------------------ slowing the peer down
 
@@ -381,16 +390,24 @@ class Connection(asyncio.BufferedProtocol):
 
     # ------------------------------------------------------------------ called by the reader (`Receiver`)
 
-    def receive(self, message: list[Any]) -> None:
-        """Handle a message from the peer. Raises `ProtocolError` or `VersionMismatch`."""
-        message_type = message[0]
-        if type(message_type) is not int or not self.version:
-            self._shake_hands(message)
-        elif message_type == REPLY:
+    def receive(self, payload: memoryview) -> None:
+        """Handle a wire frame from the peer. Raises `ProtocolError` or `VersionMismatch`."""
+        if not self.version:
+            self._shake_hands(unpack_array(payload))
+            return
+        if self.principal is not None:
+            unpack_array(payload)  # This bounds what decoding may cost.
+        try:
+            message = self._decode(payload)
+        except (ValueError, RecursionError) as error:
+            if payload[1 : 1 + len(_HANDSHAKE)] != _HANDSHAKE:
+                raise ProtocolError(f"a message has an unknown type or shape: {error!s:.200}") from None
+            self._shake_hands(unpack_array(payload))
+            return
+        if type(message) is wire.Reply:
             self._on_reply(message)
-        elif message_type == GOODBYE:
-            text = message[-1]
-            self._reason = f"{self.peer} said: {text if type(text) is str else ''}"
+        elif type(message) is wire.Goodbye:
+            self._reason = f"{self.peer} said: {message.reason}"
         else:
             self._on_message(self, message)
 
@@ -416,13 +433,16 @@ class Connection(asyncio.BufferedProtocol):
             return
         self._writer.start(write)
         if handshake.accepting:
-            self.send(handshake.challenge())
+            self._send_step(handshake.challenge())
         self._stream.catch_up()
 
     def check_token(self, tokens: list[str]) -> None:
         """Challenge the peer again if its token has expired or been retired. `tokens` are the current system tokens."""
         if self._authentication.restart_if_ended(tokens):
-            self.send(self._authentication.handshake.challenge())
+            self._send_step(self._authentication.handshake.challenge())
+
+    def _send_step(self, step: list[Any]) -> None:
+        self._writer.write(pack(step))
 
     def _shake_hands(self, message: list[Any]) -> None:
         if type(message[0]) is not int and message[0] != b"TRLG":
@@ -432,8 +452,8 @@ class Connection(asyncio.BufferedProtocol):
             handshake.binding = self._stream.tls.binding
         try:
             if self.version:
-                handshake.reauthenticate(message, self.send, self.peer)
-            elif not handshake.take(message, self.send, self.peer, self._refusal_reason):
+                handshake.reauthenticate(message, self._send_step, self.peer)
+            elif not handshake.take(message, self._send_step, self.peer, self._refusal_reason):
                 return
         except (NotAuthorized, Unavailable) as error:
             self._authentication.fail(error)
@@ -470,7 +490,7 @@ class Connection(asyncio.BufferedProtocol):
         if not self.closed and transport is not None:
             if not transport.is_closing():
                 if reason:
-                    self.send([MessageType.GOODBYE, reason])
+                    self.send(wire.Goodbye(reason))
                 self._writer.flush()
             transport.close()
         self._end(reason or "closed here")

@@ -10,13 +10,13 @@
 
 import asyncio
 from time import thread_time
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.net.byte_stream import ByteStream
 from trilogue.actors.net.frame_writer import FrameWriter
-from trilogue.actors.net.framing import MARK, PREFIX_BYTES, unpack_message, unpack_prefix, wrong_mark
+from trilogue.actors.net.framing import MARK, PREFIX_BYTES, unpack_prefix, wrong_mark
 from trilogue.actors.net.read_buffers import read_buffers
 from trilogue.actors.protocol.errors import ProtocolError, TrilogueError, VersionMismatch
 from trilogue.actors.protocol.limits import Limits
@@ -34,7 +34,7 @@ class Receiver(Protocol):
     writable: bool
     answers_max: int
 
-    def receive(self, message: list[Any]) -> None: ...
+    def receive(self, payload: memoryview) -> None: ...
     def fail(self, error: TrilogueError) -> None: ...
     def spend(self, size_bytes: int, work_s: float = 0.0) -> None: ...
     def rate_limit_wait_s(self) -> float: ...
@@ -195,7 +195,7 @@ class FrameReader:
                 frames_left -= 1
                 offset = end
                 writer.batches_responses = end < size
-                receiver.receive(unpack_message(payload, self._is_trusted))
+                receiver.receive(payload)
         except (ProtocolError, VersionMismatch) as error:
             receiver.fail(error)
         writer.batches_responses = False

@@ -8,12 +8,11 @@ from functools import cache
 from typing import Any, Final
 
 import msgpack
-import msgspec
 from zlib_ng.zlib_ng import crc32, crc32_combine
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import ProtocolError, VersionMismatch
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, payload_bytes_in, payload_crc_in
-from trilogue.actors.protocol.format.wire_messages import APPEND
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
 MAGIC: Final = 0x4C54  # b"TL"
@@ -31,47 +30,32 @@ unpack_prefix = struct.Struct("<III").unpack_from
 _BIN32: Final = b"\xc6"
 _BIN32_BYTES_MIN: Final = 1 << 16
 _unpack = msgpack.unpackb
-_encode_into = msgspec.msgpack.Encoder(enc_hook=str.__str__).encode_into  # Names and keys may have a subclass of `str`.
+_encode_into = wire.encoder.encode_into
 _pack_array_head: Callable[[int], bytes] = msgpack.Packer(autoreset=True).pack_array_header
 _ARRAYS = [bytes([0x90 | length]) for length in range(16)]  # msgpack headers of short arrays, by length
 
-pack_item: Callable[[Any], bytes] = msgpack.Packer(use_bin_type=True, autoreset=True).pack
-"""Serializes one item for `pack_items`. An item that several messages share is then serialized only once."""
+pack_item = wire.encoder.encode
+"""Serializes one item for `pack_parts`. An item that several messages share is then serialized only once."""
 
 
-def pack(message: list[Any]) -> bytes:
-    """Serialize a message as a wire frame, which `Connection.send_packed` can send to several peers."""
+def pack(message: wire.Message | list[Any]) -> bytes:
+    """Serialize a message, or a step of the handshake, as a wire frame."""
     payload = pack_item(message)
     return pack_prefix(MARK, len(payload), crc32(payload)) + payload
 
 
 class _Buffer(threading.local):
     def __init__(self) -> None:
-        self.packer = msgpack.Packer(use_bin_type=True, autoreset=False)
-        self.submission = bytearray()
+        self.payload = bytearray()
 
 
 _buffer = _Buffer()
 
 
-def pack_large(message: list[Any]) -> bytes:
+def pack_large(message: wire.Message) -> bytes:
     """Like `pack`, with one copy less. After two large copies, `malloc` returns their pages, and the next ones fault again."""
-    packer = _buffer.packer
-    packer.reset()
-    packer.pack(message)
-    with packer.getbuffer() as payload:
-        return b"".join((pack_prefix(MARK, len(payload), crc32(payload)), payload))
-
-
-def pack_runs(message: list[Any]) -> bytes:
-    """Like `pack_large`, for a SUBMIT or an ACKED. Their many small items take msgspec a quarter of the time."""
-    _encode_into(message, payload := _buffer.submission)
+    _encode_into(message, payload := _buffer.payload)
     return b"".join((pack_prefix(MARK, len(payload), crc32(payload)), payload))
-
-
-def pack_items(*items: bytes) -> bytes:
-    """Build a wire frame from at most 15 items serialized by `pack_item`."""
-    return pack_parts(_ARRAYS[len(items)], *items)
 
 
 def pack_parts(*parts: bytes) -> bytes:
@@ -86,8 +70,8 @@ def pack_parts(*parts: bytes) -> bytes:
 def pack_append(partition: int, epoch: int, writer: str, frame: bytes) -> bytes:
     """Like `pack`, for the APPEND of one frame. A long frame is copied once, and its own CRC is reused."""
     if len(frame) < _BIN32_BYTES_MIN:
-        return pack([APPEND, partition, epoch, writer, [frame]])
-    head = pack_item([APPEND, partition, epoch, writer, [None]])[:-1]  # [:-1] drops the None placeholder
+        return pack(wire.Append(partition, epoch, writer, [frame]))
+    head = pack_item(wire.Append(partition, epoch, writer, [b""]))[:-2]  # This drops the empty placeholder.
     head += _BIN32 + len(frame).to_bytes(4)
     size_bytes = payload_bytes_in(frame)
     crc = crc32_combine(crc32(head + frame[:HEADER_BYTES]), payload_crc_in(frame), size_bytes)
@@ -100,10 +84,10 @@ def array_head(length: int) -> bytes:
     return _ARRAYS[length] if length < len(_ARRAYS) else _pack_array_head(length)
 
 
-def unpack_message(payload: memoryview, is_trusted: bool) -> list[Any]:
-    """Deserialize a wire frame's payload, which must be an array that is not empty. Raises `ProtocolError`."""
+def unpack_array(payload: memoryview) -> list[Any]:
+    """Deserialize a payload of an untrusted peer, which must be an array that is not empty. Raises `ProtocolError`."""
     try:
-        message = _unpack(payload, strict_map_key=False) if is_trusted else _unpack_untrusted(payload)
+        message = _unpack_untrusted(payload)
     except (ValueError, TypeError, msgpack.exceptions.UnpackException) as error:
         raise ProtocolError(f"a frame is not msgpack: {type(error).__name__}: {error}") from None
     if type(message) is not list or not message:

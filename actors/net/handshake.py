@@ -23,15 +23,15 @@ import secrets
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from trilogue import wire
 from trilogue.actors.net.tls import HOW
 from trilogue.actors.net.tokens import Trust, rights_in, secret_of, split_token
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavailable, VersionMismatch
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.runtime.clocks import wall_us
 
 VERSION: Final = 17
-"""The newest wire protocol version (``protocol.format.wire_messages``) that this release supports."""
+"""The newest wire protocol version (``trilogue.wire``) that this release supports."""
 OLDEST: Final = 17
 """The oldest wire protocol version that this release supports."""
 NONCE_BYTES: Final = 32
@@ -77,9 +77,9 @@ class Handshake:
         `ProtocolError`, `NotAuthorized`, `VersionMismatch` (on the connector), or `Unavailable` if a side rejects the other.
         """
         match message:
-            case [MessageType.GOODBYE, text] if text == TLS_ONLY:
+            case [wire.Goodbye.__struct_config__.tag, text] if text == TLS_ONLY:
                 raise NotAuthorized(f"{peer} speaks only TLS: name the directory with its authority's ca.crt ({HOW})")
-            case [MessageType.GOODBYE, str(text)]:
+            case [wire.Goodbye.__struct_config__.tag, str(text)]:
                 raise Unavailable(f"{peer} refused the connection: {text}")
         if self.accepting:
             self._on_answer(message, send, peer, refusal_reason)

@@ -5,8 +5,8 @@ import itertools
 import math
 from typing import Any
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.runtime.tasks import Timer
 
 TIMER_RESOLUTION_S = 0.001  # of uvloop's timers
@@ -24,17 +24,17 @@ class PendingRequests:
 
     def __init__(self) -> None:
         self.ids = itertools.count(1)
-        self.waiting: dict[int, tuple[asyncio.Future[Any], MessageType, float, str]] = {}  # id: future, type, deadline, peer
+        self.waiting: dict[int, tuple[asyncio.Future[Any], type[wire.Message], float, str]] = {}  # …, deadline, peer
         self.is_alone = True  # whether neither the newest request nor the one before it overlapped another
         self._was_concurrent = False
         self._loop = asyncio.get_running_loop()
         self._late = Timer(self._fail_late)
 
-    def add(self, request_id: int, message_type: MessageType, timeout_ms: int, peer: str) -> asyncio.Future[Any]:
+    def add(self, request_id: int, kind: type[wire.Message], timeout_ms: int, peer: str) -> asyncio.Future[Any]:
         """Return the future for the response to a request that is about to be sent to `peer`."""
         future: asyncio.Future[Any] = self._loop.create_future()
         due_s = self._loop.time() + timeout_ms / 1000
-        self.waiting[request_id] = future, message_type, due_s, peer
+        self.waiting[request_id] = future, kind, due_s, peer
         self._late.at(due_s)
         is_concurrent = len(self.waiting) > 1
         self.is_alone = not is_concurrent and not self._was_concurrent
@@ -59,11 +59,11 @@ class PendingRequests:
     def _fail_late(self) -> None:
         now_s = self._loop.time() + TIMER_RESOLUTION_S
         next_s = math.inf
-        for request_id, (_, message_type, due_s, peer) in [*self.waiting.items()]:
+        for request_id, (_, kind, due_s, peer) in [*self.waiting.items()]:
             if due_s > now_s:
                 next_s = min(next_s, due_s)
             elif (future := self.take(request_id)) is not None:
-                text = f"{peer} did not answer {message_type.name} in time: is it overloaded? try again"
+                text = f"{peer} did not answer {kind.label()} in time: is it overloaded? try again"
                 future.set_exception(Unavailable(text))
         if self.waiting:
             self._late.at(max(next_s, now_s + SCAN_GAP_S_EACH * len(self.waiting)))

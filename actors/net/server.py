@@ -19,6 +19,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
+from trilogue import wire
 from trilogue.actors.net import in_memory
 from trilogue.actors.net.addresses import is_beyond_loopback, join_address, split_address
 from trilogue.actors.net.connection import Connection, OnClosed, OnMessage, Principal
@@ -26,7 +27,7 @@ from trilogue.actors.net.expiry import expiring_credentials
 from trilogue.actors.net.tls import own_certificate
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError, TrilogueError, UsageError
-from trilogue.actors.protocol.format.wire_messages import Code
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.rights import Budget, requests_in
 from trilogue.actors.runtime.counters import Counts
@@ -201,7 +202,7 @@ class Server:
 
     # ------------------------------------------------------------------ rights and tokens
 
-    def _check(self, connection: Connection, message: list[Any]) -> None:
+    def _check(self, connection: Connection, message: wire.Message) -> None:
         rights = connection.rights
         principal = connection.principal
         requests = requests_in(message)
@@ -212,9 +213,9 @@ class Server:
         principal.budget.spend(rights, asyncio.get_running_loop().time(), requests=requests)
         if not (refusal := rights.refusal(message)):
             self._on_message(connection, message)
-        elif len(message) > 1 and type(request := message[1]) is int:
+        elif isinstance(message, wire.Request):
             logger.warning("%s is refused: %s", connection.peer, refusal)
-            connection.refuse(request, Code.FORBIDDEN, refusal)
+            connection.refuse(message.id, Code.FORBIDDEN, refusal)
         else:
             raise ProtocolError(refusal)
 
@@ -256,10 +257,6 @@ def respond_later(connection: Connection, request: int, work: Callable[[], Any])
     spawn(answer(), "answer")
 
 
-def respond_with_logs(connection: Connection, request: int, arguments: list[Any]) -> None:
-    """Handle a LOGS request, which every actor supports."""
-    match arguments:
-        case [str(after), int(level), int(last)] if last > 0:
-            respond_later(connection, request, lambda: asyncio.to_thread(read_own_logs, after, level, last))
-        case _:
-            raise ProtocolError("a request for logs has an unknown shape")
+def respond_with_logs(connection: Connection, request: wire.Logs) -> None:
+    """Serve LOGS, as every actor does."""
+    respond_later(connection, request.id, lambda: asyncio.to_thread(read_own_logs, request.after, request.level, request.last))

@@ -2,7 +2,7 @@
 
 The system's own token may do everything. Any other token names a *principal* and carries `Rights`. Rules:
 
-1. A principal may send only the wire message types that this module lists, so a new type is forbidden by default.
+1. Each type of message declares the `wire.Right` that it needs, and is forbidden to every principal if it declares none.
 2. Patterns are shell globs (`room-*`). A principal can never write or trim `$trilogue/` sessions. ``stored_kinds`` says who
    may read each kind. Patterns do not apply to a user's read positions: any token that may send under the
    user's name can access them. The right to trim is also needed to close or delete a session, and to edit another sender's
@@ -18,6 +18,9 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from msgspec import structs
+
+from trilogue import wire
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.handler_sessions import (
     COMMITS,
@@ -30,7 +33,6 @@ from trilogue.actors.protocol.format.handler_sessions import (
     values_of_class,
 )
 from trilogue.actors.protocol.format.stored_kinds import ReadBy, stored_kind_of
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import (
     HIDDEN,
     RESERVED,
@@ -78,57 +80,31 @@ class Rights:
     def __post_init__(self) -> None:
         make_fields_plain(self)
 
-    def refusal(self, message: list[Any]) -> str:
-        """Return why a wire message is forbidden, or "" if it is allowed.
-
-        The runs of a SUBMIT are checked separately, by `write_refusal`. Raises `ProtocolError`.
-        """
-        match message:
-            case (
-                [
-                    MessageType.SUBMIT | MessageType.GIVE_UP | MessageType.CREDIT | MessageType.UNSUBSCRIBE | MessageType.PING,
-                    *_,
-                ]
-                | [MessageType.WHERE | MessageType.BULK | MessageType.WITHDRAW, _]
-                | [MessageType.LISTEN, dict()]
-            ):
+    def refusal(self, message: wire.Message) -> str:
+        """Return why a message is forbidden, or "" if it is allowed. Raises `ProtocolError`."""
+        match message.right, message:
+            case wire.Right.NONE, _:
                 return ""
-            case [MessageType.QUERY | MessageType.OWN_CALL, _, session, _, *_]:
-                return self._refusal(CALL, [session])
-            case [MessageType.AWAIT, [*items]]:
-                return self._refusal(CALL, (session for session, _ in map(_first_two, items)))
-            case [MessageType.HISTORY | MessageType.NEWEST, _, session, *_] | [MessageType.EDITS, _, _, _, session, _, None]:
-                return self._refusal("read", [session])
-            case [MessageType.LIST, _, _, _, _, _, _, _, _]:
-                return ""  # The SessionActor lists only what the token may read.
-            case [MessageType.HEADS | MessageType.EXTENTS, _, [*sessions]] | [MessageType.SEEK, _, _, [*sessions], _, _, _]:
-                return self._refusal("read", sessions)
-            case [MessageType.SUBSCRIBE, _, _, [*items], _, _, *_] | [MessageType.RECORDS, _, _, _, [*items]]:
-                return self._refusal("read", (session for session, _ in map(_first_two, items)))
-            case [MessageType.TRIM, _, session, _] | [MessageType.END_GRANTS, _, _, session]:
-                return self._refusal("trim", [session])
-            case [MessageType.WRITE, _, [*runs]]:
+            case wire.Right.READ | wire.Right.TRIM | wire.Right.CALL as right, _:
+                return self._refusal(right.name.lower(), message.named_sessions())
+            case wire.Right.WRITE_RUNS, wire.Write(runs):
                 return next(filter(None, map(self.run_refusal, runs)), "")
-            case [MessageType.RELAY, _, item]:
+            case wire.Right.MUTATE, wire.Relay(item):
                 mutation = mutation_of(item, DEFAULT_LIMITS)
                 return self.relay_refusal(mutation, sender_of(mutation.sender_id))
-            case [MessageType.SENT_BY, _, _, _, session, _, _]:
-                return self._refusal("read", [session])
-            case [MessageType.DELETED | MessageType.HEADS_AT, _, _, _, [*sessions], *_]:
-                return self._refusal("read", sessions)
-            case [MessageType.HOLDERS | MessageType.FOLLOW | MessageType.SCAN | MessageType.ORIGIN | MessageType.MARK, *_]:
+            case wire.Right.READ_SOME, _:
                 return "" if self.read else self._may_not("read", "--read")
-            case [MessageType.SESSIONS, *_] | [MessageType.EDITS, _, _, _, _, _, int()]:
+            case wire.Right.READ_ALL, _:
                 return "" if "*" in self.read else self._may_not("list all sessions", "--read-prefix ''")
-            case [MessageType.STATUS | MessageType.LOGS, *_]:
+            case wire.Right.WATCH, _:
                 return "" if self.watch else self._may_not("watch the system", "--watch")
         return f"the token of {self.name} may not do this: {NEEDS_ALL}"
 
     def run_refusal(self, run: Any) -> str:
         """Return why a submitted run or an abandoned message number is forbidden, or "". Raises `ProtocolError`."""
-        session, sender_id = _first_two(run)
-        if type(sender_id) is not str:
-            raise ProtocolError("a sender's name has an unknown shape")
+        if type(run) is not list or [*map(type, run[:2])] != [str, str]:
+            raise ProtocolError("a run has an unknown shape")
+        session, sender_id, *_ = run
         has_times = len(run) > SUBMITTED_TIMES and type(run[SUBMITTED_TIMES]) is list
         times = run[SUBMITTED_TIMES] if has_times else ()
         if not all(type(time_us) is int and 0 <= time_us < TIME_END_US for time_us in times):
@@ -190,10 +166,10 @@ class Rights:
     def _sender_refusal(self, sender: str) -> str:
         return "" if self.may_send_as(sender) else self._may_not(f"send as {sender[:SESSION_BYTES_MAX]!r}", "--sender")
 
-    def _refusal(self, what: str, sessions: Iterable[Any]) -> str:
+    def _refusal(self, what: str, sessions: Iterable[str]) -> str:
         is_allowed = self.may(what)
         for session in sessions:
-            if type(session) is not str or len(session) > SESSION_BYTES_MAX:
+            if len(session) > SESSION_BYTES_MAX:
                 raise ProtocolError("a session's name has an unknown shape")
             if not is_allowed(session):
                 if what == "read" and session.startswith(COMMITS) and self.names(session):
@@ -229,16 +205,9 @@ def caller_name(rights: Rights, sender: str) -> str:
     return sender if sender and rights.may_send_as(sender) else rights.name
 
 
-def _first_two(item: Any) -> tuple[Any, Any]:
-    if type(item) is not list or len(item) < 2:
-        raise ProtocolError("an item of a request has an unknown shape")
-    first, second, *_ = item
-    return first, second
-
-
-def requests_in(message: list[Any]) -> int:
+def requests_in(message: wire.Message) -> int:
     """Return the number of requests that a message counts as for rate limiting."""
-    return max(1, sum(len(item) for item in message if type(item) is list))
+    return max(1, sum(len(item) for item in structs.astuple(message) if type(item) is list))
 
 
 class Budget:

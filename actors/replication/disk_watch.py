@@ -12,9 +12,9 @@ import logging
 from collections.abc import Callable, Collection
 from typing import Final
 
+from trilogue import wire
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.replication.log_writer import LogWriter
 from trilogue.actors.protocol.replication.slow_disks import SAMPLE_S, DiskReport, SlowDisks
 from trilogue.actors.protocol.replication.writer_events import SlowDisksEvent
@@ -77,7 +77,7 @@ class DiskWatch:
             connection = self._links.by_name(store)
             if connection is not None:
                 with contextlib.suppress(Unavailable, Refused):
-                    report = await connection.request(MessageType.DISK, probe, timeout_ms=REPORT_WAIT_MS)
+                    report = await connection.request(wire.Disk(probe), timeout_ms=REPORT_WAIT_MS)
                     reports[store] = None if report is None else DiskReport(*report)
 
         await asyncio.gather(*map(ask, stores))

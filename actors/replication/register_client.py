@@ -23,10 +23,11 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.request_strategies import first_response, retry_until
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
-from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.register.proposal import (
@@ -58,7 +59,7 @@ from trilogue.actors.protocol.register.voter_set import (
     founders_of,
     voter_set_from,
 )
-from trilogue.actors.protocol.register.votes import Ballots, Vote, check_key, vote_from_accept, vote_from_prepare
+from trilogue.actors.protocol.register.votes import NO_BALLOT, Ballots, Vote, ballot_from, check_key, vote_from_prepare
 from trilogue.actors.protocol.timing.backoff import register_after_s
 from trilogue.actors.runtime.process import spawn
 
@@ -142,7 +143,7 @@ class RegisterClient:
 
     async def tell(self, voter_set: VoterSet, stores: Iterable[str]) -> frozenset[str]:
         """Send a decided voter set to these stores, and return the names of the stores that confirmed it."""
-        return frozenset(await self._of_each(stores, MessageType.FOUND, voter_set.number, voter_set.acceptors))
+        return frozenset(await self._of_each(stores, wire.Found(voter_set.number, voter_set.acceptors)))
 
     async def settle(self, keys: Iterable[str], *, timeout_ms: int | None = None) -> None:
         """Finish migrating these keys to the current voter set. Raises `Unavailable`."""
@@ -240,7 +241,7 @@ class RegisterClient:
             except Refused as refusal:
                 if refusal.code != Code.CANNOT_TELL:
                     raise
-                await self._request(connection, MessageType.FOUND, ask.voter_set.number, ask.voter_set.acceptors)
+                await self._request(connection, wire.Found(ask.voter_set.number, ask.voter_set.acceptors))
                 vote = await self._vote(ask, connection)
             event = VoteEvent(ask.ask, name, vote)
             self._problems.pop(name, None)
@@ -252,12 +253,13 @@ class RegisterClient:
     async def _vote(self, ask: SendPrepareEffect | SendAcceptEffect, connection: Connection) -> Vote:
         number, ballot = ask.voter_set.number, ask.ballot
         if isinstance(ask, SendPrepareEffect):
-            answer = await self._request(connection, MessageType.PREPARE, number, ask.key, *ballot)
+            answer = await self._request(connection, wire.Prepare(number, ask.key, *ballot))
             return vote_from_prepare(answer, self._limits.register_data_bytes_max)
-        return vote_from_accept(await self._request(connection, MessageType.ACCEPT, number, ask.key, *ballot, list(ask.value)))
+        ok, promised = await self._request(connection, wire.Accept(number, ask.key, *ballot, ask.value))
+        return Vote(ok, ballot_from(*promised), NO_BALLOT, None)
 
-    async def _request(self, connection: Connection, message_type: MessageType, *items: Any) -> Any:
-        return await connection.request(message_type, *items, timeout_ms=self._limits.register_round_ms)
+    async def _request[Value](self, connection: Connection, request: wire.Request[Value]) -> Value:
+        return await connection.request(request, timeout_ms=self._limits.register_round_ms)
 
     def _wait_s(self, fruitless: int) -> float:
         return register_after_s(fruitless - 1, random.random(), self._limits)
@@ -277,9 +279,9 @@ class RegisterClient:
         voters and the voters of the next set."""
 
         async def ask(connection: Connection) -> VoterSet:
-            match await self._request(connection, MessageType.VOTER_SET, number):
-                case [str(), int(known), members] if known == number:
-                    return voter_set_from(known, members)
+            _, known, members = await self._request(connection, wire.VoterSet(number))
+            if known == number:
+                return voter_set_from(known, members)
             raise Unavailable(f"it does not know voter set {number}")
 
         links = [link for link in map(self._connection_of, self._everyone()) if link is not None and not link.closed]
@@ -296,29 +298,21 @@ class RegisterClient:
 
     async def _learn(self, names: Iterable[str], number: int) -> dict[str, str]:
         """Request and cache voter set `number` (0 for the newest) from these stores. Return acceptor ids by store name."""
-        responses = await self._of_each(names, MessageType.VOTER_SET, *([number] if number else []))
         acceptors: dict[str, str] = {}
-        for name, answer in responses.items():
-            match answer:
-                case [str(acceptor), 0, {}] if acceptor:
-                    acceptors[name] = acceptor
-                    known = 0
-                case [str(acceptor), known, members] if acceptor:
-                    acceptors[name] = acceptor
-                    self._voter_sets.learn(voter_set_from(known, members))
-                case _:
-                    self._problems[name] = "its response to VOTER_SET has an unknown shape"
-                    continue
+        for name, (acceptor, known, members) in (await self._of_each(names, wire.VoterSet(number))).items():
+            acceptors[name] = acceptor
+            if known:
+                self._voter_sets.learn(voter_set_from(known, members))
             if not number:
                 self._numbers[name] = known
         return acceptors
 
-    async def _of_each(self, names: Iterable[str], message_type: MessageType, *items: Any) -> dict[str, Any]:
+    async def _of_each[Value](self, names: Iterable[str], request: wire.Request[Value]) -> dict[str, Value]:
         """Send a request to each store and return the responses by store name, omitting stores that fail."""
         connections = {name: c for name in names if (c := self._connection_of(name)) is not None and not c.closed}
-        work = (self._request(connection, message_type, *items) for connection in connections.values())
+        work = (self._request(connection, request) for connection in connections.values())
         answers = await asyncio.gather(*work, return_exceptions=True)
-        responses: dict[str, Any] = {}
+        responses: dict[str, Value] = {}
         for name, answer in zip(connections, answers, strict=True):
             if isinstance(answer, Unavailable | Refused):
                 self._problems[name] = str(answer)

@@ -25,6 +25,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, Protocol
 
+from trilogue import wire
 from trilogue.actors.config import AddressBook, SessionConfig, preferred_stores
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.framing import pack_append
@@ -32,7 +33,7 @@ from trilogue.actors.net.request_strategies import first_response
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.format.inherited_frames import ending_of
 from trilogue.actors.protocol.format.records import SEALED, Inherited, Sealed, pack_records
-from trilogue.actors.protocol.format.wire_messages import HEARTBEAT, STORED, Code, MessageType, StoreView
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.layout import Layout, Layouts, generation_of
 from trilogue.actors.protocol.register.voter_set import FOUNDERS, VoterSet, founders_of
 from trilogue.actors.protocol.replication.disk_space import SpaceReport
@@ -67,6 +68,7 @@ from trilogue.actors.replication.store_queries import read_clocks, where
 from trilogue.actors.replication.store_requests import StoreRequests, WriterIdentity
 from trilogue.actors.runtime.event_log import about
 from trilogue.actors.runtime.process import aligned_delay_s, end_process, guarded, spawn
+from trilogue.wire import StoreView
 
 logger = logging.getLogger(__name__)
 
@@ -299,7 +301,7 @@ class ReplicatedLog:
         assert log is not None
         if log.has_tail or not log.last_index:
             return log.ending
-        for frame in await self.ask(MessageType.FRAMES, self.partition, log.last_index, log.last_index):
+        for frame in await self.ask(wire.Frames(log.last_index, log.last_index)):
             return ending_of(frame)
         raise Unavailable(f"no store returns the last frame of partition {self.partition}")
 
@@ -316,35 +318,35 @@ class ReplicatedLog:
         """Notify the stores of the commit position. Called when there has been nothing to write for a while."""
         self._feed(IdleEvent())
 
-    async def ask(self, message_type: MessageType, *items: Any) -> Any:
-        """Send a read-only request to a store that has every frame. Try another store after a failure or after `hedge_ms`.
+    async def ask[Value](self, read: wire.LogRead[Value], upto: int | None = None) -> Value:
+        """Send a read to a store that has every frame. Try another store after a failure or after `hedge_ms`.
 
+        It covers the frames up to `upto`, by default all that are committed.
         Raises `Unavailable` if no store responds, or `StoresBehind` if the last one asks for a retry.
         """
+        read = read.at(self.partition, self.committed if upto is None else upto)
         async with self._reads:
             links = self._links.by_key
             now_s = time.monotonic()
             keys = [key for key in (self._log.whole if self._log is not None else ()) if key in links]
             keys.sort(key=lambda key: self._slow_until_s.get(key, 0.0) > now_s)
             asked: list[str] = []
-            reads = [partial(self._read, key, links[key], asked, message_type, items) for key in keys]
+            reads = [partial(self._read, key, links[key], asked, read) for key in keys]
             try:
                 return await first_response(reads, self._limits.hedge_ms / 1000)
             except (Unavailable, Refused) as error:
-                error.__traceback__ = None  # a reference cycle would keep `items` in memory until garbage collection
+                error.__traceback__ = None  # a reference cycle would keep `read` in memory until garbage collection
                 why = error if keys else self.why_waiting()
                 is_behind = isinstance(error, Refused) and error.code == Code.UNAVAILABLE
                 raise (StoresBehind if is_behind else Unavailable)(
                     f"no store of partition {self.partition} answers: {why}"
                 ) from None
 
-    async def _read(
-        self, key: str, store: Connection, asked: list[str], message_type: MessageType, items: tuple[Any, ...]
-    ) -> Any:
+    async def _read[Value](self, key: str, store: Connection, asked: list[str], read: wire.LogRead[Value]) -> Value:
         """Send a read to one store. `asked` lists the stores that have this read and have not responded, oldest first."""
         asked.append(key)
         try:
-            response = await store.request(message_type, *items)
+            response = await store.request(read)
             for slow in asked[: asked.index(key)]:
                 self._slow_until_s[slow] = time.monotonic() + self._limits.request_timeout_ms / 1000
             return response
@@ -359,11 +361,9 @@ class ReplicatedLog:
         keys = self._log.confirmers if self._log is not None else []
         if not keys or not all(key in links for key in keys):
             raise Unavailable(f"partition {self.partition} waits for {self.why_waiting() or 'a store'}")
-        requests = (
-            links[key].request(MessageType.INSPECT, self.partition, timeout_ms=self._limits.member_lag_ms) for key in keys
-        )
+        requests = (links[key].request(wire.Inspect(self.partition), timeout_ms=self._limits.member_lag_ms) for key in keys)
         views = await asyncio.gather(*requests, return_exceptions=True)
-        if not all(isinstance(view, list) and StoreView(*view).epoch <= epoch for view in views):
+        if not all(isinstance(view, StoreView) and view.epoch <= epoch for view in views):
             raise Unavailable(f"the stores do not confirm the writer of partition {self.partition}")
 
     async def has_no_successor(self) -> bool:
@@ -545,7 +545,7 @@ class ReplicatedLog:
         links = self._links.by_key
         replicas = (*log.connected, *(member.key for member in log.members))
         for key in self._heartbeats.choose(links, replicas, is_blocked=bool(self.why_waiting())):
-            links[key].send([HEARTBEAT, self.partition, log.epoch, self.writer, key in warm])
+            links[key].send(wire.Heartbeat(self.partition, log.epoch, self.writer, key in warm))
 
     def warm_all_stores(self, seconds: float) -> None:
         """Have every replica keep its index up to date for this long."""
@@ -584,34 +584,30 @@ class ReplicatedLog:
             if connection is not None:
                 connection.send_packed(packed)
 
-    def _message(self, connection: Connection, message: list[Any]) -> None:
+    def _message(self, connection: Connection, message: wire.Message) -> None:
         store = self._links.keys.get(connection, "")
-        if message[0] == STORED and len(message) == 5:  # the hot path: `case [int(), …]` would take 2 µs more
-            _, partition, epoch, index, crc = message
-            if type(partition) is int and type(epoch) is int and type(index) is int and type(crc) is int:
-                log = self._log
-                attempt = self._attempt
-                if log is None or attempt is None or log.changing or not attempt.recovered:
-                    self._feed(FramesStoredEvent(store, epoch, index, crc))
-                elif upto := log.stored(store, epoch, index, crc):
-                    self._owner.log_committed(upto)
-                return
+        if type(message) is wire.Stored:  # The hot path avoids `match`.
+            if message.sync_us:
+                self.pacer.reported(store, message.index, message.sync_us)
+            log, attempt = self._log, self._attempt
+            if log is None or attempt is None or log.changing or not attempt.recovered:
+                self._feed(FramesStoredEvent(store, message.epoch, message.index, message.crc))
+            elif upto := log.stored(store, message.epoch, message.index, message.crc):
+                self._owner.log_committed(upto)
+            return
         match message:
-            case [MessageType.STORED, int(), int(), int(index), int(), int(sync_us)] if sync_us > 0:
-                self.pacer.reported(store, index, sync_us)
-                self._message(connection, message[:-1])
-            case [MessageType.NOT_STORED, int(), int(epoch), int(code), str(text)]:
+            case wire.NotStored(_, epoch, code, text):
                 self._feed(FramesRefusedEvent(store, epoch, Code(code), text))
                 if code == Code.FULL:
                     self._links.drop(store, text)
-            case [MessageType.SPACE_LEFT, str(full_disk), int(window_bytes), int(used_bytes), int() | None as free_bytes]:
-                self.space.reported(store, SpaceReport(full_disk, window_bytes, used_bytes, free_bytes))
-            case [MessageType.BAD_FRAMES, int()]:
+            case wire.SpaceLeft(report):
+                self.space.reported(store, SpaceReport(*report))
+            case wire.BadFrames():
                 if store not in self._backfilling:
                     self._backfilling.add(store)
                     spawn(self._backfill_damage(store), "backfill of corrupt frames")
             case _:
-                raise ProtocolError(f"{store} sent a message of unknown shape")
+                raise ProtocolError(f"{store} sent an unexpected {message.label()}")
 
 
 def _now_ms() -> int:

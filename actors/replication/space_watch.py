@@ -10,9 +10,9 @@ import contextlib
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.replication.disk_space import WINDOW_BYTES_MAX, SpaceReport, stores_without_room
 from trilogue.actors.protocol.replication.log_writer import LogWriter
 from trilogue.actors.protocol.replication.writer_events import FullDisksEvent
@@ -96,7 +96,7 @@ class SpaceWatch:
         async def ask(store: str) -> BacklogReport:
             if (connection := self._links.by_key.get(store)) is not None:
                 with contextlib.suppress(Unavailable, Refused):
-                    return BacklogReport(*await connection.request(MessageType.BACKLOG, partition, timeout_ms=REPORT_WAIT_MS))
+                    return BacklogReport(*await connection.request(wire.Backlog(partition), timeout_ms=REPORT_WAIT_MS))
             return BacklogReport()
 
         reports = await asyncio.gather(*map(ask, self._log.whole if self._log is not None else ()))
@@ -113,6 +113,6 @@ class SpaceWatch:
 
     async def _ask(self, store: str, connection: Connection) -> None:
         with contextlib.suppress(Unavailable, Refused):
-            disk = await connection.request(MessageType.SPACE, timeout_ms=REPORT_WAIT_MS)
+            disk = await connection.request(wire.Space(), timeout_ms=REPORT_WAIT_MS)
             if isinstance(disk, str) and store in self._reports:
                 self._disks[store] = disk

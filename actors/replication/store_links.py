@@ -11,11 +11,11 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from trilogue import wire
 from trilogue.actors.config import AddressBook, SessionConfig, trust_of
 from trilogue.actors.net.connection import Connection, OnMessage, Refused
 from trilogue.actors.net.dialling import connect
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavailable
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.replication.partition_record import Replica
 from trilogue.actors.runtime.process import spawn
 
@@ -129,7 +129,7 @@ class StoreLinks:
         if info.get("name") != store or info.get("cluster") != config.cluster_id:
             problem = f"{address} is {info.get('name')!r} of cluster {info.get('cluster')!r}, not {store} of this one"
         elif not isinstance(uuid, str) or not isinstance(incarnation, int):
-            status = await connection.request(MessageType.STATUS)
+            status = await connection.request(wire.Status())
             problem = str(status.get("state", "not open yet"))
         else:
             return connection, Replica(store, uuid, incarnation)

@@ -4,11 +4,11 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Any
 
+from trilogue import wire
 from trilogue.actors.net.addresses import newest
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.request_strategies import responses_within
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.timing.log_clock import ClockReading, median_reading
 from trilogue.actors.runtime.clocks import boot_us, wall_us
@@ -23,8 +23,8 @@ async def where(stores: Iterable[Connection], limits: Limits, known: dict[str, A
 
 async def _route(store: Connection) -> dict[str, Any]:
     """Send WHERE to a store. Raises `Unavailable` if the store is not open yet and so does not know the writers."""
-    route = await store.request(MessageType.WHERE)
-    if not isinstance(route, dict) or "writers" not in route:
+    route = await store.request(wire.Where())
+    if "writers" not in route:
         raise Unavailable(f"{store.peer} does not know the writers")
     return route
 
@@ -52,7 +52,7 @@ async def _offset(store: Connection) -> ClockReading:
     time at which it was sent.
     """
     asked_us = boot_us()
-    reading = ClockReading(*await store.request(MessageType.CLOCK))
+    reading = ClockReading(*await store.request(wire.Clock()))
     answered_us = boot_us()
     own_us = wall_us() - answered_us
     return reading._replace(clock_us=min(max(own_us, reading.clock_us - answered_us), reading.clock_us - asked_us))

@@ -21,12 +21,13 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, NamedTuple, Protocol
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import header_of, lost_frame
 from trilogue.actors.protocol.format.records import GONE, KIND, TrimmedRun
-from trilogue.actors.protocol.format.wire_messages import Code, FenceResponse, MessageType, StoreView
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.register.proposal import ValueWritten
 from trilogue.actors.protocol.replication.partition_record import decode_record, encode_record, record_key
@@ -179,20 +180,18 @@ class StoreRequests:
         partition = self._order.partition
         match effect:
             case Inspect():
-                return InspectedEvent(key, StoreView(*await connection.request(MessageType.INSPECT, partition)))
+                return InspectedEvent(key, await connection.request(wire.Inspect(partition)))
             case QueryHeartbeatEffect():
-                return HeartbeatReportEvent(key, *await connection.request(MessageType.HEARD, partition))
+                return HeartbeatReportEvent(key, *await connection.request(wire.Heard(partition)))
             case Fetch(_, first, last):
-                return FramesFetchedEvent(await connection.request(MessageType.FRAMES, partition, first, last))
+                return FramesFetchedEvent(await connection.request(wire.Frames(first, last).at(partition)))
             case SendFenceEffect(_, epoch):
-                answer = await connection.request(MessageType.FENCE, partition, epoch, self._order.writer, self._order.address)
-                return FencedEvent(key, FenceResponse.of(answer))
+                answer = await connection.request(wire.Fence(partition, epoch, self._order.writer, self._order.address))
+                return FencedEvent(key, answer)
             case SendJoinEffect(_, number, first, prev_crc, intervals):
                 where = (partition, self._attempt.epoch, self._order.writer, self._order.address)
-                answer = await connection.request(
-                    MessageType.JOIN, *where, number, first, prev_crc, [list(one) for one in intervals]
-                )
-                return JoinedEvent(key, number, FenceResponse.of(answer))
+                answer = await connection.request(wire.Join(*where, number, first, prev_crc, intervals))
+                return JoinedEvent(key, number, answer)
         raise AssertionError(f"unknown effect: {effect}")
 
     async def _backfill(self, order: Backfill) -> None:
@@ -215,7 +214,7 @@ class StoreRequests:
         target = self._links.by_key[store]
         fetched: dict[tuple[int, int], bytes] = {}
         sources = list(sources)
-        base, index, crc = await target.request(MessageType.LACKS, partition)
+        base, index, crc = await target.request(wire.Lacks(partition))
         clock = asyncio.get_running_loop().time
         limits = self._limits
         are_small = False
@@ -230,14 +229,14 @@ class StoreRequests:
             lacked = (index, crc)
             frames = self._with_predecessors(frame, fetched)
             writer = self._attempt.epoch, self._order.writer
-            base, index, crc = await target.request(MessageType.FILL, partition, *writer, frames)
+            base, index, crc = await target.request(wire.Fill(partition, *writer, frames))
             if (index, crc) == lacked:
                 break
             size = sum(map(len, frames))
             are_small = size / len(frames) * SMALL_FRAMES_FACTOR * limits.fill_frames_max <= limits.frame_bytes_target
             yield_s = min(clock() - began_s, COPY_REST_S_MAX) if self._yields(committed) else 0.0
             await asyncio.sleep(max(yield_s, size / limits.copy_bytes_per_s))
-        return int(base)
+        return base
 
     def _committed(self) -> int:
         log = self._attempt.log
@@ -296,10 +295,10 @@ class StoreRequests:
         answers: list[Any] = []
         for key, connection in list(self._links.by_key.items()):
             with contextlib.suppress(Refused):
-                for frame in await connection.request(MessageType.FRAMES, partition, index, index) if key != store else ():
+                for frame in await connection.request(wire.Frames(index, index).at(partition)) if key != store else ():
                     if (header := header_of(frame, len(frame))).header_crc == crc or header.index > index:
                         return bytes(frame)
-            answers.append(await connection.request(MessageType.OUTLINE, partition, index, crc))
+            answers.append(await connection.request(wire.Outline(index, crc).at(partition)))
         records = next((known for *_, known in answers if known is not None), None)
         if records is None:
             self.stuck = (
@@ -320,7 +319,7 @@ class StoreRequests:
         """Fetch frames `first` to `last` from the store `source`. Stop at a missing frame, or after exceeding `bytes_max`."""
         frames: list[bytes] = []
         while first <= last and sum(map(len, frames)) <= bytes_max:
-            page = await self._links.by_key[source].request(MessageType.FRAMES, self._order.partition, first, last)
+            page = await self._links.by_key[source].request(wire.Frames(first, last).at(self._order.partition))
             if not page:
                 break
             frames += page

@@ -19,19 +19,20 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import Any
 
+from trilogue import wire
 from trilogue.actors.config import AddressBook, SessionConfig, trust_of
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.net.server import Server, listen_preferring, respond_later, respond_with_logs
 from trilogue.actors.protocol.delivery.light_users import LightUsers
-from trilogue.actors.protocol.delivery.named_limits import LimitTable, uses_declaration_of
-from trilogue.actors.protocol.delivery.permits import PermitTable, declaration_of
+from trilogue.actors.protocol.delivery.named_limits import LimitTable
+from trilogue.actors.protocol.delivery.permits import PermitTable
 from trilogue.actors.protocol.delivery.result_waiters import ResultWaiters
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.records import Sealed
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.format.setbacks import Setbacks
-from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.layout import Layout, Layouts, generation_of, partition_number
 from trilogue.actors.protocol.register.voter_set import voter_set_from
 from trilogue.actors.protocol.replication.writer_events import MoveOrderedEvent, ReleaseOrderedEvent
@@ -42,7 +43,7 @@ from trilogue.actors.runtime.tasks import shielded
 from trilogue.actors.session.folding import Folding
 from trilogue.actors.session.inheritance import Inheritance
 from trilogue.actors.session.open_partition import read_log_end
-from trilogue.actors.session.router import MessageRouter, NotHere, UnknownShape
+from trilogue.actors.session.router import Handlers, MessageRouter, NotHere
 from trilogue.actors.session.services import PartitionServices
 from trilogue.actors.session.throttle import Throttle
 from trilogue.actors.session.worker_feed import blocking_calls_in
@@ -64,29 +65,26 @@ class SessionActor:
         self._loop = asyncio.get_running_loop()
         self._users = LightUsers()
         self._router = MessageRouter(self._unserved, self._users)
-        self._router.add(
-            one_way={
-                MessageType.PLAN: self._plan,
-                MessageType.LAYOUTS: self._on_layouts,
-                MessageType.MOVE: self._on_placement,
-                MessageType.RELEASE: self._on_placement,
-                MessageType.ZONES: self._on_placement,
-                MessageType.SETBACKS: self._on_setbacks,
-                MessageType.LISTEN: self._listen,
-                MessageType.MOVER: self._note_mover,
-                MessageType.PERMITS: self._declare_permits,
-                MessageType.USES: self._declare_uses,
-            },
-            requests={
-                MessageType.PING: self._ping,
-                MessageType.TAKE: self._take,
-                MessageType.STATUS: self._report_status,
-                MessageType.LOGS: respond_with_logs,
-                MessageType.LIMITS: self._report_limits,
-                MessageType.WHERE: self._where,
-                MessageType.BULK: self._declare_bulk,
-            },
-        )
+        self._always_served: Handlers = {
+            wire.Plan: self._plan,
+            wire.Layouts: self._on_layouts,
+            wire.Move: self._on_placement,
+            wire.Release: self._on_placement,
+            wire.Zones: self._on_placement,
+            wire.Setbacks: self._on_setbacks,
+            wire.Listen: self._listen,
+            wire.Mover: self._note_mover,
+            wire.Permits: self._declare_permits,
+            wire.Uses: self._declare_uses,
+            wire.Ping: self._ping,
+            wire.Take: self._take,
+            wire.Status: self._report_status,
+            wire.Logs: respond_with_logs,
+            wire.Limits: self._report_limits,
+            wire.Where: self._where,
+            wire.Bulk: self._declare_bulk,
+        }
+        self._router.handlers = self._always_served
         info = {"role": "session", "name": config.name, "cluster": config.cluster_id, "pid": os.getpid()}
         self._info = {**info, "restore": config.restore_id, "setbacks": config.setbacks, "salt": config.salt}
         self._server = Server(
@@ -99,7 +97,6 @@ class SessionActor:
         )
         self._log = ReplicatedLog(config, book, self, self._address)
         self._services: PartitionServices | None = None  # None until the partition is open
-        self._always_served = self._router.message_types
         self._layouts = Layouts.of(config.layouts, config.partitions)
         self._inheritance: Inheritance | None = None
         self._is_copying = False
@@ -234,7 +231,7 @@ class SessionActor:
         self._services = services = PartitionServices(
             self._config, layout, self._log, self._server, end, self._waiters, self._movers, self.log_space_changed
         )
-        services.add_routes(self._router)
+        self._router.handlers = {**self._always_served, **services.handlers(self._router)}
         self._permits.open(self._now_ms(), is_takeover=self._log.epoch > 1 or layout.generation > 0)
         services.partition.time.synchronize(end.clocks.clock_us)
         spawn(services.partition.time.run(), "log time")
@@ -304,10 +301,8 @@ class SessionActor:
 
     # ------------------------------------------------------------------ divisions
 
-    def _on_layouts(self, _connection: Connection, message: list[Any]) -> None:
-        if len(message) != 2:
-            raise UnknownShape
-        if (layouts := Layouts.of(message[1])).step > self._layouts.step:
+    def _on_layouts(self, _connection: Connection, message: wire.Layouts) -> None:
+        if (layouts := Layouts.of(message.numbers)).step > self._layouts.step:
             self._adopt(layouts)
 
     def _adopt(self, layouts: Layouts) -> None:
@@ -327,8 +322,7 @@ class SessionActor:
         self._successors, self._must_seal = successors, not is_sealed
         self._services = None
         self._log.is_ending = True
-        self._router.keep_only(self._always_served)
-        self._router.add({}, {MessageType.HOLDERS: self._report_holders})
+        self._router.handlers = {**self._always_served, wire.Holders: self._report_holders}
         if self._must_seal:
             self._seal()
         self.log_waits(DIVIDED)
@@ -339,10 +333,10 @@ class SessionActor:
         assert self._successors is not None
         self._must_seal = self._log.seal(self._successors) is None
 
-    def _report_holders(self, connection: Connection, request: int, arguments: list[Any]) -> None:
-        if arguments != [self._log.partition]:
+    def _report_holders(self, connection: Connection, request: wire.Holders) -> None:
+        if request.partition != self._log.partition:
             raise NotHere("that partition is not here: look it up again")
-        connection.reply(request, [self._log.committed, self._log.holders])
+        connection.reply(request.id, [self._log.committed, self._log.holders])
 
     # ------------------------------------------------------------------ connections
 
@@ -357,12 +351,12 @@ class SessionActor:
         refusal = self._services.partition.closed_to(connection) if self._services is not None else ""
         if self._accepts_messages and not (refusal := refusal or self._log.space.refusal):
             body_bytes_max = self._limits.body_bytes_max
-            connection.send([MessageType.OPEN, partition, self._log.epoch, self._log.copies, body_bytes_max])
+            connection.send(wire.Open(partition, self._log.epoch, self._log.copies, body_bytes_max))
         else:
             reason = self._waiting_text or refusal
-            connection.send([MessageType.WAITING, partition, reason, self._services is not None])
+            connection.send(wire.Waiting(partition, reason, self._services is not None))
             if self._successors is not None:
-                connection.send([MessageType.DIVIDED, *self._successors])
+                connection.send(wire.Divided(*self._successors))
 
     def _on_closed(self, connection: Connection, _reason: str) -> None:
         self._users.lost(connection)
@@ -375,148 +369,101 @@ class SessionActor:
 
     # ------------------------------------------------------------------ messages that need no open partition
 
-    def _ping(self, connection: Connection, request: int, _arguments: list[Any]) -> None:
-        connection.reply(request, ["session", self._config.name, self._log.partition, self._log.epoch, self._state()])
+    def _ping(self, connection: Connection, request: wire.Ping) -> None:
+        connection.reply(request.id, ["session", self._config.name, self._log.partition, self._log.epoch, self._state()])
 
-    def _declare_bulk(self, connection: Connection, request: int, _arguments: list[Any]) -> None:
-        connection.reply(request, self._users.declares_bulk(connection, self._loop.time()))
+    def _declare_bulk(self, connection: Connection, request: wire.Bulk) -> None:
+        connection.reply(request.id, self._users.declares_bulk(connection, self._loop.time()))
 
-    def _report_status(self, connection: Connection, request: int, _arguments: list[Any]) -> None:
-        respond_later(connection, request, self.status)
+    def _report_status(self, connection: Connection, request: wire.Status) -> None:
+        respond_later(connection, request.id, self.status)
 
-    def _where(self, connection: Connection, request: int, _arguments: list[Any]) -> None:
-        respond_later(connection, request, self._locations)
+    def _where(self, connection: Connection, request: wire.Where) -> None:
+        respond_later(connection, request.id, self._locations)
 
     async def _locations(self) -> dict[str, Any]:
         addresses = [self._server.address, self._supervisor, *self._log.store_addresses]
         layout = max(self._layouts.serving, self._successors or self._layouts.serving)
         return await self._log.where({"cluster": self._config.cluster_id, **layout.fields, "addresses": addresses})
 
-    def _take(self, connection: Connection, request: int, arguments: list[Any]) -> None:
+    def _take(self, connection: Connection, request: wire.Take) -> None:
         """Start the takeover that the Supervisor has ordered. The stores and the register decide whether it succeeds."""
-        match arguments:
-            case [int(partition), int()] if self._layouts.layout_of(partition) is not None:
-                pass
-            case [int(partition), int()] if partition >= 0 and self._layouts.has_dropped(partition):
+        if self._layouts.layout_of(partition := request.partition) is None:
+            if self._layouts.has_dropped(partition):
                 raise NotHere(f"log {partition} has been dropped")
-            case _:
-                raise ProtocolError("a TAKE request has an unknown shape")
+            raise ProtocolError(f"a TAKE request names the unknown log {partition}")
         if self._log.partition not in (-1, partition):
-            connection.refuse(request, Code.OVERLOADED, f"{self._config.name} owns partition {self._log.partition}")
+            connection.refuse(request.id, Code.OVERLOADED, f"{self._config.name} owns partition {self._log.partition}")
             return
         if self._log.partition < 0:
             self._log.take(partition)
             self.log_waits(self._log.why_waiting())
-        connection.reply(request, None)
+        connection.reply(request.id, None)
 
-    def _plan(self, _connection: Connection, message: list[Any]) -> None:
-        match message:
-            case [_, int(changes), str(supervisor), int(voter_set), {**acceptors}, *settings]:
-                if voter_set:
-                    self._log.learn(voter_set_from(voter_set, acceptors))
-                if changes >= self._changes:
-                    self._changes = changes
-                    self._supervisor = supervisor
-                    self._change(_with_settings(self._config, settings))
-            case _:
-                raise UnknownShape
-
-    def _on_placement(self, _connection: Connection, message: list[Any]) -> None:
-        match message:
-            case [MessageType.MOVE, int(log), str(source), str(target)]:
-                self._log.order(log, MoveOrderedEvent(source, target))
-            case [MessageType.RELEASE, int(log), str(store)]:
-                self._log.order(log, ReleaseOrderedEvent(store))
-            case [MessageType.ZONES, {**zones}]:
-                self._log.learn_zones({str(store): str(zone) for store, zone in zones.items()})
-            case _:
-                raise UnknownShape
-
-    def _on_setbacks(self, _connection: Connection, message: list[Any]) -> None:
-        match message:
-            case [_, [int(), int(), *_] as times]:
-                setbacks = Setbacks.of(self._config.setbacks).including(Setbacks.of(times))
-                self._config = replace(self._config, setbacks=(*setbacks,))
-                self._info["setbacks"] = self._config.setbacks
-                if self._services is not None:
-                    self._services.partition.set_back(setbacks)
-            case _:
-                raise UnknownShape
-
-    def _change(self, config: SessionConfig) -> None:
-        self._config = config
+    def _plan(self, _connection: Connection, plan: wire.Plan) -> None:
+        if plan.voter_set:
+            self._log.learn(voter_set_from(plan.voter_set, plan.acceptors))
+        if plan.changes < self._changes:
+            return
+        self._changes, self._supervisor = plan.changes, plan.supervisor
+        self._config = config = replace(
+            self._config,
+            stores=tuple(plan.stores),
+            leaving=tuple(plan.leaving),
+            copies=plan.copies,
+            min_copies=plan.min_copies,
+            keep_s=plan.keep_s,
+            keep_bytes=plan.keep_bytes,
+            keep_rules=rules_of(plan.keep_rules),
+        )
         self._log.change(config)
         if self._services is not None:
             self._services.retention.change(config)
 
-    def _listen(self, connection: Connection, message: list[Any]) -> None:
+    def _on_placement(self, _connection: Connection, message: wire.Move | wire.Release | wire.Zones) -> None:
         match message:
-            case [_, {**groups}]:
-                self._waiters.listen(connection, groups)
-            case _:
-                raise UnknownShape
+            case wire.Move(log, source, target):
+                self._log.order(log, MoveOrderedEvent(source, target))
+            case wire.Release(log, store):
+                self._log.order(log, ReleaseOrderedEvent(store))
+            case wire.Zones(zones):
+                self._log.learn_zones(zones)
 
-    def _note_mover(self, connection: Connection, message: list[Any]) -> None:
-        match message:
-            case [_, str(export)]:
-                self._movers[connection] = export
-            case _:
-                raise UnknownShape
+    def _on_setbacks(self, _connection: Connection, message: wire.Setbacks) -> None:
+        setbacks = Setbacks.of(self._config.setbacks).including(Setbacks.of(message.times_us))
+        self._config = replace(self._config, setbacks=(*setbacks,))
+        self._info["setbacks"] = self._config.setbacks
+        if self._services is not None:
+            self._services.partition.set_back(setbacks)
 
-    def _declare_permits(self, connection: Connection, message: list[Any]) -> None:
-        declared = declaration_of(message[1:])
+    def _listen(self, connection: Connection, message: wire.Listen) -> None:
+        self._waiters.listen(connection, message.groups)
+
+    def _note_mover(self, connection: Connection, message: wire.Mover) -> None:
+        self._movers[connection] = message.export
+
+    def _declare_permits(self, connection: Connection, declared: wire.Permits) -> None:
         may_grant = not self._waiting_text  # A blocked writer may have been replaced, so it must not grant permits.
         for worker, name, permits in self._permits.declare(connection, declared, self._now_ms(), may_grant=may_grant):
-            worker.send([MessageType.GRANTED, name, permits])
+            worker.send(wire.Granted(name, permits))
 
-    def _declare_uses(self, connection: Connection, message: list[Any]) -> None:
-        declared = uses_declaration_of(message[1:])
+    def _declare_uses(self, connection: Connection, declared: wire.Uses) -> None:
         grants = self._named_limits.declare(connection, declared, self._now_ms(), may_grant=not self._waiting_text)
         for worker, grant in grants.items():
-            worker.send([MessageType.USES_GRANTED, *grant])
+            worker.send(grant)
 
-    def _report_limits(self, connection: Connection, request: int, arguments: list[Any]) -> None:
-        match arguments:
-            case [str(group), [*sessions]] if all(type(session) is str for session in sessions):
-                table, now_ms = self._named_limits, self._now_ms()
-                connection.reply(request, [table.status(group, now_ms), table.waited(sessions, now_ms)])
-            case _:
-                raise UnknownShape
+    def _report_limits(self, connection: Connection, request: wire.Limits) -> None:
+        table, now_ms = self._named_limits, self._now_ms()
+        connection.reply(request.id, [table.status(request.group, now_ms), table.waited(request.sessions, now_ms)])
 
-    def _unserved(self, connection: Connection, message: list[Any]) -> None:
-        """Handle a message that is malformed, or that needs an open partition (rules 2 and 3)."""
-        is_open = self._services is not None
-        match message:
-            case [MessageType.SUBMIT, list()] if not is_open:
+    def _unserved(self, connection: Connection, message: wire.Message) -> None:
+        """Handle a message that needs an open partition (rules 2 and 3), or that is meant for another kind of process."""
+        match message if self._services is None else None:
+            case wire.Submit() | wire.GiveUp():
                 raise ProtocolError(f"partition {self._log.partition} is not open: wait for OPEN before you submit")
-            case [MessageType.GIVE_UP, list()] if not is_open:
-                raise ProtocolError(f"partition {self._log.partition} is not open: wait for OPEN")
-            case [MessageType.AWAIT, list()] if not is_open:
-                pass  # The client repeats it after OPEN.
-            case [MessageType.CREDIT | MessageType.UNSUBSCRIBE | MessageType.ANSWER | MessageType.WITHDRAW, int(), *_] if (
-                not is_open
-            ):
-                pass  # No subscription and no relayed call exists yet.
-            case [_, int(request), *_] if not is_open:
+            case wire.Await() | wire.Credit() | wire.Unsubscribe() | wire.Answer() | wire.Withdraw():
+                pass  # The client repeats AWAIT after OPEN, and no subscription or relayed call exists yet.
+            case wire.Request(id=request):
                 connection.refuse(request, Code.UNAVAILABLE, f"the partition is not open: {self._waiting_text}")
-            case [message_type, int(), *_]:
-                raise ProtocolError(f"request {message_type} to a SessionActor has an unknown type or shape")
             case _:
-                raise ProtocolError("a message of unknown shape to a SessionActor")
-
-
-def _with_settings(config: SessionConfig, settings: list[Any]) -> SessionConfig:
-    """Return `config` with the settings that end a PLAN message. Raises `ProtocolError` if they are malformed."""
-    match settings:
-        case [[*stores], [*leaving], int(copies), int(min_copies), int(keep_s), int(keep_bytes), *more] if len(more) < 2:
-            return replace(
-                config,
-                stores=tuple(map(str, stores)),
-                leaving=tuple(map(str, leaving)),
-                copies=copies,
-                min_copies=min_copies,
-                keep_s=keep_s,
-                keep_bytes=keep_bytes,
-                keep_rules=rules_of(more[0] if more else ()),
-            )
-    raise ProtocolError("a PLAN message has an unknown shape")
+                raise ProtocolError(f"a SessionActor cannot take this {message.label()}")

@@ -8,12 +8,12 @@ import asyncio
 from functools import partial
 from typing import Any
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import respond_later
 from trilogue.actors.protocol.replication.cuts import HOLD_MS_MAX, HoldEnd
 from trilogue.actors.runtime.process import guarded
 from trilogue.actors.session.open_partition import OpenPartition
-from trilogue.actors.session.router import UnknownShape
 
 
 class BackupHolds:
@@ -23,24 +23,18 @@ class BackupHolds:
         self._partition = partition
         self._leases: dict[Connection, asyncio.TimerHandle] = {}
 
-    def hold(self, connection: Connection, request: int, arguments: list[Any]) -> None:
+    def hold(self, connection: Connection, request: wire.Hold) -> None:
         """Serve HOLD. Repeating it does not extend the lease."""
         partition = self._partition
-        match arguments:
-            case [int(number), int(lease_ms)] if lease_ms > 0:
-                partition.check_number(number)
-            case _:
-                raise UnknownShape
+        partition.check_number(request.partition)
         if connection not in self._leases:
             expire = guarded(partial(self.release, connection))
-            self._leases[connection] = asyncio.get_running_loop().call_later(min(lease_ms, HOLD_MS_MAX) / 1000, expire)
+            self._leases[connection] = asyncio.get_running_loop().call_later(min(request.lease_ms, HOLD_MS_MAX) / 1000, expire)
             partition.cutter.hold(connection)
-        connection.reply(request, partition.log.last_index)
+        connection.reply(request.id, partition.log.last_index)
 
-    def end_hold(self, connection: Connection, request: int, arguments: list[Any]) -> None:
+    def end_hold(self, connection: Connection, request: wire.EndHold) -> None:
         """Serve END_HOLD. Frames flow again while the writer is being confirmed."""
-        if arguments:
-            raise UnknownShape
         log = self._partition.log
         committed, last_with_records = log.committed, self._partition.last_frame_with_records
         self.release(connection)
@@ -49,7 +43,7 @@ class BackupHolds:
             is_confirmed = await log.has_no_successor()
             return [list(HoldEnd(committed, last_with_records, is_confirmed)), log.holders]
 
-        respond_later(connection, request, report)
+        respond_later(connection, request.id, report)
 
     def release(self, connection: Connection) -> None:
         """End the connection's hold, if it has one."""

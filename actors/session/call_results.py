@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from itertools import batched, chain, starmap
 from typing import Any, Final
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.delivery.result_waiters import ResultLookup, ResultWaiters, Returned
 from trilogue.actors.protocol.errors import InvalidSession, ProtocolError, Unavailable
@@ -32,7 +33,6 @@ from trilogue.actors.protocol.format.handler_sessions import (
 )
 from trilogue.actors.protocol.format.records import Run, run_of, unpack_runs
 from trilogue.actors.protocol.format.shown_errors import for_restricted
-from trilogue.actors.protocol.format.wire_messages import RETURNED, HistoryRange, MessageType
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
 from trilogue.actors.protocol.sequencing.restricted_calls import is_awaited_call
@@ -40,7 +40,7 @@ from trilogue.actors.replication.replicated_log import StoresBehind
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.session.open_partition import OpenPartition
 from trilogue.actors.session.own_calls import own_call
-from trilogue.actors.session.router import UnknownShape
+from trilogue.wire import HistoryRange
 
 LOOKUPS_AT_ONCE_MAX: Final = 32
 RETURNED_BYTES_MAX: Final = 1 << 20
@@ -108,24 +108,18 @@ class CallResults:
         notices, self.waiters.stalls = self.waiters.stalls, []
         for connection, session, seq, stall in notices:
             shown = stall if stall is None or connection.rights is None else Stall("", stall.type_name, "")
-            connection.send([MessageType.STALLED, session, seq, shown])
+            connection.send(wire.Stalled(session, seq, shown))
 
-    def await_calls(self, connection: Connection, message: list[Any]) -> None:
-        """Serve AWAIT."""
-        if [*map(type, message)] != [int, list]:
-            raise UnknownShape
-        _, calls = message
+    def await_calls(self, connection: Connection, message: wire.Await) -> None:
         lookups, unproven = list[ResultLookup](), list[_Call]()
         may_read = None if connection.rights is None else connection.rights.may("read")
-        for call in calls:
-            match call:
-                case [str(session), str(group), int(seq)] if seq > 0 and self._is_here(group, session):
-                    if may_read is None or may_read(session) or self.waiters.is_waiting(connection, group, session, seq):
-                        lookups += self.waiters.wait_late(connection, group, session, [seq])
-                    else:
-                        unproven.append((group, session, seq))
-                case _:
-                    raise ProtocolError("an item of an AWAIT message has an unknown shape, or is not in this partition")
+        for session, group, seq in message.calls:
+            if not self._is_here(group, session):
+                raise ProtocolError("an item of an AWAIT message is not in this partition")
+            if may_read is None or may_read(session) or self.waiters.is_waiting(connection, group, session, seq):
+                lookups += self.waiters.wait_late(connection, group, session, [seq])
+            else:
+                unproven.append((group, session, seq))
         self._await_own(connection, unproven)
         self._begin_waits(connection, lookups)
 
@@ -216,7 +210,7 @@ class CallResults:
         if not seqs:
             return {}
         log, ranges = self._partition.log, [HistoryRange(session, seq - 1, seq, True) for session, seq in sorted(seqs.items())]
-        records, _ = await log.ask(MessageType.RECORDS, log.partition, log.committed, ranges)
+        records, _ = await log.ask(wire.Records(ranges))
         return {run.session: run.bodies[0] for run in unpack_runs(records) if run.first_seq == seqs[run.session]}
 
     def _name_under(self, prefix: str, lookup: ResultLookup) -> str:
@@ -315,7 +309,7 @@ class CallResults:
 
 
 def _ask_to_repeat(connection: Connection) -> None:
-    connection.send([MessageType.AWAIT_AGAIN])
+    connection.send(wire.AwaitAgain())
 
 
 def _merged(lookups: list[ResultLookup]) -> list[ResultLookup]:
@@ -335,6 +329,6 @@ def _send(connection: Connection, results: list[tuple[str, int, bytes | None]]) 
     for end, (session, _, outcome) in enumerate(results, 1):
         size += 4 * len(session) + len(outcome or b"")
         if size >= RETURNED_BYTES_MAX or end == len(results):
-            connection.send([RETURNED, results[first:end]])
+            connection.send(wire.Returned(results[first:end]))
             first = end
             size = 0

@@ -8,6 +8,7 @@ no actor, because a worker runs only calls, and those are checked without the li
 import contextlib
 from collections.abc import Callable, Iterable
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.handler_sessions import (
@@ -18,7 +19,6 @@ from trilogue.actors.protocol.format.handler_sessions import (
     name_in_partition,
 )
 from trilogue.actors.protocol.format.records import run_of
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.session.open_partition import OpenPartition
@@ -74,7 +74,7 @@ class ClassNames:
         """Return whether any app handles the session. Raises `Unavailable` or `Refused`."""
         log, above = self._partition.log, CHECKPOINTS
         while above.startswith(CHECKPOINTS):
-            found, above = await log.ask(MessageType.SESSIONS, log.partition, log.committed, above)
+            found, above = await log.ask(wire.Sessions(above))
             for name, *_ in found:
                 if name.startswith(CHECKPOINTS) and is_handled(session, (await self._newest(name))[1]):
                     return True

@@ -1,17 +1,16 @@
 """Serves CONTEST and BEGUN, as ``protocol.delivery.contests`` directs."""
 
 from collections.abc import Iterable
-from typing import Any
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.delivery.contests import CONTESTS_MAX, Begun, Contests
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
-from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.runtime.process import guarded
 from trilogue.actors.runtime.tasks import Timer
 from trilogue.actors.session.open_partition import OpenPartition
-from trilogue.actors.session.router import UnknownShape
 
 
 class ContestedCommits:
@@ -22,34 +21,28 @@ class ContestedCommits:
         self._contests = Contests(partition.limits, partition.now_ms(), is_takeover=is_takeover)
         self._timer = Timer(guarded(lambda: self._respond(self._contests.open)))
 
-    def contest(self, connection: Connection, request: int, arguments: list[Any]) -> None:
-        """Serve CONTEST."""
-        if [*map(type, arguments)] != [str, str, int]:
-            raise UnknownShape
-        group, session, number = arguments
+    def contest(self, connection: Connection, request: wire.Contest) -> None:
+        group, session = request.group, request.session
         check_session(group)
         self._partition.check_session(session)
         if len(self._contests.open) >= CONTESTS_MAX:
-            connection.refuse(request, Code.UNAVAILABLE, "too many cancellations wait for the answers of workers")
+            connection.refuse(request.id, Code.UNAVAILABLE, "too many cancellations wait for the answers of workers")
             return
-        question, workers = self._contests.ask(connection, request, group, session, number, self._partition.now_ms())
+        question, workers = self._contests.ask(connection, request.id, group, session, request.number, self._partition.now_ms())
         for worker in workers:
-            worker.send([MessageType.CONTESTED, [question]])
+            worker.send(wire.Contested([question]))
         self._respond([question.ticket])
 
-    def begun(self, connection: Connection, request: int, arguments: list[Any]) -> None:
-        """Serve BEGUN."""
-        if [*map(type, arguments)] != [str, str, list]:
-            raise UnknownShape
-        group, worker, items = arguments
-        answers = [*map(_answer_of, items)]
-        connection.reply(request, self._contests.answered(connection, group, worker, answers, self._partition.now_ms()))
+    def begun(self, connection: Connection, request: wire.Begun) -> None:
+        answers = [(ticket, Begun(seq, timer, due_us)) for ticket, seq, timer, due_us in request.answers]
+        now_ms = self._partition.now_ms()
+        connection.reply(request.id, self._contests.answered(connection, request.group, request.worker, answers, now_ms))
         self._respond(dict(answers))
 
     def joined(self, connection: Connection, slot: WorkerSlot) -> None:
         """Note a worker's FEED request, before it gets a response."""
         if questions := self._contests.joined(connection, slot.group, slot.worker, self._partition.now_ms()):
-            connection.send([MessageType.CONTESTED, questions])
+            connection.send(wire.Contested(questions))
 
     def lost(self, connection: Connection) -> None:
         """Forget a closed connection."""
@@ -60,10 +53,3 @@ class ContestedCommits:
             contest.source.reply(contest.request, contest.begun)
         if self._contests.open and not self._timer.is_set:
             self._timer.after(self._partition.limits.feed_tick_ms / 1000)
-
-
-def _answer_of(item: Any) -> tuple[int, Begun]:
-    match item:
-        case [int(ticket), int(seq), str(timer), int(due_us)]:
-            return ticket, Begun(seq, timer, due_us)
-    raise UnknownShape

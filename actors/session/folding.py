@@ -13,10 +13,10 @@ import asyncio
 import contextlib
 from typing import Final
 
+from trilogue import wire
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.records import Fold
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.session.open_partition import OpenPartition
 
 REST_FACTOR: Final = 20
@@ -64,7 +64,7 @@ class Folding:
         while True:
             began_s = self._clock()
             keys_from_us = time.ago(self._partition.limits.key_kept_us)
-            folds, start = await log.ask(MessageType.FOLDS, log.partition, log.committed, self._start or "", keys_from_us)
+            folds, start = await log.ask(wire.Folds(self._start or "", keys_from_us))
             took_s = self._clock() - began_s
             if not folds:
                 futile_s += took_s

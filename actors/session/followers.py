@@ -23,6 +23,7 @@ from itertools import chain
 from time import thread_time
 from typing import Any
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import respond_later
 from trilogue.actors.protocol.delivery.pattern_index import PatternIndex
@@ -31,7 +32,7 @@ from trilogue.actors.protocol.delivery.slotted_runs import SlottedCache
 from trilogue.actors.protocol.errors import InvalidRange, Unavailable
 from trilogue.actors.protocol.format.marks import Mark
 from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, KIND, SESSION, TRIM, Run
-from trilogue.actors.protocol.format.wire_messages import Code
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     Effect,
     RecordCommittedEffect,
@@ -40,7 +41,6 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.session.log_marks import LogMarks
 from trilogue.actors.session.open_partition import OpenPartition
-from trilogue.actors.session.router import UnknownShape
 
 SLICE_S = 0.02
 """The most CPU time that is spent on building one page of messages. It is limited because acks must wait meanwhile."""
@@ -96,31 +96,22 @@ class Followers:
         self._costly_turns = _Turns(100 / self._limits.principal_time_percent - 1)
         self._requests = Counter[object]()  # by the token's name, or by connection for the system's own token
 
-    def follow(self, connection: Connection, request: int, arguments: list[Any]) -> None:
-        """Serve FOLLOW."""
-        if len(arguments) not in (1, 2):
-            raise UnknownShape
-        item, *marked = arguments
-        known = Mark.of(*marked) if marked else None
+    def follow(self, connection: Connection, request: wire.Follow) -> None:
+        known = request.known and Mark(*request.known)
         rights = connection.rights
         asker = rights.name if rights is not None else connection
-        asked = PageQuery.of(item)
+        asked = PageQuery.of(request.query)
         query = asked.bounded(self._limits.history_bytes_max, rights.read if rights is not None else None)
         most = rights.subscriptions_max if rights is not None else self._limits.subscriptions_per_connection_max
         if self._requests[asker] >= most:
-            connection.refuse(request, Code.OVERLOADED, f"{most} pattern readers wait already: close some of them")
+            connection.refuse(request.id, Code.OVERLOADED, f"{most} pattern readers wait already: close some of them")
         else:
             self._requests[asker] += 1
-            spawn(self._respond(connection, request, query, known, asker), "a pattern reader")
+            spawn(self._respond(connection, request.id, query, known, asker), "a pattern reader")
 
-    def mark(self, connection: Connection, request: int, arguments: list[Any]) -> None:
-        """Serve MARK."""
-        match arguments:
-            case [int(partition), int() | None as frame, known] if frame is None or frame >= 0:
-                self._partition.check_number(partition)
-                respond_later(connection, request, partial(self._mark, frame, Mark.of(known)))
-            case _:
-                raise UnknownShape
+    def mark(self, connection: Connection, request: wire.Mark) -> None:
+        self._partition.check_number(request.partition)
+        respond_later(connection, request.id, partial(self._mark, request.frame, Mark(*request.known)))
 
     async def _mark(self, frame: int | None, known: Mark) -> tuple[Mark, int]:
         await self._marks.check(known)

@@ -17,6 +17,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import respond_later
 from trilogue.actors.protocol.errors import InvalidRange, Unavailable
@@ -24,7 +25,6 @@ from trilogue.actors.protocol.format.grants import GRANTS
 from trilogue.actors.protocol.format.records import SESSION, Run
 from trilogue.actors.session.grant_holders import GrantHolders
 from trilogue.actors.session.open_partition import OpenPartition
-from trilogue.actors.session.router import UnknownShape
 
 CHANGES_KEPT_MAX: Final = 8_192
 WAIT_MS_MAX: Final = 5_000
@@ -67,33 +67,25 @@ class GrantChanges:
             self._has_changed.set()
             self._has_changed.clear()
 
-    def serve(self, connection: Connection, request: int, arguments: list[Any]) -> None:
-        """Serve GRANTS."""
-        partition = self._partition
-        match arguments:
-            case [int(number), None | [int(), int()] as position, int(wait_ms), [*sessions], *applied]:
-                partition.check_number(number)
-            case _:
-                raise UnknownShape
+    def serve(self, connection: Connection, request: wire.Grants) -> None:
+        partition, sessions = self._partition, request.sessions
+        partition.check_number(request.partition)
         if len(sessions) > (most := partition.limits.subscribe_sessions_max):
             raise InvalidRange(f"a GRANTS request names {len(sessions)} sessions: {most} at most")
         for session in sessions:
             partition.check_session(session)
         self.is_watched = True
-        wait_ms = min(wait_ms, WAIT_MS_MAX)
+        wait_ms = min(request.wait_ms, WAIT_MS_MAX)
         if not sessions:
-            self._note_watcher(connection, applied, wait_ms)
-        respond_later(connection, request, partial(self._respond, position, wait_ms, sessions))
+            self._note_watcher(connection, request.applied, wait_ms)
+        respond_later(connection, request.id, partial(self._respond, request.position, wait_ms, sessions))
 
-    def end(self, connection: Connection, request: int, arguments: list[Any]) -> None:
-        """Serve END_GRANTS."""
-        match arguments:
-            case [int(number), str(session)]:
-                self._partition.check_number(number)
-            case _:
-                raise UnknownShape
+    def end(self, connection: Connection, request: wire.EndGrants) -> None:
+        self._partition.check_number(request.partition)
         self.is_watched = True
-        respond_later(connection, request, partial(self._end, session, is_restricted=connection.principal is not None))
+        respond_later(
+            connection, request.id, partial(self._end, request.session, is_restricted=connection.principal is not None)
+        )
 
     async def _end(self, session: str, *, is_restricted: bool) -> list[tuple[str, int]]:
         await self._confirm_writer()
@@ -107,12 +99,12 @@ class GrantChanges:
                     await self._has_applied.wait()
         return [] if is_restricted else revoked
 
-    def _note_watcher(self, connection: Connection, applied: list[Any], wait_ms: int) -> None:
+    def _note_watcher(self, connection: Connection, applied: wire.GrantsPosition | None, wait_ms: int) -> None:
         now_s = self._now_s()
         if (known := self._watchers.get(connection)) is None:
             self._watchers = {peer: one for peer, one in self._watchers.items() if one.until_s > now_s}
         match applied:
-            case [[self._writer, int(count)]]:
+            case self._writer, count:
                 pass
             case _:
                 count = 0 if known is None else known.applied
@@ -124,9 +116,9 @@ class GrantChanges:
         if not await self._partition.log.has_no_successor():
             raise Unavailable(f"the stores do not confirm the writer of partition {self._partition.number}")
 
-    async def _respond(self, position: list[int] | None, wait_ms: int, sessions: list[str]) -> list[Any]:
+    async def _respond(self, position: wire.GrantsPosition | None, wait_ms: int, sessions: list[str]) -> list[Any]:
         began_s = self._now_s()
-        if wait_ms > 0 and position == [self._writer, self._count]:
+        if wait_ms > 0 and position == (self._writer, self._count):
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(wait_ms / 1000):
                     await self._has_changed.wait()
@@ -135,7 +127,7 @@ class GrantChanges:
         heads = await self._partition.heads(sessions) if sessions else []
         return [[self._writer, self._count], self._changed_since(position), waited_ms, heads]
 
-    def _changed_since(self, position: list[int] | None) -> list[str] | None:
+    def _changed_since(self, position: wire.GrantsPosition | None) -> list[str] | None:
         writer, count = position or (None, 0)
         if writer != self._writer or not 0 <= self._count - count <= len(self._recent):
             return None

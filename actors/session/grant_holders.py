@@ -11,13 +11,13 @@ from collections.abc import Iterable
 from itertools import count
 from typing import Final
 
+from trilogue import wire
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.delivery.fan_out import SHORT_PAGE_MESSAGES_MAX
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.grant_index import GrantIndex
 from trilogue.actors.protocol.format.grants import GRANTS, SENDER, changes_in, ending_body
 from trilogue.actors.protocol.format.records import BODIES, FIRST_SEQ, SESSION, Run
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RELAYED, sender_id_of
 from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation, MutationOutcome, MutationResult, number_of
 from trilogue.actors.session.open_partition import OpenPartition
@@ -77,7 +77,7 @@ class GrantHolders:
     async def _read_all(self) -> None:
         log = self._partition.log
         while self._read_upto is not None:
-            listed, above = await log.ask(MessageType.SESSIONS, log.partition, log.committed, self._read_upto)
+            listed, above = await log.ask(wire.Sessions(self._read_upto))
             listed = [bounds for bounds in listed if bounds[0].startswith(GRANTS)]
             for at in range(0, len(listed), MEMBERS_AT_ONCE_MAX):
                 some = listed[at : at + MEMBERS_AT_ONCE_MAX]

@@ -16,6 +16,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial
 from typing import Any, Final
 
+from trilogue import wire
 from trilogue.actors.config import SessionConfig, trust_of
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.dialling import connect
@@ -26,7 +27,6 @@ from trilogue.actors.protocol.format.frames import Header
 from trilogue.actors.protocol.format.inherited_frames import ChildFilter, marker_in
 from trilogue.actors.protocol.format.records import Inherited, Sealed
 from trilogue.actors.protocol.format.spans import ChainFollower, expanded, span_of
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout, partition_number
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.replication.space_watch import ASK_AGAIN_S
@@ -132,7 +132,7 @@ class Inheritance:
         if (first := log.last_index + 1) > self._upto:
             return False
         last = min(self._upto, first + PAGE_FRAMES_MAX - 1)
-        for frame in await self._patiently(partial(self._read, MessageType.FRAMES, first, last)):
+        for frame in await self._patiently(partial(self._read, wire.Frames(first, last))):
             header = header_of(frame, self._config.limits.frame_bytes_max)
             try:
                 self._copied.take(frame, last)
@@ -179,15 +179,15 @@ class Inheritance:
         await self._until(lambda: self._log.committed >= self._upto - PAGE_FRAMES_MAX)
         self._is_checked = await self._check(self._log.committed)
         while True:
-            await self._ask_own(MessageType.STATES, [], upto=self._log.committed)
+            await self._ask_own(wire.States([]), upto=self._log.committed)
             await asyncio.sleep(INDEX_EVERY_S)
 
     async def _check(self, frame: int) -> bool:
         """Compare the last seqs that the two logs had at this frame."""
         ask_own = partial(self._ask_own, upto=frame)
 
-        def ask_parent(message_type: MessageType, *items: Any) -> Awaitable[Any]:
-            return self._patiently(partial(self._read, message_type, frame, *items))
+        def ask_parent(read: wire.LogRead[Any]) -> Awaitable[Any]:
+            return self._patiently(partial(self._read, read, frame))
 
         async for names in self._names(ask_parent):
             self._checked_sessions += len(names)
@@ -199,24 +199,24 @@ class Inheritance:
                     return False
         return True
 
-    async def _is_folded(self, session: str, seq: int, ask_parent: Callable[..., Awaitable[Any]]) -> bool:
+    async def _is_folded(self, session: str, seq: int, ask_parent: Callable[[wire.LogRead[Any]], Awaitable[Any]]) -> bool:
         """Return whether this is the first check, and the parent has trimmed the session beyond this seq (rule 6)."""
         if self._is_whole:
             return False
-        [[first_available, *_]] = await ask_parent(MessageType.TIMES, [session], 0)
+        [[first_available, *_]] = await ask_parent(wire.Times([session], 0, with_gone=False))
         return bool(first_available > seq)
 
     @staticmethod
-    async def _names(ask: Callable[..., Awaitable[Any]]) -> AsyncIterator[list[str]]:
+    async def _names(ask: Callable[[wire.LogRead[Any]], Awaitable[Any]]) -> AsyncIterator[list[str]]:
         start: str | None = ""
         while start is not None:
-            names, start = await ask(MessageType.KNOWN, start, PAGE_NAMES_MAX)
+            names, start = await ask(wire.Known(start, PAGE_NAMES_MAX))
             yield names
 
     async def _has_ended(self) -> bool:
         """Return whether the parent's log is sealed, and set `_upto` to its first sealed frame."""
         await self._look()
-        [frame] = await self._read(MessageType.FRAMES, self._upto, self._upto)
+        [frame] = await self._read(wire.Frames(self._upto, self._upto))
         if not isinstance(marker := marker_in(frame), Sealed):
             return False
         self._upto = marker.frame
@@ -224,8 +224,8 @@ class Inheritance:
 
     # ------------------------------------------------------------------ requests
 
-    async def _ask_own(self, message_type: MessageType, *items: Any, upto: int) -> Any:
-        return await retry_until(math.inf, partial(self._log.ask, message_type, self._log.partition, upto, *items))
+    async def _ask_own(self, read: wire.LogRead[Any], upto: int) -> Any:
+        return await retry_until(math.inf, partial(self._log.ask, read, upto))
 
     async def _patiently[Result](self, work: Callable[[], Awaitable[Result]]) -> Result:
         """Repeat a request about the parent until it succeeds, and locate the parent again after each failure."""
@@ -242,7 +242,7 @@ class Inheritance:
         if not self._writer:
             _, self._writer = (await self._log.where({"addresses": []})).get("writers", {}).get(self._parent, (0, ""))
         try:
-            upto, holders = await self._request(self._writer, MessageType.HOLDERS, self._parent)
+            upto, holders = await self._request(self._writer, wire.Holders(self._parent))
         except TrilogueError, Refused:
             self._writer = ""
             raise
@@ -250,17 +250,17 @@ class Inheritance:
         if {*holders} != {*self._holders}:
             self._holders = holders
 
-    async def _read(self, message_type: MessageType, *items: Any) -> Any:
+    async def _read[Value](self, read: wire.LogRead[Value], upto: int = 0) -> Value:
         """Ask a store about the parent's log. After a failure, the next store is asked."""
         try:
-            if found := await self._request(next(iter(self._holders), ""), message_type, self._parent, *items):
+            if found := await self._request(next(iter(self._holders), ""), read.at(self._parent, upto)):
                 return found
             raise Unavailable("a store lacks the old log's frames")
         except TrilogueError, Refused:
             self._holders = [*self._holders[1:], *self._holders[:1]]
             raise
 
-    async def _request(self, address: str, message_type: MessageType, *items: Any) -> Any:
+    async def _request[Value](self, address: str, request: wire.Request[Value]) -> Value:
         if not address:
             raise Unavailable("the old log has no writer, or no store has all of it")
         if (connection := self._connections.get(address)) is None or connection.closed:
@@ -270,12 +270,12 @@ class Inheritance:
                 connection = self._connections[address] = opened
             else:  # The check and the copy have connected at the same time.
                 opened.close()
-        timeout_ms = ASK_TIMEOUT_MS if message_type == MessageType.HOLDERS else None
-        return await connection.request(message_type, *items, timeout_ms=timeout_ms)
+        timeout_ms = ASK_TIMEOUT_MS if isinstance(request, wire.Holders) else None
+        return await connection.request(request, timeout_ms=timeout_ms)
 
 
-async def _heads_at(ask: Callable[..., Awaitable[Any]], sessions: list[str], frame: int) -> list[int]:
+async def _heads_at(ask: Callable[[wire.LogRead[Any]], Awaitable[Any]], sessions: list[str], frame: int) -> list[int]:
     heads: list[int] = []
     while len(heads) < len(sessions):  # A store may answer only for the first few.
-        heads += await ask(MessageType.HEADS_AT, sessions[len(heads) :], frame)
+        heads += await ask(wire.HeadsAt(sessions[len(heads) :], frame))
     return heads

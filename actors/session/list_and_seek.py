@@ -16,15 +16,14 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import respond_later
-from trilogue.actors.protocol.errors import InvalidRange, ProtocolError
-from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.errors import InvalidRange
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.messages import SessionInfo
 from trilogue.actors.protocol.name_filter import check_listing, just_after
 from trilogue.actors.session.open_partition import OpenPartition
-from trilogue.actors.session.router import UnknownShape
 
 TICKETS_MAX: Final = 4_096
 
@@ -45,32 +44,19 @@ class SessionSearch:
         self._limits = partition.limits
         self._tickets: OrderedDict[int, str] = OrderedDict()
 
-    def list_sessions(self, connection: Connection, request: int, arguments: list[Any]) -> None:
-        """Serve LIST."""
-        match self._after_partition(arguments):
-            case [str(pattern), str(prefix), None | [*_] as readable, str(after), int(ticket), int(count)]:
-                if not all(type(one) is str for one in readable or ()):
-                    raise ProtocolError("a pattern of a LIST request has an unknown shape")
-                selection = _Selection(pattern, prefix, readable if connection.rights is None else [*connection.rights.read])
-                respond_later(connection, request, lambda: self._list(connection, selection, after, ticket, count))
-            case _:
-                raise UnknownShape
+    def list_sessions(self, connection: Connection, request: wire.List) -> None:
+        self._partition.check_number(request.partition)
+        readable = request.readable if connection.rights is None else connection.rights.read
+        selection = _Selection(request.pattern, request.prefix, None if readable is None else [*readable])
+        respond_later(
+            connection, request.id, lambda: self._list(connection, selection, request.after, request.ticket, request.count)
+        )
 
-    def seek(self, connection: Connection, request: int, arguments: list[Any]) -> None:
-        """Serve SEEK."""
-        match self._after_partition(arguments):
-            case [[*sessions], int(time_us), bool(is_age), bool(with_gone)]:
-                respond_later(connection, request, lambda: self._seek(sessions, time_us, is_age, with_gone))
-            case _:
-                raise UnknownShape
-
-    def _after_partition(self, arguments: list[Any]) -> list[Any]:
-        """Check that the first argument names this partition, and return the others."""
-        match arguments:
-            case [int(number), *others]:
-                self._partition.check_number(number)
-                return others
-        raise UnknownShape
+    def seek(self, connection: Connection, request: wire.Seek) -> None:
+        self._partition.check_number(request.partition)
+        respond_later(
+            connection, request.id, lambda: self._seek(request.sessions, request.time_us, request.is_age, request.with_gone)
+        )
 
     async def _list(self, connection: Connection, selection: _Selection, after: str, ticket: int, count: int) -> list[Any]:
         check_listing(selection.pattern, selection.prefix, after)
@@ -79,15 +65,15 @@ class SessionSearch:
         clock = asyncio.get_running_loop().time
         began_s = clock()
         start = max(just_after(after) if after else "", self._tickets.pop(ticket, ""))
-        found, start = await self._ask(MessageType.NAMES, *selection, start, count)
-        if start is None:
+        found, following = await self._partition.log.ask(wire.Names(*selection, start, count))
+        if following is None:
             return [found, None]
-        if found and start == just_after(SessionInfo(*found[-1]).session):
+        if found and following == just_after(SessionInfo(*found[-1]).session):
             return [found, 0]
         if connection.principal is not None and connection.rights is not None:
             connection.principal.budget.spend(connection.rights, clock(), work_s=clock() - began_s)
         ticket = 1 + secrets.randbits(62)
-        self._tickets[ticket] = start
+        self._tickets[ticket] = following
         if len(self._tickets) > TICKETS_MAX:
             self._tickets.popitem(last=False)
         return [found, ticket]
@@ -97,8 +83,4 @@ class SessionSearch:
             raise InvalidRange(f"SEEK needs 1 to {self._limits.subscribe_sessions_max} sessions, and a time of 0 or more")
         names = [*map(check_session, sessions)]
         time_us = max(0, self._partition.time.now_us() - time_us) if is_age else time_us
-        return [time_us, await self._ask(MessageType.TIMES, names, time_us, with_gone)]
-
-    async def _ask(self, message_type: MessageType, *items: Any) -> Any:
-        log = self._partition.log
-        return await log.ask(message_type, log.partition, log.committed, *items)
+        return [time_us, await self._partition.log.ask(wire.Times(names, time_us, with_gone))]

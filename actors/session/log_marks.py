@@ -10,12 +10,12 @@
 from collections import OrderedDict
 from typing import Final
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import InvalidRange
 from trilogue.actors.protocol.format.compacted_frame import header_of
 from trilogue.actors.protocol.format.inherited_frames import marker_in
 from trilogue.actors.protocol.format.marks import Mark
 from trilogue.actors.protocol.format.records import Inherited
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import generation_of, partition_number
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 
@@ -38,7 +38,7 @@ class LogMarks:
     async def at(self, frame: int) -> tuple[Mark, int]:
         """Return a frame's mark and epoch. Raises `InvalidRange` like `check_reached`."""
         await self.check_reached(frame)
-        crc, epoch = await self._log.ask(MessageType.FRAME_CRC, self._log.partition, frame) if frame else (0, 0)
+        crc, epoch = await self._log.ask(wire.FrameCrc(frame)) if frame else (0, 0)
         return self._given(frame, crc), epoch
 
     async def check(self, mark: Mark) -> None:
@@ -57,7 +57,7 @@ class LogMarks:
         """Return whether the mark is that of the frame from which this log's frame was copied."""
         if not generation_of(self._log.partition):
             return False
-        frames = await self._log.ask(MessageType.FRAMES, self._log.partition, mark.frame, mark.frame)
+        frames = await self._log.ask(wire.Frames(mark.frame, mark.frame))
         if any(header_of(frame, len(frame)).is_span for frame in frames):
             return not mark.predates(epoch)
         crcs = [crc for marker in map(marker_in, frames) if isinstance(marker, Inherited) for crc in marker.crcs]

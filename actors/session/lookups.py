@@ -26,24 +26,20 @@ from functools import partial
 from itertools import groupby
 from typing import Any, Final
 
+from trilogue import wire
 from trilogue.actors.net.request_strategies import next_batch_items, retry_until
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.format.idempotency_keys import UNREAD_HEADERS, KnownKey
 from trilogue.actors.protocol.format.records import Properties
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.sequencing.sequencer_events import (
-    LookupEffect,
-    LookupResultEvent,
-    SessionStateQuery,
-    StoredSessionState,
-)
+from trilogue.actors.protocol.sequencing.sequencer_events import LookupEffect, LookupResultEvent, StoredSessionState
 from trilogue.actors.protocol.sequencing.uncached_names import UncachedNames
 from trilogue.actors.protocol.timing.log_clock import Times
 from trilogue.actors.replication.replicated_log import ReplicatedLog, StoresBehind
 from trilogue.actors.runtime.process import end_process, spawn
 from trilogue.actors.session.page_reads import PageReads
+from trilogue.wire import SessionStateQuery
 
 PAGE_NAMES_MAX: Final = 1_024
 JOINED_SESSIONS_MAX: Final = 64
@@ -97,7 +93,7 @@ class Lookups:
     async def _read_names(self, names: UncachedNames, upto: int, start: str | None) -> None:
         while start is not None:
             try:
-                page = await self._log.ask(MessageType.KNOWN, self._log.partition, upto, start, PAGE_NAMES_MAX)
+                page = await self._log.ask(wire.Known(start, PAGE_NAMES_MAX), upto)
             except Unavailable:
                 names.page_read((), start)
                 return
@@ -186,10 +182,8 @@ async def time_at_end(log: ReplicatedLog, upto: int, waits: Callable[[str], None
 
 
 async def _ask(log: ReplicatedLog, upto: int, asked: list[SessionStateQuery]) -> _States:
-    match await log.ask(MessageType.STATES, log.partition, upto, asked):
-        case [int(last_stored_at_us), int(covered), list(states), list(jumps)]:
-            return last_stored_at_us, covered, list(map(_parse_session_state, states)), jumps
-    raise ProtocolError("a store's response to STATES has an unknown shape")
+    last_stored_at_us, covered, states, jumps = await log.ask(wire.States(asked), upto)
+    return last_stored_at_us, covered, list(map(_parse_session_state, states)), jumps
 
 
 def _parse_session_state(item: Any) -> StoredSessionState:

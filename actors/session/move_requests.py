@@ -7,23 +7,23 @@ import asyncio
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import msgpack
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.net.server import respond_later
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.handler_sessions import move_state_name
 from trilogue.actors.protocol.format.move_states import MoveStage, MoveState
-from trilogue.actors.protocol.format.wire_messages import Code
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.ids import IMPORTED_ID, sender_id_of
 from trilogue.actors.protocol.sequencing.copies import Copy, copies_of
 from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER, PlacedMessage, has_larger
 from trilogue.actors.protocol.sequencing.sequencer_events import Effect
 from trilogue.actors.session.open_partition import OpenPartition
-from trilogue.actors.session.router import UnknownShape
 
 LOOKUPS_LOOK_S: Final = 0.01
 
@@ -36,14 +36,9 @@ class MoveRequests:
         self._changed = changed
         self._turn = asyncio.Lock()
 
-    def change(self, connection: Connection, request: int, arguments: list[Any]) -> None:
-        """Serve MOVE_STATE."""
-        match arguments:
-            case [int(number), before, wanted]:
-                self._partition.check_number(number)
-                respond_later(connection, request, partial(self._change, MoveState.of(before), MoveState.of(wanted)))
-            case _:
-                raise UnknownShape
+    def change(self, connection: Connection, request: wire.MoveState) -> None:
+        self._partition.check_number(request.partition)
+        respond_later(connection, request.id, partial(self._change, MoveState.of(request.before), MoveState.of(request.wanted)))
 
     async def _change(self, before: MoveState, wanted: MoveState) -> MoveState:
         partition = self._partition
@@ -71,23 +66,20 @@ class MoveRequests:
         message = PlacedMessage(sender_id_of(IMPORT_SENDER, IMPORTED_ID), now_us, msgpack.packb(state), b"")
         await self._store([Copy(session, head + 1, 0 if state.stage == MoveStage.RECEIVING else now_us, [message], [])])
 
-    def copy(self, connection: Connection, request: int, arguments: list[Any]) -> None:
-        """Serve COPY."""
-        if [*map(type, arguments)] != [list]:
-            raise UnknownShape
+    def copy(self, connection: Connection, request: wire.Copy) -> None:
         partition = self._partition
-        copies = copies_of(arguments[0], partition.limits)
+        copies = copies_of(request.copies, partition.limits)
         for session in {one.session for one in copies}:
             partition.check_session(session)
         for one in copies:
             if has_larger(one.messages, partition.limits.body_bytes_max):
                 text = f"a message of session {one.session!r} exceeds the system's `body_bytes_max`"
-                connection.refuse(request, Code.MESSAGE_TOO_LARGE, text)
+                connection.refuse(request.id, Code.MESSAGE_TOO_LARGE, text)
                 return
         if refusal := partition.log.space.refusal:
-            connection.refuse(request, Code.FULL, refusal)
+            connection.refuse(request.id, Code.FULL, refusal)
         else:
-            respond_later(connection, request, partial(self._copy, connection, copies))
+            respond_later(connection, request.id, partial(self._copy, connection, copies))
 
     async def _copy(self, connection: Connection, copies: list[Copy]) -> None:
         partition = self._partition

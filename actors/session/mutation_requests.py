@@ -6,12 +6,13 @@
 import asyncio
 import contextlib
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable, UsageError
 from trilogue.actors.protocol.format.records import ERASED, Run, run_of
-from trilogue.actors.protocol.format.wire_messages import Code
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.ids import check_sender_id, check_session, sender_of
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.sequencing.mutations import (
@@ -31,7 +32,6 @@ from trilogue.actors.protocol.sequencing.sequencer_events import Effect, Mutatio
 from trilogue.actors.runtime.process import guarded, spawn
 from trilogue.actors.session.class_names import ClassNames
 from trilogue.actors.session.open_partition import OpenPartition
-from trilogue.actors.session.router import UnknownShape
 
 
 class _Asker(NamedTuple):
@@ -49,18 +49,16 @@ class MutationRequests:
         self._classes = classes
         self._log = partition.log
 
-    def relay(self, connection: Connection, request: int, arguments: list[Any]) -> None:
+    def relay(self, connection: Connection, request: wire.Relay) -> None:
         """Serve RELAY. Raises `ProtocolError` if the mutation's names are invalid."""
-        if [*map(type, arguments)] != [list]:
-            raise UnknownShape
-        mutation = mutation_of(arguments[0], self._partition.limits)
+        mutation = mutation_of(request.mutation, self._partition.limits)
         try:
             check_session(mutation.session)
             if mutation.action != LOOK:
                 check_sender_id(mutation.sender_id)
         except UsageError as error:
             raise ProtocolError(str(error)) from None
-        asker = _Asker(connection, request)
+        asker = _Asker(connection, request.id)
         if connection.principal is None or mutation.action == LOOK:
             self._relay(asker, mutation)
         else:
@@ -105,13 +103,10 @@ class MutationRequests:
         else:
             self._submit(asker, mutation)
 
-    def place(self, connection: Connection, request: int, arguments: list[Any]) -> None:
-        """Serve PLACE."""
-        if len(arguments) != 1:
-            raise UnknownShape
+    def place(self, connection: Connection, request: wire.Place) -> None:
         partition = self._partition
-        placement = placement_of(arguments[0], partition.limits)
-        asker = _Asker(connection, request)
+        placement = placement_of(request.placement, partition.limits)
+        asker = _Asker(connection, request.id)
         if not self._admit(asker, placement.session, adds_content=True):
             return
         if placement.origin is not None and (wait_s := partition.lease_left_s()) > 0:
@@ -217,7 +212,7 @@ class MutationRequests:
         elif mutation.batch:
             connection.reply(request, answer._replace(stored_on=(log.epoch, log.copies, log.machines)))
         else:
-            connection.reply(request, answer[:-1])  # without `stored_on`
+            connection.reply(request, answer)
         connection.owes(-1)
 
 

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
+from trilogue import wire
 from trilogue.actors.config import SessionConfig
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.request_strategies import retry_until
@@ -24,7 +25,6 @@ from trilogue.actors.protocol.format.handler_sessions import move_state_name
 from trilogue.actors.protocol.format.move_states import NO_MOVE, MoveStage, MoveState
 from trilogue.actors.protocol.format.records import ClockJumps, Numbered, Run, Unnumbered, run_of, unpack_record
 from trilogue.actors.protocol.format.setbacks import Setbacks
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.layout import Layout, partition_number
 from trilogue.actors.protocol.sequencing.message_cache import LEASE_WAIT_S, Tails
@@ -41,7 +41,7 @@ from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.session.frame_cutter import FrameCutter
 from trilogue.actors.session.log_time import LogTime
 from trilogue.actors.session.lookups import Lookups, time_at_end
-from trilogue.actors.session.page_reads import Page, PageReads, WantedPage
+from trilogue.actors.session.page_reads import Page, PageReads
 from trilogue.actors.session.router import NotHere
 
 SINGLE_LOADS_MAX: Final = 128
@@ -63,7 +63,7 @@ async def read_log_end(log: ReplicatedLog, layout: Layout, upto: int, waits: Cal
     last_us, jumps, seq = await time_at_end(log, upto, waits, session)
 
     async def read_move() -> MoveState:
-        match await log.ask(MessageType.RUNS, log.partition, upto, session, seq - 1, 1):
+        match await log.ask(wire.Runs(session, seq - 1, 1), upto):
             case [run] if body := run_of(run).bodies[-1]:
                 return MoveState.of(msgpack.unpackb(body))
         return NO_MOVE  # All stores have lost the frame.
@@ -230,7 +230,7 @@ class OpenPartition:
 
     def page(self, session: str, after: int, limit: int, size_bytes: int) -> Awaitable[Page]:
         """Read the runs after seq `after` from a store, as arrays. Return the first available seq if they were trimmed."""
-        return self._pages.read(WantedPage(session, after, limit, size_bytes))
+        return self._pages.read(wire.Runs(session, after, limit, size_bytes))
 
     def headers(self, session: str, first_seq: int, count: int) -> Awaitable[list[bytes | None]]:
         """See `PageReads.headers`."""
@@ -242,9 +242,9 @@ class OpenPartition:
         try:
             async with asker.turn():
                 if len(wanted) > 1:
-                    pages = await log.ask(MessageType.RECALLS, log.partition, log.committed, wanted)
+                    pages = await log.ask(wire.Recalls(wanted))
                 else:
-                    pages = [await log.ask(MessageType.RECALL, log.partition, log.committed, *wanted[0])]
+                    pages = [await log.ask(wire.Recall(*wanted[0]))]
         except Unavailable, Refused:
             return []
         found = [[one for one in map(unpack_record, page) if not isinstance(one, Unnumbered)] for page in pages]

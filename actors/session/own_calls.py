@@ -6,12 +6,12 @@
    which a reader searches (``trilogue.client.commits.event_log``).
 """
 
-import re
 from functools import partial
 from typing import Any, Final
 
 import msgpack
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import respond_later
 from trilogue.actors.protocol.errors import Unavailable
@@ -22,7 +22,6 @@ from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.sequencing.restricted_calls import is_restricted
 from trilogue.actors.session.open_partition import OpenPartition
 from trilogue.actors.session.reads import check_read
-from trilogue.actors.session.router import UnknownShape
 
 _EVENT_SEQ_FIELD: Final = 2
 
@@ -39,17 +38,15 @@ async def own_call(partition: OpenPartition, rights: Rights | None, session: str
     return run if is_own else None
 
 
-def serve_own_call(partition: OpenPartition, connection: Connection, request: int, arguments: list[Any]) -> None:
-    """Serve OWN_CALL."""
-    match arguments:
-        case [session, int(seq)] if seq > 0:
-            partition.check_session(session)
-            respond_later(connection, request, partial(_body, partition, connection.rights, session, seq))
-        case [session, int(seq), str(group), after, limit] if seq > 0 and not re.search("[:/]", check_session(group)):
-            check_read(partition, session, after, limit)
-            respond_later(connection, request, partial(_events, partition, connection.rights, *arguments))
-        case _:
-            raise UnknownShape
+def serve_own_call(partition: OpenPartition, connection: Connection, request: wire.OwnCall) -> None:
+    call = partition, connection.rights, request.session, request.seq
+    if request.group is None:
+        partition.check_session(request.session)
+        respond_later(connection, request.id, partial(_body, *call))
+    else:
+        check_session(request.group)
+        check_read(partition, request.session, request.after, request.limit)
+        respond_later(connection, request.id, partial(_events, *call, request.group, request.after, request.limit))
 
 
 async def _body(partition: OpenPartition, rights: Rights | None, session: str, seq: int) -> bytes | None:

@@ -8,13 +8,13 @@
 """
 
 import asyncio
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final
 
+from trilogue import wire
 from trilogue.actors.protocol.delivery.fan_out import SHORT_PAGE_MESSAGES_MAX
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.headers import compared_headers
 from trilogue.actors.protocol.format.records import ERASED, NO_BODIES, run_of
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.replication.replicated_log import ReplicatedLog, StoresBehind
 from trilogue.actors.runtime.process import spawn
 
@@ -25,23 +25,14 @@ type Page = list[Any] | int
 """The runs as arrays, or the first available seq if they were trimmed."""
 
 
-class WantedPage(NamedTuple):
-    """The arguments of RUNS that select a page."""
-
-    session: str
-    after: int
-    limit: int
-    size_bytes: int
-
-
 class PageReads:
     """Reads one partition's committed frames."""
 
     def __init__(self, log: ReplicatedLog) -> None:
         self._log = log
-        self._wanted: list[tuple[WantedPage, asyncio.Future[Page | None]]] = []  # None tells a reader to ask alone.
+        self._wanted: list[tuple[wire.Runs, asyncio.Future[Page | None]]] = []  # None tells a reader to ask alone.
 
-    async def read(self, query: WantedPage) -> Page:
+    async def read(self, query: wire.Runs) -> Page:
         """Return the page. Raises `Unavailable` if no store responds."""
         page: Page | None = None
         log = self._log
@@ -52,14 +43,14 @@ class PageReads:
             self._wanted.append((query, shared := loop.create_future()))
             page = await shared
         if page is None:
-            return cast(Page, await log.ask(MessageType.RUNS, log.partition, log.committed, *query))
+            return await log.ask(query)
         return page
 
     async def headers(self, session: str, first_seq: int, count: int) -> list[bytes | None]:
         """Return each message's `compared_headers`, or None if it is erased or trimmed. Raises `Unavailable`."""
         found: list[bytes | None] = []
         while (left := count - len(found)) > 0:
-            page = await self.read(WantedPage(session, (seq := first_seq + len(found)) - 1, left, HEADERS_PAGE_BYTES))
+            page = await self.read(wire.Runs(session, (seq := first_seq + len(found)) - 1, left, HEADERS_PAGE_BYTES))
             if isinstance(page, int) or not page:
                 found += [None] * (min(left, page - seq) if isinstance(page, int) else left)
                 continue
@@ -76,11 +67,11 @@ class PageReads:
         for at in range(0, len(wanted), SHARED_PAGES_MAX):
             spawn(self._read_together(wanted[at : at + SHARED_PAGES_MAX]), "pages")
 
-    async def _read_together(self, wanted: list[tuple[WantedPage, asyncio.Future[Page | None]]]) -> None:
+    async def _read_together(self, wanted: list[tuple[wire.Runs, asyncio.Future[Page | None]]]) -> None:
         log = self._log
         while wanted := [(query, reader) for query, reader in wanted if not reader.done()]:
             try:
-                pages = await log.ask(MessageType.PAGES, log.partition, log.committed, [query for query, _ in wanted])
+                pages = await log.ask(wire.Pages([(one.session, one.after, one.limit, one.size_bytes) for one, _ in wanted]))
             except StoresBehind as error:
                 for _, reader in wanted:
                     if not reader.done():
@@ -91,7 +82,7 @@ class PageReads:
                 _respond(wanted, pages or [None] * len(wanted))
 
 
-def _respond(wanted: list[tuple[WantedPage, asyncio.Future[Page | None]]], pages: list[Any]) -> None:
+def _respond(wanted: list[tuple[wire.Runs, asyncio.Future[Page | None]]], pages: list[Any]) -> None:
     for (_, reader), page in zip(wanted, pages, strict=False):
         if not reader.done():
             reader.set_result(page)

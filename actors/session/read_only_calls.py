@@ -10,20 +10,20 @@
 """
 
 from itertools import count
-from typing import Any, Final, NamedTuple, cast
+from typing import Final, NamedTuple, cast
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.format.handler_sessions import COMMITS, name_in_partition, plain_name
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.format.shown_errors import for_restricted
-from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.ids import check_sender, check_session
 from trilogue.actors.protocol.rights import caller_name
 from trilogue.actors.protocol.sequencing.restricted_calls import name_refusal
 from trilogue.actors.runtime.process import guarded, spawn
 from trilogue.actors.runtime.tasks import Timer
 from trilogue.actors.session.open_partition import OpenPartition
-from trilogue.actors.session.router import UnknownShape
 
 RELAYED_CALLS_MAX: Final = 65_536
 
@@ -50,32 +50,30 @@ class ReadOnlyCalls:
         self._tickets = count(1)
         self._timer = Timer(guarded(self.review))
 
-    def query(self, caller: Connection, request: int, arguments: list[Any]) -> None:
-        """Serve QUERY."""
-        if [*map(type, arguments)] != [str, str, bytes, str, bool]:
-            raise UnknownShape
-        session, group, body, sender, is_restricted = arguments
+    def query(self, caller: Connection, request: wire.Query) -> None:
+        session, group, body = request.session, request.group, request.body
+        sender, is_restricted = request.sender, request.is_restricted
         check_sender(sender)
         if (rights := caller.rights) is not None:
             sender, is_restricted = caller_name(rights, sender), True
         if is_restricted and (refusal := name_refusal(sender)):
-            caller.refuse(request, Code.FORBIDDEN, refusal)
+            caller.refuse(request.id, Code.FORBIDDEN, refusal)
             return
         check_session(group)
         self._partition.check_session(session)
         if len(body) > self._limits.body_bytes_max:
-            caller.refuse(request, Code.MESSAGE_TOO_LARGE, f"a call's arguments exceed {self._limits.body_bytes_max:,} bytes")
+            caller.refuse(
+                request.id, Code.MESSAGE_TOO_LARGE, f"a call's arguments exceed {self._limits.body_bytes_max:,} bytes"
+            )
             return
         if not self._waiting:
             spawn(self._relay_waiting(), "read-only calls")
         caller.owes(1)
-        self._waiting.append(_Query(caller, request, group, session, body, sender, is_restricted))
+        self._waiting.append(_Query(caller, request.id, group, session, body, sender, is_restricted))
 
-    def answer(self, worker: Connection, message: list[Any]) -> None:
+    def answer(self, worker: Connection, message: wire.Answer) -> None:
         """Pass a worker's ANSWER on to the caller. Raises `ProtocolError` if the call was relayed to another worker."""
-        if [*map(type, message)] != [int, int, bytes]:
-            raise UnknownShape
-        _, ticket, outcome = message
+        ticket, outcome = message.ticket, message.outcome
         if ticket not in self._relayed:
             return
         asked_worker, query = self._relayed[ticket]
@@ -87,17 +85,13 @@ class ReadOnlyCalls:
         else:
             query.caller.refuse(query.request, Code.OVERLOADED, "the caller does not read its responses")
 
-    def withdraw(self, caller: Connection, message: list[Any]) -> None:
-        """Serve WITHDRAW."""
-        if [*map(type, message)] != [int, int]:
-            raise UnknownShape
-        _, request = message
-        if (ticket := self._ticket_of.get((caller, request))) is not None:
+    def withdraw(self, caller: Connection, message: wire.Withdraw) -> None:
+        if (ticket := self._ticket_of.get((caller, message.ticket))) is not None:
             self._withdraw(ticket)
 
     def _withdraw(self, ticket: int) -> None:
         worker, _ = self._relayed[ticket]
-        worker.send([MessageType.WITHDRAW, ticket])
+        worker.send(wire.Withdraw(ticket))
         self._forget(ticket)
 
     def _forget(self, ticket: int) -> None:
@@ -148,6 +142,5 @@ class ReadOnlyCalls:
         ticket = next(self._tickets)
         self._relayed[ticket] = worker, query._replace(body=b"")
         self._ticket_of[query.caller, query.request] = ticket
-        call = [query.body, query.sender, query.is_restricted]
-        worker.send([MessageType.ASKED, ticket, query.session, number, call])
+        worker.send(wire.Asked(ticket, query.session, number, query.body, query.sender, query.is_restricted))
         return ""

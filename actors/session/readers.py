@@ -21,15 +21,16 @@ A subscription that is behind catches up by reading stored messages, one *page* 
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
 import msgpack
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection, Refused
-from trilogue.actors.net.framing import pack, pack_item, pack_items
+from trilogue.actors.net.framing import pack, pack_item, pack_parts
 from trilogue.actors.net.request_strategies import next_batch_items
 from trilogue.actors.protocol.delivery.fan_out import (
     BATCH_SESSIONS_MIN,
@@ -53,28 +54,25 @@ from trilogue.actors.protocol.delivery.fan_out import (
     SourceUnblockedEvent,
     SubscribedEvent,
 )
-from trilogue.actors.protocol.errors import InvalidRange, ProtocolError, TrilogueError, Unavailable, UsageError
+from trilogue.actors.protocol.errors import InvalidRange, TrilogueError, Unavailable, UsageError
 from trilogue.actors.protocol.format.records import (
     SESSION,
     Run,
     message_count,
     run_of,
 )
-from trilogue.actors.protocol.format.wire_messages import DELIVER, SIGNAL_BYTES_MAX, Code, MessageType
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.ids import check_sender
 from trilogue.actors.protocol.limits import LAGGING_PLACES_MAX
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.session.open_partition import OpenPartition
 from trilogue.actors.session.page_reads import Page
 from trilogue.actors.session.reads import check_read
-from trilogue.actors.session.router import UnknownShape
 
-CREDIT_END: Final = 1 << 32
 SHORT_READS_AT_ONCE: Final = 2
 BATCHES_AT_ONCE: Final = 2
 SHORT_PAGES_PER_READ_MAX: Final = 256
 """Acks wait while the pages of one response are delivered, which takes a few milliseconds."""
-_DELIVER: Final = pack_item(DELIVER)
 
 
 class _Subscribe(NamedTuple):
@@ -111,69 +109,47 @@ class Readers:
 
     # ------------------------------------------------------------------ from clients
 
-    def subscribe(self, connection: Connection, request: int, arguments: list[Any]) -> None:
-        """Serve SUBSCRIBE."""
-        match arguments:
-            case [int(number), list(sessions), int(messages), int(size_bytes), *coming] if [*map(type, coming)] in ([], [int]):
-                places = self._places(sessions)
-                self._check_room(connection, max([len(places), *coming]))
-                self._open(connection, number, messages, size_bytes)
-                asked = _Subscribe(connection, number, request)
-                self._beginning.add(asked)
-                connection.owes(1)
-                spawn(self._begin(asked, places), "a subscription")
-            case _:
-                raise UnknownShape
+    def subscribe(self, connection: Connection, request: wire.Subscribe) -> None:
+        places = self._places(request.places)
+        self._check_room(connection, max(len(places), request.total))
+        self._open(connection, request.subscription, request.messages, request.size_bytes)
+        asked = _Subscribe(connection, request.subscription, request.id)
+        self._beginning.add(asked)
+        connection.owes(1)
+        spawn(self._begin(asked, places), "a subscription")
 
-    def credit(self, connection: Connection, message: list[Any]) -> None:
-        """Serve CREDIT."""
-        match message:
-            case [_, int(number), int(messages), int(size_bytes)] if _is_credit(messages, size_bytes):
-                self._run(self._subscriptions.handle(CreditEvent(connection, number, messages, size_bytes)))
-            case _:
-                raise UnknownShape
+    def credit(self, connection: Connection, message: wire.Credit) -> None:
+        self._run(
+            self._subscriptions.handle(CreditEvent(connection, message.subscription, message.messages, message.size_bytes))
+        )
 
-    def unsubscribe(self, connection: Connection, message: list[Any]) -> None:
-        """Serve UNSUBSCRIBE."""
-        match message:
-            case [_, int(number)]:
-                self.forget(connection, number)
-            case _:
-                raise UnknownShape
+    def unsubscribe(self, connection: Connection, message: wire.Unsubscribe) -> None:
+        self.forget(connection, message.subscription)
 
-    def signal(self, connection: Connection, request: int, arguments: list[Any]) -> None:
-        """Serve SIGNAL."""
-        match arguments:
-            case [str(session), str(sender), bytes(value)] if len(value) <= SIGNAL_BYTES_MAX:
-                self._partition.check_session(session)
-                packed = pack([MessageType.SIGNALLED, session, check_sender(sender), value])
-                for reader in dict.fromkeys(source for source, _ in self._subscriptions.followers(session)):
-                    assert isinstance(reader, Connection)
-                    if reader.writable and reader.rights is None:
-                        reader.send_packed(packed)
-                connection.reply(request, None)
-            case _:
-                raise UnknownShape
+    def signal(self, connection: Connection, request: wire.Signal) -> None:
+        self._partition.check_session(session := request.session)
+        packed = pack(wire.Signalled(session, check_sender(request.sender), request.value))
+        for reader in dict.fromkeys(source for source, _ in self._subscriptions.followers(session)):
+            assert isinstance(reader, Connection)
+            if reader.writable and reader.rights is None:
+                reader.send_packed(packed)
+        connection.reply(request.id, None)
 
     def forget(self, connection: Connection, number: int | None = None) -> None:
         """Remove one of the connection's subscriptions, or all if `number` is None, including those that have not started."""
         self._beginning -= {one for one in self._beginning if one.connection is connection and number in (None, one.number)}
         self._subscriptions.forget(connection, number)
 
-    def _places(self, sessions: list[Any]) -> dict[str, int | None]:
+    def _places(self, sessions: Sequence[tuple[str, int | None]]) -> dict[str, int | None]:
         """Validate the sessions of a SUBSCRIBE. Map each to the seq after which delivery starts (None: new messages only)."""
         if not 0 < len(sessions) <= self._limits.subscribe_sessions_max:
             raise InvalidRange(f"SUBSCRIBE must name 1 to {self._limits.subscribe_sessions_max} sessions, not {len(sessions)}")
         places: dict[str, int | None] = {}
         check_session = self._partition.check_session
-        for item in sessions:
-            if type(item) is not list or len(item) != 2:
-                raise ProtocolError("a session to follow has an unknown shape")
-            session, after = item
-            if type(after) is int and after >= 0:
-                check_session(session)
-            else:
-                check_read(self._partition, session, 0 if after is None else after, 1)
+        for session, after in sessions:
+            check_session(session)
+            if after is not None and after < 0:
+                check_read(self._partition, session, after, 1)
             if session in places:
                 raise InvalidRange(f"a subscription names session {session!r} twice")
             places[session] = after
@@ -262,9 +238,9 @@ class Readers:
             assert isinstance(connection, Connection)
             if not connection.writable:
                 self._subscriptions.forget(connection, number)
-                connection.send([MessageType.ENDED, number, Code.OVERLOADED, f"session {session!r} has changed"])
+                connection.send(wire.Ended(number, Code.OVERLOADED, f"session {session!r} has changed"))
             else:
-                connection.send([MessageType.CHANGED, number, session])
+                connection.send(wire.Changed(number, session))
 
     def _run(self, effects: Iterable[Effect], *, is_one_of_many: bool = False) -> None:
         packed = b""
@@ -277,7 +253,7 @@ class Readers:
                     packed = pack_item(effect.runs)
                     packed_runs = effect.runs
                 send = connection.send_soon if is_one_of_many else connection.send_packed
-                send(pack_items(_DELIVER, pack_item(effect.subscriptions), packed))
+                send(pack_parts(pack_item(wire.Deliver(effect.subscriptions, []))[:-1], packed))
                 self._partition.counts.messages_out += len(effect.subscriptions) * message_count(effect.runs)
                 if not connection.writable:
                     self._block(connection)
@@ -298,7 +274,7 @@ class Readers:
     def _send_batch(self, batch: DeliverBatch) -> None:
         connection, number, runs, messages = batch
         assert isinstance(connection, Connection)
-        connection.send([MessageType.DELIVER_BATCH, number, runs])
+        connection.send(wire.DeliverBatch(number, runs))
         self._partition.counts.messages_out += messages
         if not connection.writable:
             self._block(connection)
@@ -330,7 +306,7 @@ class Readers:
         connection, number, session, first_available = end
         assert isinstance(connection, Connection)
         text = f"session {session!r} continues at {first_available}: earlier messages were deleted"
-        connection.send([MessageType.ENDED, number, Code.TRIMMED, text, session, first_available])
+        connection.send(wire.Ended(number, Code.TRIMMED, text, (session, first_available)))
 
     async def _free(self, connection: Connection) -> None:
         await connection.drained()
@@ -360,10 +336,10 @@ class Readers:
 
     async def _found_for(self, batch: ReadSessions) -> SessionBatch:
         """Read the batch. Raises `Unavailable`."""
-        _, _, sessions, afters, *credit = batch
+        _, _, sessions, afters, messages, size_bytes = batch
         log = self._partition.log
         with contextlib.suppress(TrilogueError):  # A record that cannot be read must not hold up the other sessions.
-            return SessionBatch(*await log.ask(MessageType.CATCH_UP, log.partition, log.committed, sessions, afters, *credit))
+            return SessionBatch(*await log.ask(wire.CatchUp(sessions, afters, messages, size_bytes)))
         heads = await self._partition.heads(sessions[: self._limits.subscribe_sessions_max])
         return SessionBatch(heads, afters[: len(heads)])
 
@@ -393,10 +369,10 @@ class Readers:
     async def _read_together(self, pages: list[ReadPage]) -> list[ReadPage]:
         """Deliver some of the pages, and return the others."""
         log = self._partition.log
-        found = {page: runs for page in pages if (runs := self._cached(page))}
+        found: dict[ReadPage, Page] = {page: runs for page in pages if (runs := self._cached(page))}
         if not found and pages:
             wanted = [(page.session, page.after, page.messages, page.size_bytes) for page in pages]
-            found = dict(zip(pages, await log.ask(MessageType.PAGES, log.partition, log.committed, wanted), strict=False))
+            found = dict(zip(pages, await log.ask(wire.Pages(wanted)), strict=False))
         await self._deliver([*found], [*found.values()])
         return [page for page in pages if page not in found]
 
@@ -426,7 +402,3 @@ class Readers:
 
 def _settle(asker: Connection, _: object) -> None:
     asker.owes(-1)
-
-
-def _is_credit(messages: int, size_bytes: int) -> bool:
-    return min(messages, size_bytes) >= 0 and 0 < max(messages, size_bytes) < CREDIT_END

@@ -13,10 +13,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.framing import array_head, pack_item
 from trilogue.actors.net.server import respond_later
-from trilogue.actors.protocol.errors import InvalidRange, ProtocolError, Unavailable
+from trilogue.actors.protocol.errors import InvalidRange, Unavailable
 from trilogue.actors.protocol.format.records import (
     NO_BODIES,
     TRIM,
@@ -27,7 +28,6 @@ from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.sequencing.message_cache import SessionTail
 from trilogue.actors.protocol.sequencing.sequencer_events import HeadsRequestedEvent
 from trilogue.actors.session.open_partition import OpenPartition
-from trilogue.actors.session.router import UnknownShape
 
 ANTICIPATED_RUNS_MAX: Final = 32
 
@@ -42,33 +42,25 @@ class Reads:
         self._partition = partition
         self._limits = partition.limits
 
-    def history(self, connection: Connection, request: int, arguments: list[Any]) -> None:
-        """Serve HISTORY."""
-        if len(arguments) not in (3, 4):
-            raise UnknownShape
-        session, after, limit, size_bytes, *_ = *arguments, self._limits.history_bytes_max
-        if type(size_bytes) is not int or size_bytes < NO_BODIES:
-            raise UnknownShape
-        is_seq = type(after) is int and after >= 0
+    def history(self, connection: Connection, request: wire.History) -> None:
+        session, after, limit = request.session, request.after, request.limit
+        size_bytes = self._limits.history_bytes_max if request.size_bytes is None else request.size_bytes
         if (
-            is_seq
+            after >= 0
             and size_bytes != NO_BODIES
-            and self._answer_from_cache(connection, request, session, after, limit, size_bytes)
+            and self._answer_from_cache(connection, request.id, session, after, limit, size_bytes)
         ):
             return
         check_read(self._partition, session, after, limit)
-        respond_later(connection, request, partial(self._history, connection, session, after, limit, size_bytes))
+        respond_later(connection, request.id, partial(self._history, connection, session, after, limit, size_bytes))
 
-    def newest(self, connection: Connection, request: int, arguments: list[Any]) -> None:
-        """Serve NEWEST."""
-        if len(arguments) != 2:
-            raise UnknownShape
-        session, last = arguments
+    def newest(self, connection: Connection, request: wire.Newest) -> None:
+        session, last = request.session, request.last
         size_bytes = self._limits.history_bytes_max
-        if self._answer_from_cache(connection, request, session, None, last, size_bytes):
+        if self._answer_from_cache(connection, request.id, session, None, last, size_bytes):
             return
         check_read(self._partition, session, 0, last)
-        respond_later(connection, request, partial(self._history, connection, session, None, last, size_bytes))
+        respond_later(connection, request.id, partial(self._history, connection, session, None, last, size_bytes))
 
     def anticipate(self, runs: list[Any]) -> None:
         """Start to cache the sessions of these runs, which a light user has just submitted (rule 4)."""
@@ -82,11 +74,11 @@ class Reads:
             self._partition.tails.admit(session, heads[0], 0)
 
     def _answer_from_cache(
-        self, connection: Connection, request: int, session: Any, after: int | None, limit: Any, size_bytes: int
+        self, connection: Connection, request: int, session: str, after: int | None, limit: int, size_bytes: int
     ) -> bool:
         """Serve a valid HISTORY or NEWEST from the cache, or return False. Only validated session names are ever cached."""
         partition = self._partition
-        if type(session) is not str or type(limit) is not int or not 0 < limit <= self._limits.history_messages_max:
+        if not 0 < limit <= self._limits.history_messages_max:
             return False
         size_bytes = min(size_bytes, self._limits.history_bytes_max)
         if (hit := partition.tails.read(session, after, limit, size_bytes, partition.time.now_us())) is None:
@@ -119,25 +111,20 @@ class Reads:
                 partition.tails.fill(session, tail, page)
         return [page, head]
 
-    def heads(self, connection: Connection, request: int, arguments: list[Any]) -> None:
-        """Serve HEADS."""
-        self._describe(connection, request, arguments, lambda _, heads: heads)
+    def heads(self, connection: Connection, request: wire.Heads) -> None:
+        self._describe(connection, request.id, request.sessions, lambda _, heads: heads)
 
-    def extents(self, connection: Connection, request: int, arguments: list[Any]) -> None:
-        """Serve EXTENTS."""
-        self._describe(connection, request, arguments, self._extents_of)
+    def extents(self, connection: Connection, request: wire.Extents) -> None:
+        self._describe(connection, request.id, request.sessions, self._extents_of)
 
     def _extents_of(self, sessions: list[str], heads: list[int]) -> list[tuple[int, int]]:
         return [*zip(heads, map(self._partition.sequencer.deleted_upto, sessions), strict=True)]
 
-    def _describe(self, connection: Connection, request: int, arguments: list[Any], describe: Describe) -> None:
-        if [*map(type, arguments)] != [list]:
-            raise UnknownShape
-        [sessions] = arguments
+    def _describe(self, connection: Connection, request: int, sessions: list[str], describe: Describe) -> None:
         partition = self._partition
         if len(sessions) > self._limits.heads_sessions_max:
             raise InvalidRange(f"a HEADS request names {len(sessions)} sessions: {self._limits.heads_sessions_max} at most")
-        if {*map(type, sessions)} == {str} and (heads := partition.sequencer.hot_heads(sessions)) is not None:
+        if sessions and (heads := partition.sequencer.hot_heads(sessions)) is not None:
             partition.counts.lookups += len(sessions)
             connection.reply(request, describe(sessions, heads))
             return
@@ -153,26 +140,18 @@ class Reads:
             items += await self._partition.load(some, partial(describe, some))
         return items
 
-    def holders(self, connection: Connection, request: int, arguments: list[Any]) -> None:
-        """Serve HOLDERS."""
+    def holders(self, connection: Connection, request: wire.Holders) -> None:
         partition = self._partition
-        match arguments:
-            case [int(number)]:
-                partition.check_number(number)
-            case _:
-                raise UnknownShape
+        partition.check_number(request.partition)
         # For a restricted token, stop at the last frame that has records. A store serves such a token only the frames that it
         # knows are committed, and it is never told that an empty frame at the end of the log is committed.
         upto = partition.log.committed if connection.principal is None else partition.last_frame_with_records
-        connection.reply(request, [upto, partition.log.holders])
+        connection.reply(request.id, [upto, partition.log.holders])
 
-    def trim(self, connection: Connection, request: int, arguments: list[Any]) -> None:
-        """Serve TRIM."""
-        if len(arguments) != 2:
-            raise UnknownShape
-        session, before = arguments
+    def trim(self, connection: Connection, request: wire.Trim) -> None:
+        session, before = request.session, request.before
         check_read(self._partition, session, before, 1)
-        respond_later(connection, request, partial(self._trim, connection, session, before))
+        respond_later(connection, request.id, partial(self._trim, connection, session, before))
 
     async def _trim(self, connection: Connection, session: str, before: int) -> int:
         """Trim the messages below seq `before`, and return the first remaining seq."""
@@ -190,12 +169,10 @@ class Reads:
         return page if isinstance(page, int) else 1
 
 
-def check_read(partition: OpenPartition, session: Any, after: Any, limit: Any) -> None:
-    """Validate a request for `limit` messages after seq `after`. Raises `UsageError`, `NotHere` or `ProtocolError`."""
+def check_read(partition: OpenPartition, session: str, after: int, limit: int) -> None:
+    """Validate a request for `limit` messages after seq `after`. Raises `UsageError` or `NotHere`."""
     partition.check_session(session)
-    if isinstance(after, list | dict) or isinstance(limit, list | dict):  # deep nesting would make `repr` fail below
-        raise ProtocolError("a read has an unknown shape")
-    if type(after) is not int or after < 0:
-        raise InvalidRange(f"after={after!r:.40}: a seq must be 0 or more")
-    if type(limit) is not int or not 0 < limit <= partition.limits.history_messages_max:
-        raise InvalidRange(f"limit={limit!r:.40}: the page size must be 1 to {partition.limits.history_messages_max}")
+    if after < 0:
+        raise InvalidRange(f"after={after}: a seq must be 0 or more")
+    if not 0 < limit <= partition.limits.history_messages_max:
+        raise InvalidRange(f"limit={limit}: the page size must be 1 to {partition.limits.history_messages_max}")

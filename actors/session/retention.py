@@ -23,12 +23,12 @@ from functools import partial
 from itertools import zip_longest
 from typing import Final
 
+from trilogue import wire
 from trilogue.actors.config import SessionConfig
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.records import EXPIRY, Expiry, ExpiryRule
 from trilogue.actors.protocol.format.stored_kinds import STORED_KINDS, Lifetime
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, RetentionRule, rules_of
 from trilogue.actors.session.open_partition import OpenPartition
@@ -149,5 +149,4 @@ class Retention:
         `limits` is (the time in µs before which messages expire, the number of bytes to keep).
         """
         shape = [(one.pattern, one.kept) for one in rules]
-        found: int = await self._log.ask(MessageType.OLD, self._log.partition, upto, *limits, shape)
-        return found
+        return await self._log.ask(wire.Old(*limits, shape), upto)

@@ -9,12 +9,12 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
+from trilogue import wire
 from trilogue.actors.config import SessionConfig
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import Server
 from trilogue.actors.protocol.delivery.result_waiters import ResultWaiters
 from trilogue.actors.protocol.format.records import STORED_AT_US, Run
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
 from trilogue.actors.protocol.sequencing.sequencer_events import (
@@ -45,7 +45,7 @@ from trilogue.actors.session.readers import Readers
 from trilogue.actors.session.reads import Reads
 from trilogue.actors.session.recalls import Recalls
 from trilogue.actors.session.retention import Retention
-from trilogue.actors.session.router import MessageRouter, OnRequest
+from trilogue.actors.session.router import Handlers, MessageRouter
 from trilogue.actors.session.signs_of_life import SignsOfLife
 from trilogue.actors.session.submissions import Submissions
 from trilogue.actors.session.worker_feed import WorkerFeed
@@ -86,60 +86,56 @@ class PartitionServices:
         self._moves = MoveRequests(partition, greet_all)
         self._counted_messages = 0
 
-    def add_routes(self, router: MessageRouter) -> None:
-        """Have the router pass the partition's messages to their services."""
+    def handlers(self, router: MessageRouter) -> Handlers:
+        """Return the service for each of the partition's messages."""
 
-        def submit(connection: Connection, message: list[Any]) -> None:
+        def submit(connection: Connection, message: wire.Submit) -> None:
             self._signs_of_life.submitted(connection)
             self._submissions.submit(connection, message)
             if router.is_beside_bulk(connection):
-                self._reads.anticipate(message[1])
+                self._reads.anticipate(message.runs)
 
-        def of_sender(serve: OnRequest, connection: Connection, request: int, arguments: list[Any]) -> None:
+        def of_sender(serve: Callable[[Connection, Any], None], connection: Connection, request: wire.Message) -> None:
             self._signs_of_life.submitted(connection)
-            serve(connection, request, arguments)
+            serve(connection, request)
 
-        router.add(
-            one_way={
-                MessageType.SUBMIT: submit,
-                MessageType.GIVE_UP: self._submissions.give_up,
-                MessageType.CREDIT: self.readers.credit,
-                MessageType.UNSUBSCRIBE: self.readers.unsubscribe,
-                MessageType.AWAIT: self._results.await_calls,
-                MessageType.ANSWER: self._read_only_calls.answer,
-                MessageType.WITHDRAW: self._read_only_calls.withdraw,
-            },
-            requests={
-                MessageType.WRITE: partial(of_sender, self._submissions.write),
-                MessageType.RELAY: partial(of_sender, self._mutations.relay),
-                MessageType.PLACE: self._mutations.place,
-                MessageType.MOVE_STATE: self._moves.change,
-                MessageType.COPY: self._moves.copy,
-                MessageType.HISTORY: self._reads.history,
-                MessageType.NEWEST: self._reads.newest,
-                MessageType.HEADS: self._reads.heads,
-                MessageType.EXTENTS: self._reads.extents,
-                MessageType.HOLDERS: self._reads.holders,
-                MessageType.TRIM: self._reads.trim,
-                MessageType.SUBSCRIBE: self.readers.subscribe,
-                MessageType.SIGNAL: self.readers.signal,
-                MessageType.LIST: self._search.list_sessions,
-                MessageType.SEEK: self._search.seek,
-                MessageType.FOLLOW: self._followers.follow,
-                MessageType.MARK: self._followers.mark,
-                MessageType.FEED: self._worker_feed.feed,
-                MessageType.DISMISS: self._worker_feed.dismiss,
-                MessageType.BLOCKED: self._worker_feed.blocked,
-                MessageType.CONTEST: self._contested.contest,
-                MessageType.BEGUN: self._contested.begun,
-                MessageType.OWN_CALL: partial(serve_own_call, self.partition),
-                MessageType.QUERY: self._read_only_calls.query,
-                MessageType.GRANTS: self._grants.serve,
-                MessageType.END_GRANTS: self._grants.end,
-                MessageType.HOLD: self._holds.hold,
-                MessageType.END_HOLD: self._holds.end_hold,
-            },
-        )
+        return {
+            wire.Submit: submit,
+            wire.GiveUp: self._submissions.give_up,
+            wire.Credit: self.readers.credit,
+            wire.Unsubscribe: self.readers.unsubscribe,
+            wire.Await: self._results.await_calls,
+            wire.Answer: self._read_only_calls.answer,
+            wire.Withdraw: self._read_only_calls.withdraw,
+            wire.Write: partial(of_sender, self._submissions.write),
+            wire.Relay: partial(of_sender, self._mutations.relay),
+            wire.Place: self._mutations.place,
+            wire.MoveState: self._moves.change,
+            wire.Copy: self._moves.copy,
+            wire.History: self._reads.history,
+            wire.Newest: self._reads.newest,
+            wire.Heads: self._reads.heads,
+            wire.Extents: self._reads.extents,
+            wire.Holders: self._reads.holders,
+            wire.Trim: self._reads.trim,
+            wire.Subscribe: self.readers.subscribe,
+            wire.Signal: self.readers.signal,
+            wire.List: self._search.list_sessions,
+            wire.Seek: self._search.seek,
+            wire.Follow: self._followers.follow,
+            wire.Mark: self._followers.mark,
+            wire.Feed: self._worker_feed.feed,
+            wire.Dismiss: self._worker_feed.dismiss,
+            wire.Blocked: self._worker_feed.blocked,
+            wire.Contest: self._contested.contest,
+            wire.Begun: self._contested.begun,
+            wire.OwnCall: partial(serve_own_call, self.partition),
+            wire.Query: self._read_only_calls.query,
+            wire.Grants: self._grants.serve,
+            wire.EndGrants: self._grants.end,
+            wire.Hold: self._holds.hold,
+            wire.EndHold: self._holds.end_hold,
+        }
 
     def committed(self, upto: int) -> None:
         """Handle a commit: send acks, deliver to readers and workers, and propose the next frames."""

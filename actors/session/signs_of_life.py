@@ -5,8 +5,8 @@ would need a read from a store. So while a sender's messages must wait to be rea
 Clients of every release accept that.
 """
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection
-from trilogue.actors.protocol.format.wire_messages import ACKED
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.runtime.tasks import Timer
 
@@ -34,5 +34,5 @@ class SignsOfLife:
         log = self._log
         for connection in [one for one in self._senders if one.take_was_delayed()]:
             if connection.writable:
-                connection.send([ACKED, log.epoch, log.copies, [], log.machines])
+                connection.send(wire.Acked(log.epoch, log.copies, [], log.machines))
             self._timer.after(self._interval_s)

@@ -7,10 +7,10 @@ import logging
 from functools import partial
 from typing import Any
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection
-from trilogue.actors.net.framing import pack_runs
-from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.actors.protocol.format.wire_messages import ACKED, Code, MessageType
+from trilogue.actors.net.framing import pack_large
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.ids import sender_of
 from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite, check_write_ids
@@ -35,7 +35,6 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
 )
 from trilogue.actors.session.class_names import ClassNames
 from trilogue.actors.session.open_partition import OpenPartition
-from trilogue.actors.session.router import UnknownShape
 
 logger = logging.getLogger(__name__)
 
@@ -49,11 +48,8 @@ class Submissions:
 
     # ------------------------------------------------------------------ from clients
 
-    def submit(self, connection: Connection, message: list[Any]) -> None:
-        """Serve SUBMIT."""
-        if len(message) != 2 or type(runs := message[1]) is not list:  # the hot path: `match` would take 0.6 µs more
-            raise UnknownShape
-        check_runs(runs, self._partition.limits)
+    def submit(self, connection: Connection, message: wire.Submit) -> None:
+        check_runs(runs := message.runs, self._partition.limits)
         if connection.principal is None:
             self._submit(connection, runs)
         else:
@@ -89,14 +85,11 @@ class Submissions:
             connection.yield_to_loop()  # A run of an uncached session costs several times as much as another.
         partition.cutter.cut_soon()
 
-    def write(self, connection: Connection, request: int, arguments: list[Any]) -> None:
-        """Serve WRITE."""
-        if [*map(type, arguments)] != [list]:
-            raise UnknownShape
-        [runs] = arguments
+    def write(self, connection: Connection, request: wire.Write) -> None:
+        runs = request.runs
         check_runs(runs, self._partition.limits, may_be_mixed=False)
         check_write_ids(runs)
-        write = PendingWrite(connection, request, runs)
+        write = PendingWrite(connection, request.id, runs)
         if connection.principal is None:
             self._write(write, runs)
         else:
@@ -126,21 +119,14 @@ class Submissions:
         partition.cutter.cut_soon()
         partition.counts.lookups += len(runs)
 
-    def give_up(self, connection: Connection, message: list[Any]) -> None:
-        """Serve GIVE_UP."""
-        match message:
-            case [_, list(numbers)]:
-                if not all(map(_is_abandoned_number, numbers)):
-                    raise ProtocolError("an item of a GIVE_UP message has an unknown shape")
-                partition = self._partition
-                numbers = self._allowed(connection, numbers)
-                if refusal := partition.closed_to(connection) or partition.log.space.refusal:
-                    self._refuse_for_now(connection, numbers, refusal)
-                    return
-                partition.handle(NumbersAbandonedEvent(connection, numbers, partition.time.now_us()))
-                partition.cutter.schedule_cut()
-            case _:
-                raise UnknownShape
+    def give_up(self, connection: Connection, message: wire.GiveUp) -> None:
+        partition = self._partition
+        numbers = self._allowed(connection, [*map(list, message.numbers)])
+        if refusal := partition.closed_to(connection) or partition.log.space.refusal:
+            self._refuse_for_now(connection, numbers, refusal)
+            return
+        partition.handle(NumbersAbandonedEvent(connection, numbers, partition.time.now_us()))
+        partition.cutter.schedule_cut()
 
     def _refuse_for_now(self, connection: Connection, items: list[Any], text: str) -> None:
         """Refuse runs or GIVE_UP items that were sent before the client got WAITING."""
@@ -171,10 +157,7 @@ class Submissions:
         source = effect.source
         if isinstance(source, Connection):
             log = self._partition.log
-            message = [ACKED, log.epoch, log.copies, effect.acks, log.machines]
-            if log.pacer.pace_us:
-                message.append(log.pacer.pace_us)
-            source.send_packed(pack_runs(message))
+            source.send_packed(pack_large(wire.Acked(log.epoch, log.copies, effect.acks, log.machines, log.pacer.pace_us)))
         elif isinstance(source, PendingWrite):
             self._add_to_write(source, effect)
 
@@ -183,7 +166,7 @@ class Submissions:
         source = effect.source
         self._partition.counts.refusals.update(Code(one.code).name for one in effect.refusals)
         if isinstance(source, Connection):
-            source.send([MessageType.REFUSED, self._partition.log.epoch, effect.refusals])
+            source.send(wire.Refused(self._partition.log.epoch, effect.refusals))
         elif isinstance(source, PendingWrite):
             self._add_to_write(source, effect)
 
@@ -216,13 +199,6 @@ def _refusals_after(run: list[Any], count: int, code: Code, text: str) -> list[R
     if later := len(bodies) - count - 1:
         refusals.append(gap_or_closed_refusal(session, sender_id, n + 1, later, n))
     return refusals
-
-
-def _is_abandoned_number(item: Any) -> bool:
-    match item:
-        case [str(), str(), n]:
-            return type(n) is int and n > 0  # the pattern `int(n)` would also match a bool
-    return False
 
 
 def _forbidden(rights: Rights, item: list[Any]) -> RunRefusal | None:

@@ -12,12 +12,12 @@ import asyncio
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 from weakref import WeakSet
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.framing import pack_item
-from trilogue.actors.protocol.format.wire_messages import FEED, MessageType
 from trilogue.actors.protocol.replication.sender_limit import WAIT_S_MAX, SenderLimit
 from trilogue.actors.session.open_partition import OpenPartition
 from trilogue.actors.session.router import MessageRouter
@@ -25,7 +25,7 @@ from trilogue.actors.session.router import MessageRouter
 logger = logging.getLogger(__name__)
 
 ALL_WARM_S: Final = 3.0
-_WRITES: Final = frozenset({MessageType.SUBMIT, MessageType.WRITE, MessageType.RELAY, MessageType.PLACE, MessageType.COPY})
+_WRITES: Final = frozenset({wire.Submit, wire.Write, wire.Relay, wire.Place, wire.Copy})
 
 
 class Throttle:
@@ -72,10 +72,10 @@ class Throttle:
             is_needed = limit.review(self._loop.time(), is_behind=is_behind)
         self._router.observer = None
 
-    def _received(self, limit: SenderLimit, connection: Connection, message: list[Any]) -> None:
-        if message[0] == FEED:
+    def _received(self, limit: SenderLimit, connection: Connection, message: wire.Message) -> None:
+        if isinstance(message, wire.Feed):
             self._workers.add(connection)
-        if message[0] not in _WRITES or connection in self._workers:
+        if type(message) not in _WRITES or connection in self._workers:
             return
         if wait_s := limit.sent(connection, len(pack_item(message)), self._loop.time()):
             if (earlier := self._paused.get(connection)) is not None:

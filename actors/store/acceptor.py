@@ -18,20 +18,21 @@ import contextlib
 import sqlite3
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 from zlib import crc32
 
 import msgpack
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection, Refused
-from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable, ProtocolError, WrongCluster
-from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable, WrongCluster
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.register.voter_set import (
     KnownVoterSets,
     VoterSet,
-    check_number,
     decode_voter_set,
     encode_voter_set,
     is_retired_era,
@@ -56,10 +57,6 @@ from trilogue.actors.runtime.sqlite import FileKind, OlderFormat, OtherFile, ope
 from trilogue.actors.runtime.system_calls import sync_path
 from trilogue.actors.status import AcceptorStatus
 
-VOTES: Final = frozenset(
-    (int(MessageType.VOTER_SET), int(MessageType.FOUND), int(MessageType.PREPARE), int(MessageType.ACCEPT))
-)
-"""The request types that an acceptor serves."""
 FILE: Final = "register.db"
 _HEAD: Final = b"SQLite format 3\0"
 _SCHEMA: Final = (
@@ -154,48 +151,36 @@ class Acceptor:
 
     # ------------------------------------------------------------------ requests
 
-    def serve(self, connection: Connection, request: int, message_type: int, arguments: list[Any]) -> None:
-        """Serve one of the `VOTES` requests in the background. Raises `ProtocolError` immediately if it is malformed."""
-        work = self._work(message_type, arguments)
+    def serve(self, connection: Connection, request: wire.RegisterRequest) -> None:
+        """Serve a request in the background. Raises `ProtocolError` immediately if it is invalid."""
+        work = self._work(request)
 
         async def answer() -> None:
             try:
-                connection.reply(request, await self._do(work))
+                connection.reply(request.id, await self._do(work))
             except Corrupt as error:
-                connection.refuse(request, Code.CORRUPT, str(error))
+                connection.refuse(request.id, Code.CORRUPT, str(error))
             except Refused as error:
-                connection.refuse(request, error.code, error.text)
+                connection.refuse(request.id, error.code, error.text)
 
         spawn(answer(), "answer of the acceptor")
 
-    async def answer(self, message_type: int, arguments: list[Any]) -> Any:
-        """Execute one of the `VOTES` requests and return the response. Raises `ProtocolError`, `Refused` or `Corrupt`."""
-        return await self._do(self._work(message_type, arguments))
+    async def answer(self, request: wire.RegisterRequest) -> Any:
+        """Execute a request and return the response. Raises `ProtocolError`, `Refused` or `Corrupt`."""
+        return await self._do(self._work(request))
 
-    def _work(self, message_type: int, arguments: list[Any]) -> _Work:
-        """Validate a request's arguments and return the function that executes it in the acceptor's thread."""
-        data_bytes_max = self._limits.register_data_bytes_max
-        match [message_type, *arguments]:
-            case [MessageType.VOTER_SET]:
-                return lambda: self._voter_set(0)
-            case [MessageType.VOTER_SET, asked]:
-                number = check_number(asked)
-                return lambda: self._voter_set(number)
-            case [MessageType.FOUND, number, acceptors]:
-                voter_set = voter_set_from(number, acceptors)
-                return lambda: self._found(voter_set)
-            case [MessageType.PREPARE, asked, name, n, proposer]:
-                number = check_number(asked)
-                key = check_key(name)
-                ballot = ballot_from([n, proposer])
-                return lambda: self._prepare(number, key, ballot)
-            case [MessageType.ACCEPT, asked, name, n, proposer, fields]:
-                number = check_number(asked)
-                key = check_key(name)
-                ballot = ballot_from([n, proposer])
-                value = value_from(fields, data_bytes_max)
-                return lambda: self._accept(number, key, ballot, value)
-        raise ProtocolError(f"an acceptor knows no request {message_type} of this shape")
+    def _work(self, request: wire.RegisterRequest) -> _Work:
+        """Validate a request, and return the function that executes it in the acceptor's thread."""
+        match request:
+            case wire.VoterSet(number):
+                return partial(self._voter_set, number)
+            case wire.Found(number, acceptors):
+                return partial(self._found, voter_set_from(number, acceptors))
+            case wire.Prepare(number, key, n, proposer):
+                return partial(self._prepare, number, check_key(key), ballot_from(n, proposer))
+            case wire.Accept(number, key, n, proposer, fields):
+                value = value_from(fields, self._limits.register_data_bytes_max)
+                return partial(self._accept, number, check_key(key), ballot_from(n, proposer), value)
 
     async def _do(self, work: _Work) -> Any:
         if self._over is not None:

@@ -31,6 +31,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from trilogue import wire
 from trilogue.actors.config import StoreConfig, trust_of
 from trilogue.actors.host_checks import checkup
 from trilogue.actors.index.manager import IndexManager
@@ -40,18 +41,10 @@ from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.net.server import Server, listen_preferring, respond_later, respond_with_logs
 from trilogue.actors.protocol.errors import Corrupt, DataError, DirectoryInUse, ProtocolError, ServerUnusable, Unavailable
-from trilogue.actors.protocol.format.wire_messages import APPEND, HEARTBEAT, RELEASE_BASE, Code, MessageType
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.layout import GENERATIONS_MAX, LAYOUTS_LOG, Layouts, generation_of
-from trilogue.actors.protocol.storage.partition_state import Interval
-from trilogue.actors.protocol.storage.store_state import (
-    AppendRequestEvent,
-    BackfillRequestEvent,
-    Event,
-    FenceRequestEvent,
-    JoinRequestEvent,
-    RespondEffect,
-)
+from trilogue.actors.protocol.storage.store_state import Event
 from trilogue.actors.protocol.timing.failure_detector import FailureDetector
 from trilogue.actors.protocol.timing.log_clock import SteadyClock
 from trilogue.actors.runtime.clocks import boot_us, wall_us
@@ -59,15 +52,11 @@ from trilogue.actors.runtime.locks import DirectoryLock
 from trilogue.actors.runtime.process import aligned_delay_s, end_process, guarded, settle_process, spawn
 from trilogue.actors.runtime.tasks import shielded
 from trilogue.actors.status import StoreStatus
-from trilogue.actors.store.acceptor import VOTES, Acceptor, set_aside
+from trilogue.actors.store.acceptor import Acceptor, set_aside
 from trilogue.actors.store.contents import StoreContents
 from trilogue.actors.store.disk_meter import DiskMeter
 from trilogue.actors.store.opening import Watched, check_identity, lock_when_free, open_journal, watch_unusable_store
-from trilogue.actors.store.reader import (
-    READS,
-    StoreReader,
-    read_if_awaited,
-)
+from trilogue.actors.store.reader import StoreReader, read_if_awaited
 from trilogue.actors.store.scrubber import FramesOnDisk, Scrubber
 from trilogue.actors.store.space_keeper import SpaceKeeper
 from trilogue.actors.store.write_queue import WriteBatch, WriteQueue
@@ -76,14 +65,7 @@ logger = logging.getLogger(__name__)
 
 CHECK_S = 1.0
 BAD_REPORTED_MAX = 64
-EPOCH_END = 1 << 63
-_APPEND_TYPES = [int, int, int, str, list]
-_HEARTBEAT_TYPES = [int, int, int, str, bool]
-_FRAMES_TYPES = {bytes}  # The set of item types in a valid list of frames. An empty list does not match.
-_ABOUT_A_PARTITION = MessageType.INSPECT, MessageType.LACKS, MessageType.HEARD
-_NAMING_A_LOG = {*READS, *_ABOUT_A_PARTITION, MessageType.FENCE, MessageType.JOIN, MessageType.FILL, MessageType.FRAME_CRC}
-_BACKFILLING = MessageType.FRAMES, MessageType.FILL
-_new = tuple.__new__
+_NAMING_A_LOG = wire.LogRead, wire.Inspect, wire.Lacks, wire.Heard, wire.Fence, wire.Join, wire.Fill
 
 
 class _Heard(NamedTuple):
@@ -267,15 +249,14 @@ class StoreActor:
         """Return whether the log is in use. A writer may learn of a new generation before this store does."""
         return log in self._logs or self._layouts.generations < generation_of(log) < GENERATIONS_MAX
 
-    def _refuse_dropped(self, connection: Connection, message: list[Any]) -> bool:
+    def _refuse_dropped(self, connection: Connection, message: wire.Message) -> bool:
         """Refuse a message about a dropped log, and return True. Return False for any other message."""
-        match message:
-            case [MessageType.APPEND | MessageType.HEARTBEAT, int(log), int(epoch), *_] if self._layouts.has_dropped(log):
-                connection.send([MessageType.NOT_STORED, log, epoch, int(Code.DEPOSED), "the log has been dropped"])
-            case [int(kind), int(request), int(log), *_] if kind in _NAMING_A_LOG and self._layouts.has_dropped(log):
-                connection.refuse(request, Code.NOT_HERE, f"log {log} has been dropped: look the partitions up again")
-            case _:
-                return False
+        if isinstance(message, wire.Append | wire.Heartbeat) and self._layouts.has_dropped(log := message.partition):
+            connection.send(wire.NotStored(log, message.epoch, Code.DEPOSED, "the log has been dropped"))
+        elif isinstance(message, _NAMING_A_LOG) and self._layouts.has_dropped(log := message.partition):
+            connection.refuse(message.id, Code.NOT_HERE, f"log {log} has been dropped: look the partitions up again")
+        else:
+            return False
         return True
 
     def _index_directory(self, journal: Journal) -> Path | None:
@@ -346,93 +327,77 @@ class StoreActor:
 
     # ------------------------------------------------------------------ messages
 
-    def _on_message(self, connection: Connection, message: list[Any]) -> None:
-        # Avoid `match`: in Python 3.11 each class pattern costs 0.6 µs, so this check would take 3 µs instead of 0.4 µs.
-        if message[0] == APPEND and [*map(type, message)] == _APPEND_TYPES:
-            _, partition, epoch, writer, frames = message
-            if (partition in self._logs or self._accepts(partition)) and {*map(type, frames)} == _FRAMES_TYPES:
-                self._decide(_new(AppendRequestEvent, (connection, partition, epoch, writer, frames)))
-                return
+    def _on_message(self, connection: Connection, message: wire.Message) -> None:
+        if type(message) is wire.Append and self._accepts(message.partition):
+            self._decide(connection, message)
+            return
         if self._layouts.step and self._refuse_dropped(connection, message):
             return
-        if message[0] == APPEND:
-            raise ProtocolError("an append of unknown shape")
-        if message[0] == HEARTBEAT:
-            self._on_heartbeat(connection, message)
-            return
-        if message[0] in _BACKFILLING and self._meter is not None:
+        if isinstance(message, wire.Frames | wire.Fill) and self._meter is not None:
             self._meter.in_backfill = True
         match message:
-            case [MessageType.FENCE, int(request), int(partition), int(epoch), str(writer), str(address)]:
-                is_layouts = partition == LAYOUTS_LOG and _layouts_in(writer).step == epoch
-                if (is_layouts or self._accepts(partition)) and 0 < epoch < EPOCH_END:
-                    self._has_new_layouts |= is_layouts
-                    self._decide(FenceRequestEvent(connection, request, partition, epoch, writer, address))
-                    return
-            case [MessageType.JOIN, int(request), int(partition), int(epoch), str(writer), str(address), *asked]:
-                if self._accepts(partition) and 0 < epoch < EPOCH_END and (join := _join_of(asked)) is not None:
-                    self._decide(JoinRequestEvent(connection, request, partition, epoch, writer, address, *join))
-                    return
-            case [MessageType.FILL, int(request), int(partition), int(epoch), str(writer), [*frames]]:
-                if self._accepts(partition) and {*map(type, frames)} <= _FRAMES_TYPES:
-                    self._decide(BackfillRequestEvent(connection, request, partition, epoch, writer, frames))
-                    return
-            case [int(), int(request), *arguments]:
-                self._on_request(connection, message[0], request, arguments)
-                return
-        raise ProtocolError("a message of unknown shape to a store")
+            case wire.Heartbeat(partition) if self._accepts(partition):
+                self._on_heartbeat(connection, message)
+            case wire.Fence(partition, epoch, writer) if partition == LAYOUTS_LOG and _layouts_in(writer).step == epoch:
+                self._has_new_layouts = True
+                self._decide(connection, message)
+            case wire.Fence() | wire.Join() | wire.Fill() if self._accepts(message.partition):
+                self._decide(connection, message)
+            case wire.Request():
+                self._on_request(connection, message)
+            case _:
+                raise ProtocolError(f"a store cannot take this {message.label()}")
 
-    def _on_request(self, connection: Connection, message_type: int, request: int, arguments: list[Any]) -> None:
-        if message_type == MessageType.PING:
-            connection.reply(request, ["store", self._config.name])
-        elif message_type == MessageType.STATUS:
-            respond_later(connection, request, self.status)
-        elif message_type == MessageType.LOGS:
-            respond_with_logs(connection, request, arguments)
-        elif message_type == MessageType.CHECKUP:
-            respond_later(connection, request, lambda: asyncio.to_thread(checkup, self._config.directory, self._config.tls))
-        elif message_type == MessageType.CLOCK:
-            connection.reply(request, list(self._clock.read(wall_us(), boot_us())))
-        elif message_type in VOTES:
-            self._on_vote(connection, request, message_type, arguments)
-        elif message_type == MessageType.WHERE:
-            if arguments and isinstance(arguments[0], dict):
-                self._actors = {str(name): str(address) for name, address in arguments[0].items()}
-            connection.reply(request, self._route())
-        elif self._journal is None:
-            connection.refuse(request, Code.UNAVAILABLE, f"{self._config.name} is not open: {self._state_text()}")
-        elif message_type == MessageType.DISK and [*map(type, arguments)] == [bool] and self._meter is not None:
-            respond_later(connection, request, partial(self._meter.report, *arguments))
-        elif message_type == MessageType.SPACE and self._space is not None:
-            self._space.serve(connection, request)
-        elif message_type == MessageType.BACKLOG and [*map(type, arguments)] == [int] and self._reader is not None:
-            connection.reply(request, self._reader.report_backlog(*arguments))
-        elif message_type == MessageType.PARTITIONS:
-            connection.reply(request, self._held.partitions())
-        elif message_type in _ABOUT_A_PARTITION and [*map(type, arguments)] == [int] and self._accepts(*arguments):
-            self._report_partition(connection, message_type, request, *arguments)
-        elif message_type == MessageType.FRAME_CRC and [*map(type, arguments)] == [int, int]:
-            self._report_frame(connection, request, *arguments)
-        elif message_type in READS and (reader := self._reader) is not None:
-            readable = connection.rights.read if connection.rights is not None else None
-            read = reader.reading(message_type, arguments, readable)
-            if connection.principal is not None:
-                partition, upto, *_ = arguments
-                read = partial(self._read_for_principal, read, message_type, partition, upto)
-            read = read_if_awaited(read, connection, self._limits.request_timeout_ms / 1000)
-            is_bulk = message_type in (MessageType.RECORDS, MessageType.SCAN)
-            respond_later(connection, request, lambda: reader.answer(read, connection if is_bulk else None))
-        else:
-            raise ProtocolError(f"a store knows no request {message_type} of this shape")
+    def _on_request(self, connection: Connection, request: wire.Request[Any]) -> None:
+        match request:
+            case wire.Ping():
+                connection.reply(request.id, ["store", self._config.name])
+            case wire.Status():
+                respond_later(connection, request.id, self.status)
+            case wire.Logs():
+                respond_with_logs(connection, request)
+            case wire.Checkup():
+                respond_later(
+                    connection, request.id, partial(asyncio.to_thread, checkup, self._config.directory, self._config.tls)
+                )
+            case wire.Clock():
+                connection.reply(request.id, self._clock.read(wall_us(), boot_us()))
+            case wire.VoterSet() | wire.Found() | wire.Prepare() | wire.Accept():
+                self._on_vote(connection, request)
+            case wire.Where(actors):
+                self._actors = self._actors if actors is None else actors
+                connection.reply(request.id, self._route())
+            case _ if self._journal is None:
+                connection.refuse(request.id, Code.UNAVAILABLE, f"{self._config.name} is not open: {self._state_text()}")
+            case wire.FrameCrc(frame):
+                self._report_frame(connection, request.id, request.partition, frame)
+            case wire.LogRead() if self._reader is not None:
+                self._read(connection, request, self._reader)
+            case wire.Disk(probe) if self._meter is not None:
+                respond_later(connection, request.id, partial(self._meter.report, probe))
+            case wire.Space() if self._space is not None:
+                self._space.serve(connection, request.id)
+            case wire.Backlog(partition) if self._reader is not None:
+                connection.reply(request.id, self._reader.report_backlog(partition))
+            case wire.Partitions():
+                connection.reply(request.id, self._held.partitions())
+            case wire.Inspect(partition) if self._accepts(partition):
+                connection.reply(request.id, self._held.state.view(partition))
+            case wire.Lacks(partition) if self._accepts(partition):
+                connection.reply(request.id, self._held.state.lacks(partition))
+            case wire.Heard(partition) if self._accepts(partition):
+                # The writer may have sent messages while this store was busy. Wait two loop iterations, so they are read first.
+                self._loop.call_soon(self._loop.call_soon, self._report_heartbeat, connection, request.id, partition)
+            case _:
+                raise ProtocolError(f"a store cannot take this {request.label()}")
 
-    def _report_partition(self, connection: Connection, message_type: int, request: int, partition: int) -> None:
-        if message_type == MessageType.INSPECT:
-            connection.reply(request, list(self._held.state.view(partition)))
-        elif message_type == MessageType.LACKS:
-            connection.reply(request, self._held.state.lacks(partition))
-        else:
-            # The writer may have sent messages while this store was busy. Wait two loop iterations, so they are read first.
-            self._loop.call_soon(self._loop.call_soon, self._report_heartbeat, connection, request, partition)
+    def _read(self, connection: Connection, request: wire.LogRead[Any], reader: StoreReader) -> None:
+        read = reader.reading(request, connection.rights.read if connection.rights is not None else None)
+        if connection.principal is not None:
+            read = partial(self._read_for_principal, read, request)
+        read = read_if_awaited(read, connection, self._limits.request_timeout_ms / 1000)
+        is_bulk = isinstance(request, wire.Records | wire.Scan)
+        respond_later(connection, request.id, lambda: reader.answer(read, connection if is_bulk else None))
 
     def _report_frame(self, connection: Connection, request: int, partition: int, index: int) -> None:
         state = self._held.state.partitions.get(partition)
@@ -441,48 +406,47 @@ class StoreActor:
         else:
             connection.refuse(request, Code.UNAVAILABLE, f"{self._config.name} lacks frame {index} of partition {partition}")
 
-    def _read_for_principal(self, read: Callable[[], Any], message_type: int, partition: int, upto: int) -> Any:
+    def _read_for_principal(self, read: Callable[[], Any], request: wire.LogRead[Any]) -> Any:
         """Serve a read for a token with restricted rights.
 
         The read makes the store index all frames up to `upto`, and only committed frames may be indexed. So the store must
         already know that frame `upto` is committed.
         """
+        partition, upto = request.partition, request.upto
         if partition not in self._logs or upto > self._held.committed_upto(partition):
             raise Unavailable(
                 f"this store has not heard yet that frame {upto} of partition {partition} is committed: ask again"
             )
-        if message_type != MessageType.SESSIONS:
+        if not isinstance(request, wire.Sessions):
             return read()
         sessions, above = read()
         above = next((f"{prefix}\U0010ffff" for prefix in HIDDEN if above.startswith(prefix)), above)
         return [[[name, *seqs] for name, *seqs in sessions if not name.startswith(HIDDEN)], above]
 
-    def _on_vote(self, connection: Connection, request: int, message_type: int, arguments: list[Any]) -> None:
+    def _on_vote(self, connection: Connection, request: wire.RegisterRequest) -> None:
         if self._space is not None:
             self._space.make_room()
         if self._acceptor is not None:
-            self._acceptor.serve(connection, request, message_type, arguments)
+            self._acceptor.serve(connection, request)
         elif self._acceptor_problem is not None:
-            connection.refuse(request, Code.CORRUPT, str(self._acceptor_problem))
+            connection.refuse(request.id, Code.CORRUPT, str(self._acceptor_problem))
         else:
-            connection.refuse(request, Code.UNAVAILABLE, f"{self._config.name} is not open: {self._state_text()}")
+            connection.refuse(request.id, Code.UNAVAILABLE, f"{self._config.name} is not open: {self._state_text()}")
 
-    def _on_heartbeat(self, link: Connection, message: list[Any]) -> None:
+    def _on_heartbeat(self, link: Connection, message: wire.Heartbeat) -> None:
         """Handle a writer's heartbeat. Respond only if a newer writer exists or frames are damaged."""
-        if [*map(type, message)] != _HEARTBEAT_TYPES or not self._accepts(message[1]):
-            raise ProtocolError("a heartbeat of unknown shape")
-        _, partition, epoch, writer, warm = message
+        partition, epoch = message.partition, message.epoch
         if self._reader is None:
             return  # The journal is not open.
         state = self._held.state.partition(partition)
-        if state.obeys(epoch, writer):
+        if state.obeys(epoch, message.writer):
             self._note_heard(partition, link)
-            self._reader.keep_warm(partition, warm)
+            self._reader.keep_warm(partition, message.is_warm)
             if state.bad:
-                link.send([MessageType.BAD_FRAMES, partition])
+                link.send(wire.BadFrames(partition))
         elif state.highest_epoch > epoch:
             text = f"it has seen epoch {state.highest_epoch} of partition {partition}"
-            link.send([MessageType.NOT_STORED, partition, epoch, int(Code.DEPOSED), text])
+            link.send(wire.NotStored(partition, epoch, int(Code.DEPOSED), text))
 
     def _note_heard(self, partition: int, link: Connection) -> None:
         """Record that the partition's writer has just sent a message over `link`."""
@@ -496,8 +460,6 @@ class StoreActor:
             self._heard[partition] = _Heard(link, detector)
 
     def _report_heartbeat(self, connection: Connection, request: int, partition: int) -> None:
-        """Respond to HEARD with [epoch, ms since the writer's last message, heartbeat timeout in ms]. The elapsed time is -1 if
-        the writer is disconnected or has never connected."""
         epoch = self._held.state.partition(partition).fence.epoch
         heard = self._heard.get(partition)
         if heard is None or heard.link.closed:
@@ -520,25 +482,25 @@ class StoreActor:
 
     # ------------------------------------------------------------------ the journal's write queue
 
-    def _decide(self, event: Event) -> None:
+    def _decide(self, source: Connection, event: Event) -> None:
         queue = self._queue
         space = self._space
-        if queue is None or self._full or (space is not None and space.is_full and isinstance(event, BackfillRequestEvent)):
-            self._refuse(event)
+        if queue is None or self._full or (space is not None and space.is_full and isinstance(event, wire.Fill)):
+            self._refuse(source, event)
             return
-        if queue.execute(event.source, self._held.state.handle(event)):
+        if queue.execute(source, self._held.state.handle(event)):
             # A response waits for a sync only if the request came from the current writer. Such a request therefore counts as
             # the writer's heartbeat.
-            self._note_heard(event.partition, event.source)
+            self._note_heard(event.partition, source)
 
-    def _refuse(self, event: Event) -> None:
+    def _refuse(self, source: Connection, event: Event) -> None:
         is_full = self._queue is not None
         code = Code.FULL if is_full else Code.CORRUPT if isinstance(self._problem, Corrupt) else Code.UNAVAILABLE
         text = f"{self._config.name} is not open: {self._state_text()}"
-        if isinstance(event, AppendRequestEvent):
-            event.source.send([MessageType.NOT_STORED, event.partition, event.epoch, int(code), text])
+        if isinstance(event, wire.Append):
+            source.send(wire.NotStored(event.partition, event.epoch, int(code), text))
         else:
-            event.source.refuse(event.request_id, code, text)
+            source.refuse(event.id, code, text)
 
     def _synced(self, batch: WriteBatch) -> None:
         self._server.counts.waited(batch.took_s)
@@ -549,26 +511,14 @@ class StoreActor:
             self._has_new_layouts = False
             self._follow_layouts()
 
-    def _on_full(self, responses: Iterable[RespondEffect]) -> None:
+    def _on_full(self, writers: Iterable[Connection]) -> None:
         """Handle a full disk: close the connections that await responses to the failed batch, and refuse all further writes."""
         self._full = True
         logger.error("is %s", self._state_text())
-        for source, _, _ in responses:
+        for source in writers:
             source.close(f"{self._config.name} is full: the pending writes were not stored")
 
 
 def _layouts_in(writer: str) -> Layouts:
     """Parse the text of the fence of `LAYOUTS_LOG`. Raises `ProtocolError`."""
     return Layouts.of([int(word) if word.isdecimal() else word for word in writer.split()])
-
-
-def _join_of(asked: list[Any]) -> tuple[int, int, int, list[Interval]] | None:
-    """Parse a JOIN's (number, first, prev_crc, intervals), or return None if they are malformed."""
-    match asked:
-        case [int(number), int(first), int(prev_crc), [*pairs]] if number > 0 and first > 0 and 0 <= prev_crc < 1 << 32:
-            if all(isinstance(pair, list) and [*map(type, pair)] == [int, int] for pair in pairs):
-                intervals = [(start, end) for start, end in pairs]
-                is_base = first > 1 or prev_crc == 0 or (first, prev_crc) == RELEASE_BASE
-                if is_base and all(0 < start <= end for start, end in intervals):
-                    return number, first, prev_crc, intervals
-    return None

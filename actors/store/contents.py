@@ -22,11 +22,11 @@ from trilogue.actors.journal.control_records import (
     Position,
 )
 from trilogue.actors.protocol.format.spans import Link
-from trilogue.actors.protocol.format.wire_messages import RELEASE_BASE
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.storage.partition_state import Fence, Interval, PartitionState
 from trilogue.actors.protocol.storage.store_state import StoreState, Write, WriteFill, WriteFrame, WriteJoin
 from trilogue.actors.store.frame_positions import FramePositions
+from trilogue.wire import RELEASE_BASE
 
 
 class StoreContents:

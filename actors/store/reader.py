@@ -35,6 +35,7 @@ from itertools import count
 from time import monotonic
 from typing import Any
 
+from trilogue import wire
 from trilogue.actors.index.authors import sent_by
 from trilogue.actors.index.call_keys import CallKeys
 from trilogue.actors.index.disk_index import DiskIndexDamaged
@@ -51,16 +52,10 @@ from trilogue.actors.protocol.delivery.pattern_pages import PageBuilder, PageQue
 from trilogue.actors.protocol.delivery.slotted_runs import SlottedCache
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import find_record
-from trilogue.actors.protocol.format.records import (
-    NO_BODIES,
-    Numbered,
-    Run,
-)
+from trilogue.actors.protocol.format.records import NO_BODIES, Numbered, Run
 from trilogue.actors.protocol.format.spans import Link, last_index_of
-from trilogue.actors.protocol.format.wire_messages import HistoryRange, MessageType
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.name_filter import NameFilter
-from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.process import aligned_delay_s
 from trilogue.actors.store.backlog import StoreBacklog
@@ -72,38 +67,10 @@ from trilogue.actors.store.frame_positions import FramePositions
 from trilogue.actors.store.pacing import Pacing, Slice
 from trilogue.actors.store.pattern_scan import PatternScan, origin_of
 from trilogue.actors.store.retention_search import RetentionSearch
+from trilogue.wire import SessionStateQuery
 
 logger = logging.getLogger(__name__)
 
-READS = (
-    MessageType.FRAMES,
-    MessageType.FOLDS,
-    MessageType.OUTLINE,
-    MessageType.STATES,
-    MessageType.RUNS,
-    MessageType.PAGES,
-    MessageType.CATCH_UP,
-    MessageType.RECORDS,
-    MessageType.SESSIONS,
-    MessageType.CHANGED_SESSIONS,
-    MessageType.BOUNDS,
-    MessageType.RECALL,
-    MessageType.RECALLS,
-    MessageType.OLD,
-    MessageType.EDITS,
-    MessageType.NAMES,
-    MessageType.TIMES,
-    MessageType.KNOWN,
-    MessageType.WITH_PROPERTIES,
-    MessageType.KEYS,
-    MessageType.SCAN,
-    MessageType.ORIGIN,
-    MessageType.DELETED,
-    MessageType.HEADS_AT,
-    MessageType.SENT_BY,
-    MessageType.ERASE_NOW,
-    MessageType.REWRITTEN,
-)
 SLICE_S = 0.002
 """The maximum duration of one step of background work. A read that arrives during the step waits for it to end."""
 ASKED_SLICE_S = 0.25
@@ -177,130 +144,79 @@ class StoreReader:
                     return await loop.run_in_executor(self._thread, read)
         return await loop.run_in_executor(self._thread, read)
 
-    def reading(self, message_type: int, arguments: list[Any], readable: Sequence[str] | None = None) -> Callable[[], Any]:
-        """Return the function that serves a read request. `readable` has the patterns that a restricted token may read.
+    def reading(self, request: wire.LogRead[Any], readable: Sequence[str] | None = None) -> Callable[[], Any]:
+        """Return the function that serves a read. `readable` has the patterns that a restricted token may read.
 
-        Raises `ProtocolError` if the request is malformed.
+        Raises `ProtocolError` if a scan's query is malformed.
         """
-        match message_type, arguments:
-            case MessageType.FRAMES, [int(partition), int(first), int(last)]:
-                return lambda: self._frames(partition, first, last)
-            case MessageType.OUTLINE, [int(partition), int(index), int(crc)]:
-                return lambda: self._outline(partition, index, crc)
-            case MessageType.STATES, [int(partition), int(upto), list(asked)]:
-                states = partial(self._states, list(map(_parse_state_query, asked)), wall_us())
-                return lambda: self._ask(partition, upto, states)
-            case MessageType.RUNS, [int(), int(), str(), int(), int()]:
-                return self.reading(message_type, [*arguments, self._limits.history_bytes_max])
-            case MessageType.RUNS, [int(partition), int(upto), str(session), int(after), int(limit), size] if size == NO_BODIES:
-                page = session, after, limit, self._limits.history_bytes_max
-                return lambda: self._ask(partition, upto, lambda index, read: index.runs_without_bodies(*page, read))
-            case MessageType.RUNS, [int(partition), int(upto), str(session), int(after), int(limit), int(size)]:
-                page_bytes = min(size, self._limits.history_bytes_max)
-                return lambda: self._ask(
-                    partition, upto, lambda index, read: index.runs(session, after, limit, page_bytes, read)
-                )
-            case MessageType.OLD, [int(partition), int(upto), int(before_us), int(size), list(shape)] if all(
-                type(one) is list for one in shape
-            ):
-                return lambda: self._ask(partition, upto, lambda index, _: self._old(index, upto, before_us, size, shape))
-            case MessageType.RECORDS, [int(partition), int(upto), list(asked)]:
-                pieces = [*map(HistoryRange.of, asked)]
-                page_bytes = self._limits.history_bytes_max
-                return lambda: self._ask(
-                    partition, upto, lambda index, read: index.records(pieces, _size_and_time_limit(page_bytes), read)
-                )
-            case MessageType.SESSIONS, [int(partition), int(upto), str(above)]:
-                most = self._limits.records_sessions_max
-                return lambda: self._ask(
-                    partition, upto, lambda index, _: index.sessions(above, most, _size_and_time_limit(most))
-                )
-            case MessageType.EDITS, [int(partition), int(upto), str(session), int(revision), int() | None as frame]:
-                place = (session, min(revision, SEQ_END))
-                page_bytes = self._limits.page_bytes_max
-                return lambda: self._ask(
-                    partition, upto, lambda index, read: index.edits(place, frame, _size_and_time_limit(page_bytes), read)
-                )
-            case MessageType.RECALL, [int(partition), int(upto), str(session), str(sender_id), int(first_n), int(last_n)]:
-                page_bytes = self._limits.history_bytes_max
-                return lambda: self._ask(
-                    partition, upto, lambda index, read: index.recall(session, sender_id, first_n, last_n, read, page_bytes)
-                )
-            case MessageType.ORIGIN, [int(partition), int(upto)]:
-                return lambda: self._ask(partition, upto, lambda index, _: origin_of(index))
-            case MessageType.SCAN, [int(partition), int(upto), item, int(last), list(baseline)]:
-                if {*map(type, baseline)} <= {int} and all(0 <= number < SEQ_END for number in baseline):
-                    query = PageQuery.of(item).bounded(self._limits.history_bytes_max, readable)
-                    scan = partial(self._scan, query, min(last, upto), baseline)
-                    return lambda: self._ask(partition, upto, scan)
-        return self._finding(message_type, arguments)
-
-    def _finding(self, message_type: int, arguments: list[Any]) -> Callable[[], Any]:
-        most = self._limits.records_sessions_max
-        match message_type, arguments:
-            case MessageType.FOLDS, [int(partition), int(upto), str(start), int(keys_from_us)]:
-                return lambda: self._folds(partition, upto, start, keys_from_us)
-            case MessageType.NAMES, [int(partition), int(upto), str(pattern), str(prefix), readable, str(start), int(size)] if (
-                readable is None or _are_strings(readable)
-            ):
-                page = NameFilter(pattern, prefix, None if readable is None else tuple(readable)), start, size
-                return lambda: self._ask(
-                    partition, upto, lambda index, read: list_sessions(index, *page, _size_and_time_limit(most), read)
-                )
-            case MessageType.RECALLS, [int(partition), int(upto), list(wanted)] if all(map(_is_sender_range, wanted)):
-                return lambda: self._ask(partition, upto, partial(self._recall_many, wanted))
-            case MessageType.PAGES, [int(partition), int(upto), list(wanted)] if all(map(_is_page_query, wanted)):
-                return lambda: self._ask(partition, upto, partial(self._pages_of, wanted))
-            case MessageType.CATCH_UP, [int(partition), int(upto), sessions, list(afters), int(messages), int(size)] if (
-                afters and _are_strings(sessions) and [*map(type, afters)] == [int] * len(sessions) and min(afters) >= 0
-            ):
-                batch = sessions, afters, messages, min(size, self._limits.history_bytes_max)
-                return lambda: self._ask(partition, upto, lambda index, _: catch_up(index, self._records(partition), *batch))
-            case MessageType.KNOWN, [int(partition), int(upto), str(start), int(size)] if size > 0:
-                return lambda: self._ask(partition, upto, lambda index, _: index.known_names(start, min(size, most)))
-            case MessageType.WITH_PROPERTIES, [int(partition), int(upto), str(start), int(size)] if size > 0:
-                return lambda: self._ask(partition, upto, lambda index, _: index.names_with_properties(start, min(size, most)))
-            case MessageType.KEYS, [int(partition), int(upto), str(session), str(key), int(now_us)]:
-                keys = (session, key), now_us, self._limits
-                return lambda: self._ask(
-                    partition, upto, lambda index, read: valid_keys(index, *keys, _size_and_time_limit(most), read)
-                )
-            case MessageType.TIMES, [int(partition), int(upto), sessions, int(time_us), bool(with_gone)] if _are_strings(
-                sessions
-            ):
-                asked = sessions, time_us, with_gone
-                return lambda: self._ask(
-                    partition, upto, lambda index, read: find_times(index, *asked, _size_and_time_limit(most), read)
-                )
-            case MessageType.DELETED, [int(partition), int(upto), sessions] if _are_strings(sessions):
-                return lambda: self._ask(
-                    partition, upto, lambda index, _: [*map(index.deleted_upto, _within_time_slice(sessions))]
-                )
-            case MessageType.CHANGED_SESSIONS, [int(partition), int(upto), int(above)] if above >= 0:
-                return lambda: self._changed_sessions(partition, upto, above)
-            case MessageType.BOUNDS, [int(partition), int(upto), sessions] if _are_strings(sessions):
-                return lambda: self._ask(
-                    partition,
-                    upto,
-                    lambda index, _: [
-                        [index.first_available(one), index.last_seq(one)] for one in _within_time_slice(sessions)
-                    ],
-                )
-            case MessageType.SENT_BY, [int(partition), int(upto), str(session), str(sender), int(after)]:
-                whose = session, sender, min(after, SEQ_END)
-                return lambda: self._ask(
-                    partition, upto, lambda index, read: sent_by(index, *whose, _size_and_time_limit(most), read)
-                )
-            case MessageType.HEADS_AT, [int(partition), int(upto), sessions, int(frame)] if _are_strings(sessions):
-                at = max(0, min(frame, upto))
-                return lambda: self._ask(
-                    partition, upto, lambda index, _: [index.head_at(one, at) for one in _within_time_slice(sessions)]
-                )
-            case MessageType.ERASE_NOW, [int(partition), int(upto), None | list() as segments]:
+        partition, upto = request.partition, request.upto
+        match request:
+            case wire.Frames(first, last):
+                return partial(self._frames, partition, first, last)
+            case wire.Outline(index, crc):
+                return partial(self._outline, partition, index, crc)
+            case wire.Folds(start, keys_from_us):
+                return partial(self._folds, partition, upto, start, keys_from_us)
+            case wire.ChangedSessions(above):
+                return partial(self._changed_sessions, partition, upto, above)
+            case wire.EraseNow(segments):
                 return lambda: [self._erase_now(partition, upto, segments), self._journal.full]
-            case MessageType.REWRITTEN, [int(partition), str(state)]:
-                return lambda: self.compactor.rewrites.since(partition, state)
-        raise ProtocolError(f"a read {message_type} of unknown shape")
+            case wire.Rewritten(state):
+                return partial(self.compactor.rewrites.since, partition, state)
+            case wire.States(asked):
+                return partial(self._ask, partition, upto, partial(self._states, asked, wall_us()))
+            case wire.Scan(item, last, baseline):
+                query = PageQuery.of(item).bounded(self._limits.history_bytes_max, readable)
+                return partial(self._ask, partition, upto, partial(self._scan, query, min(last, upto), [*baseline]))
+        return partial(self._ask, partition, upto, partial(self._look_up, request))
+
+    def _look_up(self, request: wire.LogRead[Any], index: PartitionIndex, read: ReadRecord) -> Any:
+        """Serve a read that needs only the index and its records."""
+        page_bytes, most = self._limits.history_bytes_max, self._limits.records_sessions_max
+        match request:
+            case wire.Runs(session, after, limit, size) if size == NO_BODIES:
+                return index.runs_without_bodies(session, after, limit, page_bytes, read)
+            case wire.Runs(session, after, limit, size):
+                return index.runs(session, after, limit, min(size, page_bytes), read)
+            case wire.Pages(wanted):
+                return self._pages_of(wanted, index, read)
+            case wire.Records(ranges):
+                return index.records(ranges, _size_and_time_limit(page_bytes), read)
+            case wire.CatchUp(sessions, afters, messages, size):
+                return catch_up(index, self._records(request.partition), sessions, afters, messages, min(size, page_bytes))
+            case wire.Recall(session, sender_id, first_n, last_n):
+                return index.recall(session, sender_id, first_n, last_n, read, page_bytes)
+            case wire.Recalls(recalled):
+                return self._recall_many(recalled, index, read)
+            case wire.Old(before_us, size, rule):
+                return self._old(index, request.upto, before_us, size, [*rule])
+            case wire.Sessions(above):
+                return index.sessions(above, most, _size_and_time_limit(most))
+            case wire.Edits(session, revision, frame):
+                may_continue = _size_and_time_limit(self._limits.page_bytes_max)
+                return index.edits((session, min(revision, SEQ_END)), frame, may_continue, read)
+            case wire.Origin():
+                return origin_of(index)
+            case wire.Names(pattern, prefix, readable, start, size):
+                names = NameFilter(pattern, prefix, None if readable is None else tuple(readable))
+                return list_sessions(index, names, start, size, _size_and_time_limit(most), read)
+            case wire.Known(start, size):
+                return index.known_names(start, min(size, most))
+            case wire.WithProperties(start, size):
+                return index.names_with_properties(start, min(size, most))
+            case wire.Keys(session, key, now_us):
+                return valid_keys(index, (session, key), now_us, self._limits, _size_and_time_limit(most), read)
+            case wire.Times(sessions, time_us, with_gone):
+                return find_times(index, sessions, time_us, with_gone, _size_and_time_limit(most), read)
+            case wire.Deleted(sessions):
+                return [*map(index.deleted_upto, _within_time_slice(sessions))]
+            case wire.Bounds(sessions):
+                return [[index.first_available(one), index.last_seq(one)] for one in _within_time_slice(sessions)]
+            case wire.SentBy(session, sender, after):
+                return sent_by(index, session, sender, min(after, SEQ_END), _size_and_time_limit(most), read)
+            case wire.HeadsAt(sessions, frame):
+                return [index.head_at(one, max(0, min(frame, request.upto))) for one in _within_time_slice(sessions)]
+        raise ProtocolError(f"a store's reader does not serve {request.label()}")
 
     def _erase_now(self, partition: int, upto: int, segments: list[int] | None) -> list[int] | None:
         """Build the first item of the ERASE_NOW response. The request does some of the work, because a busy store paces it."""
@@ -562,7 +478,7 @@ class StoreReader:
         ahead = ReadAhead(self._journal, self._places[partition], last)
         return lambda number: ahead.take(number) or self._frame(partition, number)
 
-    def _recall_many(self, wanted: list[Any], index: PartitionIndex, read: ReadRecord) -> list[list[Numbered]]:
+    def _recall_many(self, wanted: Sequence[Any], index: PartitionIndex, read: ReadRecord) -> list[list[Numbered]]:
         """Build the RECALLS response."""
         found: list[list[Numbered]] = []
         size_bytes = 0
@@ -573,7 +489,7 @@ class StoreReader:
                 break
         return found
 
-    def _pages_of(self, wanted: list[Any], index: PartitionIndex, read: ReadRecord) -> list[list[Run] | int]:
+    def _pages_of(self, wanted: Sequence[Any], index: PartitionIndex, read: ReadRecord) -> list[list[Run] | int]:
         """Build the PAGES response, which is no larger than one long page may be."""
         pages: list[list[Run] | int] = []
         room_bytes = self._limits.history_bytes_max
@@ -695,7 +611,7 @@ class ReadAhead:
         return self._frames.pop(index, None)
 
 
-def _within_time_slice[Query](sessions: list[Query]) -> Iterator[Query]:
+def _within_time_slice[Query](sessions: Sequence[Query]) -> Iterator[Query]:
     """Yield session queries until the time slice ends, so that other requests get their turn. Always yield the first query."""
     deadline = monotonic() + STATES_SLICE_S
     for k, session in enumerate(sessions):
@@ -708,29 +624,3 @@ def _size_and_time_limit(bound: int) -> Callable[[int], bool]:
     """Return a predicate that lets a response grow while its size is below `bound` and the time slice has not ended."""
     deadline = monotonic() + STATES_SLICE_S
     return lambda size: size < bound and monotonic() < deadline
-
-
-def _are_strings(items: Any) -> bool:
-    return type(items) is list and {*map(type, items)} <= {str}
-
-
-def _is_page_query(item: Any) -> bool:
-    return type(item) is list and [*map(type, item)] == [str, int, int, int]
-
-
-def _is_sender_range(item: Any) -> bool:
-    return type(item) is list and [*map(type, item)] == [str, str, int, int]
-
-
-def _parse_state_query(item: Any) -> SessionStateQuery:
-    """Parse one item of a STATES request. Raises `ProtocolError` if it is malformed."""
-    # Avoid `match`: it would cost the event loop 3 µs for each of thousands of items.
-    if type(item) is list and len(item) == len(SessionStateQuery._fields):
-        session, senders, keys = item
-        if type(session) is str and type(senders) is type(keys) is list:
-            for name in senders + keys:
-                if type(name) is not str:
-                    break
-            else:
-                return tuple.__new__(SessionStateQuery, item)
-    raise ProtocolError("an item of a STATES request has an unknown shape")

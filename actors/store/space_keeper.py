@@ -3,10 +3,10 @@
 import logging
 import socket
 
+from trilogue import wire
 from trilogue.actors.config import StoreConfig
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.net.connection import Connection
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.replication.disk_space import SpaceReport, is_full, lacks_inodes, window_bytes
 from trilogue.actors.store.compactor import Compactor
 from trilogue.actors.store.contents import StoreContents
@@ -34,7 +34,7 @@ class SpaceKeeper:
         """Send a fresh report, and from now on each change."""
         self.check()
         self._writers.add(connection)
-        connection.send([MessageType.SPACE_LEFT, *self._report])
+        connection.send(wire.SpaceLeft(self._report))
         connection.reply(request, self._disk)
 
     def check(self) -> None:
@@ -52,7 +52,7 @@ class SpaceKeeper:
                 logger.info("has room for new messages again")
         if (report.full_disk, report.window_bytes) != (before.full_disk, before.window_bytes):
             for writer in self._writers:
-                writer.send([MessageType.SPACE_LEFT, *report])
+                writer.send(wire.SpaceLeft(report))
 
     def make_room(self) -> None:
         """Ensure that the register can be written."""

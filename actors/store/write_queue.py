@@ -19,11 +19,13 @@ from concurrent.futures import ThreadPoolExecutor
 from time import monotonic
 from typing import Final
 
+from msgspec import structs
+
+from trilogue import wire
 from trilogue.actors.journal.control_records import FenceRecord, FillRecord, JoinRecord, Position
 from trilogue.actors.journal.journal import Journal, Record
 from trilogue.actors.journal.medium import JournalFull
 from trilogue.actors.net.connection import Connection
-from trilogue.actors.protocol.format.wire_messages import STORED
 from trilogue.actors.protocol.storage.store_state import (
     Effect,
     RespondEffect,
@@ -50,7 +52,7 @@ class WriteBatch:
     def __init__(self) -> None:
         self.writes: list[Write] = []
         self.entries: list[bytes | Record] = []  # One for each write, until the journal has got them.
-        self.responses: list[RespondEffect] = []
+        self.responses: list[tuple[Connection, wire.Message]] = []
         self.frame_bytes = 0
         self.has_records = False
         self.positions: Sequence[Position] = ()
@@ -72,11 +74,11 @@ class WriteBatch:
 class WriteQueue:
     """The only writer of an open journal.
 
-    `on_synced` gets each batch that is on disk, and `on_full` the responses that will never be sent. Both run on the loop.
+    `on_synced` gets each batch that is on disk, and `on_full` the writers whose responses are lost. Both run on the loop.
     """
 
     def __init__(
-        self, journal: Journal, on_synced: Callable[[WriteBatch], None], on_full: Callable[[Iterable[RespondEffect]], None]
+        self, journal: Journal, on_synced: Callable[[WriteBatch], None], on_full: Callable[[Iterable[Connection]], None]
     ) -> None:
         self._journal = journal
         self._on_synced = on_synced
@@ -108,10 +110,10 @@ class WriteQueue:
                 batch.entries.append(record_of(effect))
                 batch.has_records = True
             elif effect.after_sync:
-                batch.responses.append(effect)
+                batch.responses.append((source, effect.message))
                 is_accepted = True
             else:
-                effect.source.send(effect.message)
+                source.send(effect.message)
         self._requests_in_a_row = self._requests_in_a_row + 1 if source is self._last_source else 1
         self._last_source = source
         if self._flush_is_due or not (batch.writes or batch.responses):
@@ -181,12 +183,12 @@ class WriteQueue:
             if not isinstance(batch.error, JournalFull):
                 raise batch.error
             following, self._pending = self._pending, WriteBatch()
-            self._on_full([*batch.responses, *following.responses])
+            self._on_full([source for source, _ in (*batch.responses, *following.responses)])
             return
         slow_us = self._gauge.slow_us
-        for source, message, _ in batch.responses:
-            reports = slow_us and message[0] == STORED
-            source.send([*message, slow_us] if reports else message)
+        for source, message in batch.responses:
+            reports = slow_us and isinstance(message, wire.Stored)
+            source.send(structs.replace(message, sync_us=slow_us) if reports else message)
         # The bookkeeping follows the responses, so that it does not delay them. No read request is handled in between.
         if batch.writes:
             if not batch.has_records:

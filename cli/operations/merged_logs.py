@@ -5,8 +5,8 @@ import contextlib
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, LOG_EVENTS_MAX
 from trilogue.actors.runtime.event_log import Event, read_logs
 from trilogue.cli.operations.nodes import machines_of
@@ -44,7 +44,7 @@ async def recent_events(
         query = after, level, LOG_EVENTS_MAX if machine in seen else last
         events: list[Event] = []
         try:
-            events = await ask(address, system.trust, MessageType.LOGS, *query, timeout_ms=DEFAULT_LIMITS.request_timeout_ms)
+            events = await ask(address, system.trust, wire.Logs(*query), timeout_ms=DEFAULT_LIMITS.request_timeout_ms)
             seen[machine] = events[-1]["time"] if events else after
         except Unavailable:
             report_silent(machine)

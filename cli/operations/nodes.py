@@ -5,9 +5,9 @@ from collections import defaultdict
 from functools import partial
 from typing import TypedDict
 
+from trilogue import wire
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import Unavailable, counted
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster.config.placement import machine_name, machine_of
 from trilogue.cluster.running.changes import notice_deadline, request_supervisor
@@ -83,7 +83,7 @@ async def drain_machine(
     """
     machine = machine_name(machine)
     is_done = partial(_is_in_service, machine) if undo else None
-    await request_supervisor(system, MessageType.DRAIN, machine, not undo, is_done=is_done)
+    await request_supervisor(system, wire.Drain(machine, not undo), is_done=is_done)
     try:
         async with asyncio.timeout(timeout_s):
             while True:

@@ -8,9 +8,9 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
+from trilogue import wire
 from trilogue.actors.config import made_of
 from trilogue.actors.protocol.errors import LaunchError, Unavailable, UsageError
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cli.operations import remembered_apps
 from trilogue.cli.operations.gateway_launcher import create_gateway_actor, is_installed, url_of
@@ -107,7 +107,7 @@ def finish(move: RayMove, timeout_s: float, progress: Progress) -> dict[str, tup
         for address in (writer["address"] for writer in writers if writer["state"] == "open"):
             for group, name in leaving:
                 with contextlib.suppress(Unavailable):  # The next round finds the new writer.
-                    run(ask(address, system.trust, MessageType.DISMISS, group, name))
+                    run(ask(address, system.trust, wire.Dismiss(group, name)))
         return not leaving
 
     progress("stopping the former workers")

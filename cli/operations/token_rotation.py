@@ -1,6 +1,6 @@
 """`trilogue tokens rotate` and `retire`: add a second system token, or revoke the older one."""
 
-from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue import wire
 from trilogue.cluster.running.changes import request_supervisor
 from trilogue.cluster.running.locate import LocatedSystem, check_system_responds
 from trilogue.cluster.running.status import gather_running, record_in
@@ -22,5 +22,5 @@ async def rotate_token(system: LocatedSystem, is_new: bool) -> bool:
         has_changed = before is not None and now is not None and now.token_changes > before.token_changes
         return has_changed and all(one["tokens"] == (2 if is_new else 1) for one in status["actors"].values())
 
-    await request_supervisor(system, MessageType.ROTATE, is_new, is_done=is_done)
+    await request_supervisor(system, wire.Rotate(is_new), is_done=is_done)
     return is_new or any(one["tokens"] != 1 for one in found["actors"].values())

@@ -11,8 +11,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import LaunchError, NotAuthorized, SettingsDiffer, TrilogueError, Unavailable
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.platforms import check_platform
 from trilogue.cli.operations.project_records import record_up, yield_to_up
@@ -255,7 +255,7 @@ def _change(
     """
     system = LocatedSystem.of(run_file)
     requested = _request_for(settings, system)
-    changed = run(request_supervisor(system, MessageType.CHANGE, requested)) if requested else {}
+    changed = run(request_supervisor(system, wire.Change(requested))) if requested else {}
     was, now = changed.get("stores", (0, 0))
     new = [store_name(number) for number in range(was + 1, now + 1)]
     _, copies = changed.get("copies", (0, 0))

@@ -22,12 +22,12 @@ from functools import partial
 from time import time_ns
 from typing import Any, Final, Protocol, cast
 
+from trilogue import wire
 from trilogue.actors.net.pending_requests import SCAN_GAP_S_EACH
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import CallTimeout, ConflictingKey, Forbidden, NoResult, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.handler_sessions import Stall
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, body_in
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.sequencing.restricted_calls import marked, not_exposed
@@ -345,8 +345,7 @@ class Caller:
 
         async def once(body: bytes, layout: Layout) -> bytes:
             link = self._links.link(layout.log_of(session))
-            outcome: bytes = await link.poll(QUERY_MS_MAX, MessageType.QUERY, session, group, body, *caller)
-            return outcome
+            return await link.poll(QUERY_MS_MAX, wire.Query(session, group, body, *caller))
 
         def ask(body: bytes) -> Awaitable[bytes]:
             return retry_until(math.inf, partial(self._links.across, partial(once, body)), failed)
@@ -398,7 +397,7 @@ class Caller:
         """Declare the called classes and the awaited calls on a new connection (rules 2 and 3)."""
         if self._early is not None:  # After a restore, the seqs of these results may be used again.
             self._early.clear()
-        self._send(link, [MessageType.LISTEN, self._groups])
+        self._send(link, wire.Listen(self._groups))
         link.has_dropped_waits = True
         self._remind([link], -math.inf)
 
@@ -429,7 +428,7 @@ class Caller:
                 if wait.queue is not None and (flow := wait.queue.flow) is not None:
                     flow.pacer.got_result(wait.round, has_waiting=bool(flow.waiting))
 
-    def stalled(self, session: str, seq: int, stall: list[str] | None) -> None:
+    def stalled(self, session: str, seq: int, stall: tuple[str, str, str] | None) -> None:
         """Note that a call has got or lost a stall, which ends its waits after `PATIENCE_S`, and tell the watchers."""
         found, due_s = None if stall is None else Stall(*stall), self.loop.time() + PATIENCE_S
         for wait in self._expected.get((session, seq), ()):
@@ -565,7 +564,7 @@ class Caller:
                 self._early.clear()
             self._groups[name] = group
             for link in self._links.notify(self):
-                self._send(link, [MessageType.LISTEN, {name: group}])
+                self._send(link, wire.Listen({name: group}))
 
     def _join_acked(self, original: OriginalCall, wait: _Wait) -> None:
         """Respond to a repeat, or let it wait for its original's result."""
@@ -680,14 +679,14 @@ class Caller:
 
     def _send_awaits(self, link: PartitionLink, calls: list[Any]) -> None:
         for at in range(0, len(calls), AWAIT_CALLS_MAX):
-            self._send(link, [MessageType.AWAIT, calls[at : at + AWAIT_CALLS_MAX]])
+            self._send(link, wire.Await(calls[at : at + AWAIT_CALLS_MAX]))
 
-    def _send(self, link: PartitionLink, message: list[Any]) -> None:
+    def _send(self, link: PartitionLink, message: wire.Message) -> None:
         if link.connection is not None:
             link.connection.send(message)
 
     def _check_callable(self, session: str) -> None:
-        if (rights := self._outbox.rights()) is not None and (refusal := rights.refusal([MessageType.AWAIT, [[session, 0]]])):
+        if (rights := self._outbox.rights()) is not None and (refusal := rights.refusal(wire.OwnCall(session, 1))):
             raise Forbidden(refusal)
 
 

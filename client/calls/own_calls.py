@@ -3,9 +3,9 @@
 from collections.abc import Iterable
 from typing import Any
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import Forbidden, HistoryTrimmed
 from trilogue.actors.protocol.format.records import RUN, Run
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.queries import SEQ_MAX, History
 
@@ -16,8 +16,8 @@ async def own_body(links: Links, session: str, seq: int) -> bytes:
     return body
 
 
-async def _ask(links: Links, session: str, seq: int, *more: object) -> Any:
-    if (response := await links.ask(session, lambda response: response, MessageType.OWN_CALL, session, seq, *more)) is None:
+async def _ask(links: Links, session: str, seq: int, *more: Any) -> Any:
+    if (response := await links.ask(session, lambda response: response, wire.OwnCall(session, seq, *more))) is None:
         text = f"call {seq} to {session!r} was not made with this token's name, or its message is gone"
         raise Forbidden(f"{text}: ask for a token that may read all calls (`trilogue tokens new --read …`)")
     return response
@@ -30,7 +30,7 @@ class OwnEvents(History):
         super().__init__(links)
         self._call = actor, seq, group
 
-    async def page(self, session: str, after: int, limit: int, *size: int) -> tuple[list[Run], int]:
+    async def page(self, session: str, after: int, limit: int, size_bytes: int | None = None) -> tuple[list[Run], int]:
         bodies, head = await _ask(self.links, *self._call, after, min(limit, self._messages_max))
         if type(bodies) is int:
             raise HistoryTrimmed(session, after + 1, bodies)

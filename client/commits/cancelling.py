@@ -19,10 +19,10 @@ from functools import partial
 from itertools import starmap
 from typing import Final
 
+from trilogue import wire
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.contests import Begun
 from trilogue.actors.protocol.errors import NoResult, Overloaded, Unavailable, UsageError
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.client.calls.cancellations import Cancellation, is_cancellation
 from trilogue.client.commits.amending import CommitConflict, NumberedCommit, amend_commit
 from trilogue.client.commits.commits import SIGNALLED, GroupSessionNames, HandlerCommit
@@ -133,8 +133,8 @@ def _with_stops(commit: HandlerCommit, seqs: Collection[int]) -> HandlerCommit:
 
 async def _contest(access: PartitionAccess, names: GroupSessionNames, session: str, number: int) -> list[Begun]:
     """Return what the workers have begun. They begin nothing else on commit `number` without writing its successor first."""
-    request = MessageType.CONTEST, names.group, session, number
-    return await access.links.ask(access.log, lambda items: [*starmap(Begun, items)], *request)
+    request = wire.Contest(names.group, session, number)
+    return await access.links.ask(access.log, lambda items: [*starmap(Begun, items)], request)
 
 
 async def check_call_exists(history: History, session: str, seq: int) -> None:

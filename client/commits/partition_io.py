@@ -12,6 +12,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Itera
 from contextlib import aclosing
 from typing import Any
 
+from trilogue import wire
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.feeds import in_feed
 from trilogue.actors.protocol.errors import ConflictingRetry, NumberTooHigh, TrilogueError, Unavailable
@@ -31,7 +32,6 @@ from trilogue.actors.protocol.format.records import (
     unpack_items,
 )
 from trilogue.actors.protocol.format.spans import last_index_in
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import HIDDEN, RESERVED, check_session, is_imported_id, partition_of, sender_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
@@ -163,7 +163,7 @@ class PartitionAccess:
             _, _, [(_, last_numbers, *_)], *_ = response
             return int(last_numbers.get(sender_id, 0))
 
-        return await self._bulk.stores_of(self.log).ask(read, MessageType.STATES, [[session, [sender_id], []]])
+        return await self._bulk.stores_of(self.log).ask(read, wire.States([wire.SessionStateQuery(session, [sender_id], [])]))
 
     async def frames(self, above: int, upto: int, gone_above: float = math.inf) -> tuple[int, list[Any]]:
         """Read the feed's runs from a store, from frame `above` + 1 to at most `upto`. Return (last frame read, runs).
@@ -192,7 +192,7 @@ class PartitionAccess:
             return min(upto, last_index_in(frames, above)), runs
 
         last = min(upto, above + self.limits.page_messages_max)
-        return await self._bulk.stores_of(self.log).ask(read, MessageType.FRAMES, above + 1, last)
+        return await self._bulk.stores_of(self.log).ask(read, wire.Frames(above + 1, last))
 
     async def heads_at(self, sessions: list[str], frame: int) -> list[int]:
         """Return each session's last seq in the frames up to `frame`."""
@@ -200,7 +200,7 @@ class PartitionAccess:
 
     async def workers(self) -> dict[str, dict[str, bool]]:
         """Return the workers that poll this partition, as {group: {worker: whether it owns the partition}}."""
-        return await self.links.ask(self.log, lambda status: dict(status["workers"]), MessageType.STATUS)
+        return await self.links.ask(self.log, lambda status: dict(status["workers"]), wire.Status())
 
     async def workers_and_blocking_calls(self, group: str) -> tuple[dict[str, bool], list[BlockingCall]]:
         """Return the group's part of `workers`, and the calls that block them."""
@@ -208,7 +208,7 @@ class PartitionAccess:
         def read(status: Any) -> tuple[dict[str, bool], list[BlockingCall]]:
             return status["workers"].get(group, {}), status["blocking_calls"].get(group, [])
 
-        return await self.links.ask(self.log, read, MessageType.STATUS)
+        return await self.links.ask(self.log, read, wire.Status())
 
     async def write_next(self, session: str, number: int, body: bytes) -> bool:
         """Write message `number` of an internal session, unless that number is taken. Return True on success."""

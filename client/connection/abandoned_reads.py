@@ -9,13 +9,13 @@ import asyncio
 import contextlib
 from typing import Final
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.runtime.tasks import Tasks
 
-READS: Final = frozenset(MessageType[name] for name in ("HISTORY", "NEWEST", "HEADS", "EXTENTS", "LIST", "SEEK"))
+READS: Final = frozenset({wire.History, wire.Newest, wire.Heads, wire.Extents, wire.List, wire.Seek})
 
 
 class AbandonedReads:
@@ -47,7 +47,7 @@ class AbandonedReads:
     async def _hold(self, connection: Connection) -> None:
         try:
             with contextlib.suppress(Unavailable, Refused):
-                await connection.request(MessageType.PING)
+                await connection.request(wire.Ping())
         finally:
             self._count = 0
             self.is_holding = False

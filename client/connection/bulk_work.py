@@ -18,9 +18,9 @@ from collections.abc import AsyncIterator, Callable
 from math import inf
 from typing import Final
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import TrilogueError
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import KIB
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.connection.routes import Routes
@@ -127,9 +127,9 @@ class BulkWork:
         with contextlib.suppress(TrilogueError, Refused):
             if connection is not None:
                 self._renews_at[connection] = self._loop.time() + RENEW_S - LOOK_S / 2
-                has_light_user = await connection.request(MessageType.BULK)
+                has_light_user = await connection.request(wire.Bulk())
             else:
-                has_light_user = await self._routes.ask(self._routes.writers[log].address, MessageType.BULK)
+                has_light_user = await self._routes.ask(self._routes.writers[log].address, wire.Bulk())
             if has_light_user is True:
                 self.begin_yielding(log)
             elif reported is not None and self._yields_until.get(log) == reported:

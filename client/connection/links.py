@@ -31,13 +31,14 @@ from typing import Any, NamedTuple, Protocol
 
 import msgpack
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection, Refused
-from trilogue.actors.net.framing import pack_runs
+from trilogue.actors.net.framing import pack_large
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.fan_out import cost_bytes
 from trilogue.actors.protocol.errors import ProtocolError, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.records import EDITS, SESSION, Run, messages_of, run_of
-from trilogue.actors.protocol.format.wire_messages import ACKED, RETURNED, SUBMIT, MessageType, error_of, has_moved, is_final
+from trilogue.actors.protocol.format.refusals import error_of, has_moved, is_final
 from trilogue.actors.protocol.layout import Layout, partition_number
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.timing.backoff import reconnect_after_s
@@ -54,7 +55,7 @@ logger = logging.getLogger(__name__)
 
 DEADLINE_MARGIN_MS = 5  # Timers may fire a little early, and a request that times out before its deadline is sent again.
 
-type Read[Result] = Callable[[Any], Result]
+type Read[Value, Result] = Callable[[Value], Result]
 """Converts a response into a result. For an unusable response it raises `Unavailable`, and the request is retried elsewhere."""
 
 
@@ -68,14 +69,6 @@ class Delivery(NamedTuple):
     runs: list[Run]
     messages: list[Message]  # Shared by all readers, and must not be modified.
     size_bytes: int  # The number of bytes charged to a subscription's flow-control credit.
-
-
-class SessionSignal(NamedTuple):
-    """A transient value for a session's current subscribers (``signals``). `value` is one line of JSON."""
-
-    session: str
-    sender: str
-    value: bytes
 
 
 def runs_of(session: str, raw: Any) -> list[Run]:
@@ -137,7 +130,7 @@ class ResultListener(Protocol):
     def returned(self, results: list[Any]) -> None:
         """Handle the items of a RETURNED message."""
 
-    def stalled(self, session: str, seq: int, stall: list[str] | None) -> None:
+    def stalled(self, session: str, seq: int, stall: tuple[str, str, str] | None) -> None:
         """Handle a STALLED message."""
 
     def divided(self) -> None:
@@ -151,11 +144,11 @@ class PartitionLink:
         limits = links.limits
         self.flow = flow
         self.callers: ResultListener | None = None
-        self.on_asked: Callable[[Connection, int, str, int, bytes], None] | None = None  # Runs a read-only call on a worker.
+        self.on_asked: Callable[[Connection, wire.Asked], None] | None = None  # Runs a read-only call on a worker.
         self.on_withdrawn: Callable[[Connection, int], None] | None = None  # Drops such a call, unless it has begun.
-        self.on_contested: Callable[[Connection, list[Any]], None] | None = None  # Makes a worker answer these questions.
+        self.on_contested: Callable[[Connection, wire.Contested], None] | None = None  # Makes a worker answer.
         self.has_dropped_waits = False  # True from an AWAIT_AGAIN until the caller has repeated its waits.
-        self.on_granted: Callable[[Connection, list[Any]], None] | None = None  # Passes granted permits and uses to a worker.
+        self.on_granted: Callable[[Connection, wire.Granted | wire.UsesGranted], None] | None = None  # Tells a worker.
         self.log = flow.log
         self.partition = partition_number(flow.log)
         self.connection: Connection | None = None
@@ -212,9 +205,9 @@ class PartitionLink:
                 break
             runs, given_up = taken
             if runs:
-                connection.send_packed(pack_runs([SUBMIT, runs]))
+                connection.send_packed(pack_large(wire.Submit(runs)))
             if given_up:
-                connection.send([MessageType.GIVE_UP, given_up])
+                connection.send(wire.GiveUp([*map(tuple, given_up)]))
             if self._window.is_on:  # The other partitions get their turns first.
                 break
         if not self._is_watched:
@@ -228,7 +221,7 @@ class PartitionLink:
         runs = self.flow.take_alone(queue, self._loop.time())
         if runs is None:
             return False
-        connection.send([SUBMIT, runs])
+        connection.send(wire.Submit(runs))
         if not self._is_watched:
             self._watch()
         return True
@@ -260,32 +253,32 @@ class PartitionLink:
                 raise Unavailable(self.why()) from None
         return self.connection
 
-    async def ask[Result](
-        self, connection: Connection, read: Read[Result], message_type: MessageType, *items: Any, deadline: float = 0.0
+    async def ask[Value, Result](
+        self, connection: Connection, read: Read[Value, Result], request: wire.Request[Value], deadline: float = 0.0
     ) -> Result:
         """Send a request on a connection that `readable` returned. Convert the response with `read`, and return the result.
 
         Raises `Unavailable` if a retry may succeed. Closes the connection if the partition has moved or the response is
         unusable. The response is awaited until `deadline`, and at least for `request_timeout_ms`.
         """
-        if self._abandoned.is_holding and message_type in READS:
+        if self._abandoned.is_holding and type(request) in READS:
             await self._abandoned.wait()
         self._requests += 1
         try:
             self._watch()
-            response = await connection.request(message_type, *items, timeout_ms=self._timeout_ms(deadline))
+            response = await connection.request(request, timeout_ms=self._timeout_ms(deadline))
         except Refused as refused:
             raise self._error_of(connection, refused) from None
         except asyncio.CancelledError, Unavailable:
-            if message_type in READS:
+            if type(request) in READS:
                 self._abandoned.add(connection)
             raise
         finally:
             self._requests -= 1
-        return self._read(connection, read, message_type, response)
+        return self._read(connection, read, type(request), response)
 
-    def ask_now[Result](
-        self, read: Read[Result], then: Callable[[Result | TrilogueError], object], message_type: MessageType, *items: Any
+    def ask_now[Value, Result](
+        self, read: Read[Value, Result], then: Callable[[Result | TrilogueError], object], request: wire.Request[Value]
     ) -> None:
         """Like `ask`, but pass the result or the error to `then`, so that no task is needed. `is_readable` must be true.
 
@@ -293,13 +286,13 @@ class PartitionLink:
         """
         connection = self.connection
         assert connection is not None
-        asked_at = self._loop.time()
+        kind, asked_at = type(request), self._loop.time()
 
-        def responded(response: asyncio.Future[Any]) -> None:
+        def responded(response: asyncio.Future[Value]) -> None:
             self._requests -= 1
             outcome: Result | TrilogueError
             try:
-                outcome = self._read(connection, read, message_type, response.result())
+                outcome = self._read(connection, read, kind, response.result())
                 self.flow.response_time.note(self._heard_at - asked_at)
             except Refused as refused:
                 outcome = self._error_of(connection, refused)
@@ -309,7 +302,7 @@ class PartitionLink:
                 then(outcome)
 
         timeout_ms = int(self._limits.answer_s * 1000) + DEADLINE_MARGIN_MS
-        connection.start_request(message_type, *items, timeout_ms=timeout_ms).add_done_callback(responded)
+        connection.start_request(request, timeout_ms=timeout_ms).add_done_callback(responded)
         self._requests += 1
         self._watch()
 
@@ -322,7 +315,9 @@ class PartitionLink:
             self.leave(connection, refused.text)
         return error_of(refused.code, refused.text) if is_final(refused.code) else Unavailable(refused.text)
 
-    def _read[Result](self, connection: Connection, read: Read[Result], message_type: MessageType, response: Any) -> Result:
+    def _read[Value, Result](
+        self, connection: Connection, read: Read[Value, Result], kind: type[wire.Message], response: Value
+    ) -> Result:
         self._heard_at = self._loop.time()
         self._proven = True
         try:
@@ -331,18 +326,18 @@ class PartitionLink:
             self.leave(connection, str(error))
             raise
         except (ValueError, TypeError) as error:
-            why = f"the response to {message_type.name} has an unknown shape: {error}"
+            why = f"the response to {kind.label()} has an unknown shape: {error}"
             self.leave(connection, why)
             raise Unavailable(why) from None
 
-    async def poll(self, wait_ms: int, message_type: MessageType, *items: Any, urgent: bool = False) -> Any:
+    async def poll[Value](self, wait_ms: int, request: wire.Request[Value], *, urgent: bool = False) -> Value:
         """Like `ask`, for a long poll that may take `wait_ms`. Its delay is not taken as a sign that the partition moved."""
         connection = await self.readable(self._loop.time() + self._limits.answer_s)
         self._polls += 1
         try:
             self._watch()
             timeout_ms = wait_ms + self._limits.request_timeout_ms
-            response = await connection.request(message_type, *items, timeout_ms=timeout_ms, urgent=urgent)
+            response = await connection.request(request, timeout_ms=timeout_ms, urgent=urgent)
         except Refused as refused:
             raise error_of(refused.code, refused.text) if is_final(refused.code) else Unavailable(refused.text) from None
         finally:
@@ -446,7 +441,7 @@ class PartitionLink:
             self.connection = connection
             self.trouble = f"{route.address} has not sent OPEN yet"
         if self._links.moved_export and not connection.closed:  # A request that overtakes this is refused, and repeated.
-            connection.send([MessageType.MOVER, self._links.moved_export])
+            connection.send(wire.Mover(self._links.moved_export))
         self._watch()
 
     async def _reach(self, route: Route) -> Connection:
@@ -490,7 +485,7 @@ class PartitionLink:
 
     # ------------------------------------------------------------------ messages from the SessionActor
 
-    def _on_message(self, connection: Connection, message: list[Any]) -> None:
+    def _on_message(self, connection: Connection, message: wire.Message) -> None:
         if connection is not self.connection:
             if self._end is not None:
                 connection.close("the link has ended")
@@ -500,82 +495,66 @@ class PartitionLink:
             self.connection = connection  # This message arrived before `connect` returned.
         now = self._heard_at = self._loop.time()
         try:
-            message_type = message[0]
-            if message_type == ACKED:
-                self.flow.pacer.pace_s = message.pop() / 1_000_000 if len(message) == 6 else 0.0
-                _, epoch, copies, runs, machines = message
-                self.flow.acked(now, epoch, copies, runs, machines)
+            if type(message) is wire.Acked:  # The hot paths avoid `match`.
+                self.flow.pacer.pace_s = message.pace_us / 1_000_000
+                self.flow.acked(now, message.epoch, message.copies, message.runs, message.machines)
                 self._proven = True
                 if self._window.is_on:
                     self._links.pump()
                 elif self.flow.waiting:
                     self.pump()
-            elif message_type == RETURNED and self.callers is not None:
-                results = message[1]  # Indexed, because unpacking is slower on this hot path.
-                self.callers.returned(results)
+            elif type(message) is wire.Returned and self.callers is not None:
+                self.callers.returned(message.results)
             else:
-                self._dispatch(connection, message_type, message)
+                self._dispatch(connection, message)
         except (ValueError, TypeError, IndexError, KeyError, AttributeError) as error:
-            raise ProtocolError(f"message {message[:1]} has an unknown shape: {error}") from error
+            raise ProtocolError(f"message {message.label()} has an unknown shape: {error}") from error
 
-    def _dispatch(self, connection: Connection, message_type: int, message: list[Any]) -> None:
-        match message_type:
-            case MessageType.DELIVER:
-                _, numbers, raw = message
-                readers = [reader for reader in map(self.readers.get, numbers) if reader is not None]
-                if readers:
+    def _dispatch(self, connection: Connection, message: wire.Message) -> None:
+        match message:
+            case wire.Deliver(numbers, raw):
+                if readers := [reader for reader in map(self.readers.get, numbers) if reader is not None]:
                     self._proven = True
                     delivery = delivery_of(raw)
                     for reader in readers:
                         reader.delivered(delivery)
-            case MessageType.DELIVER_BATCH:
-                _, number, packed = message
+            case wire.DeliverBatch(number, packed):
                 if number in self.readers:
                     self._proven = True
                     self.readers[number].delivered_batch(packed)
-            case MessageType.REFUSED:
-                _, epoch, runs = message
+            case wire.Asked() if self.on_asked is not None:
+                self.on_asked(connection, message)
+            case wire.Refused(epoch, runs):
                 if self.flow.refused(self._heard_at, epoch, runs):
                     self.leave(connection, f"{connection.peer} does not have partition {self.partition} any more")
                 self.pump()
-            case MessageType.ENDED:
-                _, number, code, text, *gone = message
-                ended = self.readers.pop(number, None)
-                if ended is not None:
-                    ended.ended(code, text, *gone)
-            case MessageType.CHANGED:
-                _, number, session = message
+            case wire.Ended(number, code, text, trimmed):
+                if (ended := self.readers.pop(number, None)) is not None:
+                    ended.ended(code, text, *trimmed or ())
+            case wire.Changed(number, session):
                 if number in self.readers:
                     self.readers[number].changed(session)
-            case MessageType.SIGNALLED:
+            case wire.Signalled():
                 if self._links.on_signal is not None:
-                    self._links.on_signal(SessionSignal(*message[1:]))
-            case MessageType.ASKED if self.on_asked is not None:
-                _, ticket, session, number, body = message
-                self.on_asked(connection, ticket, session, number, body)
-            case MessageType.WITHDRAW if self.on_withdrawn is not None:
-                _, ticket = message
+                    self._links.on_signal(message)
+            case wire.Withdraw(ticket) if self.on_withdrawn is not None:
                 self.on_withdrawn(connection, ticket)
-            case MessageType.GRANTED | MessageType.USES_GRANTED if self.on_granted is not None:
+            case wire.Granted() | wire.UsesGranted() if self.on_granted is not None:
                 self.on_granted(connection, message)
-            case MessageType.CONTESTED if self.on_contested is not None:
-                _, questions = message
-                self.on_contested(connection, questions)
-            case MessageType.STALLED if self.callers is not None:
-                _, session, seq, stall = message
+            case wire.Contested() if self.on_contested is not None:
+                self.on_contested(connection, message)
+            case wire.Stalled(session, seq, stall) if self.callers is not None:
                 self.callers.stalled(session, seq, stall)
-            case MessageType.AWAIT_AGAIN:
+            case wire.AwaitAgain():
                 self.has_dropped_waits = True
-            case MessageType.LIGHT_USER:
+            case wire.LightUser():
                 self._links.bulk.begin_yielding(self.log)
-            case MessageType.OPEN:
-                _, log, epoch, _, self.body_bytes_max = message
+            case wire.Open(log, epoch):
+                self.body_bytes_max = message.body_bytes_max
                 self._on_open(connection, log, epoch)
-            case MessageType.WAITING:
-                _, log, text, readable = message
-                self._on_waiting(connection, log, text, readable)
-            case MessageType.DIVIDED:
-                _, partitions, generation = message
+            case wire.Waiting(log, text, is_readable):
+                self._on_waiting(connection, log, text, is_readable)
+            case wire.Divided(partitions, generation):
                 self._routes.note_division(connection, partitions, generation)
             case _:
                 raise ValueError("the client received a message of an unexpected type")
@@ -687,7 +666,7 @@ class PartitionLink:
 
     async def _ping(self, connection: Connection) -> None:
         try:
-            await connection.request(MessageType.PING, timeout_ms=self._limits.pong_ms + self._limits.link_tick_ms)
+            await connection.request(wire.Ping(), timeout_ms=self._limits.pong_ms + self._limits.link_tick_ms)
         except Unavailable, Refused:
             return
         if connection is self.connection:
@@ -702,7 +681,7 @@ class Links:
         self.heads = outbox.heads
         self.limits = outbox.limits
         self.window = outbox.window
-        self.on_signal: Callable[[SessionSignal], None] | None = None  # Gets each signal of a subscribed session once.
+        self.on_signal: Callable[[wire.Signalled], None] | None = None  # Gets each signal of a subscribed session once.
         self.moved_export = ""  # The export that this client imports in a move.
         self.bulk = BulkWork(routes, outbox, tasks, self._connection_of, self.pump)
         self._outbox = outbox
@@ -820,12 +799,12 @@ class Links:
         """Return the deadline, in event loop time, for a request that starts now and for its retries."""
         return self._loop.time() + self.limits.answer_s
 
-    async def ask[Result](
+    async def ask[Value, Result](
         self,
         where: str | int,
-        read: Read[Result],
-        message_type: MessageType,
-        *items: Any,
+        read: Read[Value, Result],
+        request: wire.Request[Value],
+        *,
         deadline: float | None = None,
         layout: Layout | None = None,
     ) -> Result:
@@ -843,30 +822,30 @@ class Links:
             if self._end is None and (newest := self.routes.layout) is not None:
                 link = self._links.get(log_in(newest))
                 if link is not None and link.connection is not None and link.is_readable:  # A fast path with fewer awaits.
-                    return link.ask(link.connection, read, message_type, *items, deadline=deadline)
+                    return link.ask(link.connection, read, request, deadline=deadline)
             return self.across(when_readable, deadline)
 
         async def when_readable(newest: Layout) -> Result:
             link = self.link(log_in(newest))
             connection = await link.readable(deadline)
-            return await link.ask(connection, read, message_type, *items, deadline=deadline)
+            return await link.ask(connection, read, request, deadline=deadline)
 
         try:
             return await retry_until(deadline, once)
         except Unavailable as error:
             what = f"partition {partition_number(where)}" if isinstance(where, int) else f"session {where!r}"
-            raise Unavailable(f"{message_type.name} of {what} failed: {error}; try again later") from None
+            raise Unavailable(f"{request.label()} of {what} failed: {error}; try again later") from None
 
     def name_export(self, export: str) -> None:
         """Write to the closed target of a move, as the import of this export."""
         self.moved_export = export
         for link in self._links.values():
             if link.connection is not None:
-                link.connection.send([MessageType.MOVER, export])
+                link.connection.send(wire.Mover(export))
 
-    async def status[Result](self, read: Read[Result]) -> Result:
+    async def status[Result](self, read: Read[Any, Result]) -> Result:
         """Like `ask`, for the STATUS of partition 0."""
-        return await self.across(lambda layout: self.ask(layout.logs[0], read, MessageType.STATUS))
+        return await self.across(lambda layout: self.ask(layout.logs[0], read, wire.Status()))
 
     def close(self, error: TrilogueError) -> None:
         """Close all connections and fail pending requests with `error`. Call this after the tasks have stopped."""

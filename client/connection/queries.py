@@ -21,9 +21,9 @@ from itertools import compress
 from operator import attrgetter, ne
 from typing import Any, Final, NamedTuple
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, Unavailable, UsageError
 from trilogue.actors.protocol.format.records import NO_BODIES, Run, messages_in
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Message
@@ -147,7 +147,7 @@ class History:
         read = partial(_read_newest, session, self.links.heads.of(session))
         bulk = self.links.bulk
         count = 1 if bulk.pages.is_on and last >= BULK_MESSAGES else min(last, self._messages_max)
-        newest, head = await self.links.ask(session, read, MessageType.NEWEST, session, count, layout=self.layout)
+        newest, head = await self.links.ask(session, read, wire.Newest(session, count), layout=self.layout)
         self.links.heads.note(session, head)
         if count >= BULK_MESSAGES:
             bulk.has_read(len(newest), 0)
@@ -206,24 +206,24 @@ class History:
             found: list[TimePosition] = []
             while some := names[len(found) : len(found) + self.links.limits.subscribe_sessions_max]:
                 read = partial(_read_positions, some, self.links.heads.of_all(some))
-                found += await self.links.ask(log, read, MessageType.SEEK, log, some, *time, with_gone)
+                found += await self.links.ask(log, read, wire.Seek(log, some, *time, with_gone))
             return found
 
         return await self._of_each(sessions, seek_in)
 
-    async def page(self, session: str, after: int, limit: int, *size: int) -> tuple[list[Run], int]:
+    async def page(self, session: str, after: int, limit: int, size_bytes: int | None = None) -> tuple[list[Run], int]:
         """Return a gapless page of runs after seq `after`, and the session's last seq. At the session's end the page is empty.
 
         Raises `HistoryTrimmed` if the next message was trimmed. `size` limits the page in bytes.
         """
-        return await self._page(_runs_after, session, after, limit, *size)
+        return await self._page(_runs_after, session, after, limit, size_bytes)
 
     async def page_of_senders(self, session: str, after: int, limit: int) -> tuple[list[Run], int]:
         """Like `page`, but only the senders and the erasures are certain to be there. So large bodies cost nothing."""
         return await self._page(_runs_after, session, after, limit, NO_BODIES)
 
     async def _page[Item](
-        self, decode: Decode[Item], session: str, after: int, limit: int, *size: int
+        self, decode: Decode[Item], session: str, after: int, limit: int, size_bytes: int | None = None
     ) -> tuple[list[Item], int]:
         seen = self.links.heads.of(session)
         page_limit = min(limit, self._messages_max)
@@ -242,7 +242,7 @@ class History:
             return items, head
 
         items, head = await self.links.ask(
-            session, read, MessageType.HISTORY, session, after, page_limit, *size, layout=self.layout
+            session, read, wire.History(session, after, page_limit, size_bytes), layout=self.layout
         )
         self.links.heads.note(session, head)
         return items, head
@@ -252,12 +252,12 @@ class History:
         check_session(session)
         before = check_count("before", before, 1, SEQ_MAX)
 
-        def read(response: Any) -> int:
-            if type(response) is not int or response < before:
-                raise Unavailable(f"TRIM of session {session!r} before {before} got the invalid response {str(response)[:80]}")
+        def read(response: int) -> int:
+            if response < before:
+                raise Unavailable(f"TRIM of session {session!r} before {before} got the invalid response {response}")
             return response
 
-        return await self.links.ask(session, read, MessageType.TRIM, session, before, layout=self.layout)
+        return await self.links.ask(session, read, wire.Trim(session, before), layout=self.layout)
 
     async def heads(self, sessions: Iterable[str]) -> dict[str, int]:
         """Implement `Client.heads`."""
@@ -302,7 +302,7 @@ class History:
 
     async def _heads_chunk(self, sessions: list[str], layout: Layout | None) -> list[int]:
         read = partial(self._read_heads, sessions, self.links.heads.of_all(sessions))
-        return await self.links.ask(sessions[0], read, MessageType.HEADS, sessions, layout=layout)
+        return await self.links.ask(sessions[0], read, wire.Heads(sessions), layout=layout)
 
     async def _extents_chunk(self, sessions: list[str], layout: Layout | None) -> list[Extent]:
         seen = self.links.heads.of_all(sessions)
@@ -310,14 +310,14 @@ class History:
         def read(response: Any) -> list[Extent]:
             extents = [*map(Extent._make, response)]
             self._read_heads(sessions, seen, [one.last_seq for one in extents])
-            if not all(type(deleted_upto) is int and 0 <= deleted_upto <= last_seq for last_seq, deleted_upto in extents):
+            if not all(0 <= deleted_upto <= last_seq for last_seq, deleted_upto in extents):
                 raise Unavailable("the response to EXTENTS is malformed")
             return extents
 
-        return await self.links.ask(sessions[0], read, MessageType.EXTENTS, sessions, layout=layout)
+        return await self.links.ask(sessions[0], read, wire.Extents(sessions), layout=layout)
 
-    def _read_heads(self, sessions: list[str], seen: list[int], response: Any) -> list[int]:
-        if type(response) is not list or len(response) != len(sessions) or {*map(type, response)} != {int}:
+    def _read_heads(self, sessions: list[str], seen: list[int], response: list[int]) -> list[int]:
+        if len(response) != len(sessions):
             raise Unavailable("the response to HEADS is malformed")
         for session, head, before in compress(zip(sessions, response, seen, strict=True), map(ne, response, seen)):
             check_head(session, head, before)

@@ -30,12 +30,12 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, NamedTuple
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection, OnClosed, OnMessage, Refused
 from trilogue.actors.net.dialling import connect
 from trilogue.actors.net.request_strategies import first_response
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, TrilogueError, Unavailable
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.actors.protocol.layout import GENERATIONS_MAX, Layout
 from trilogue.actors.protocol.limits import ADDRESSES_MAX, WHERE_AT_ONCE, Limits
@@ -281,7 +281,7 @@ class Routes:
         self.addresses[address] = None  # Move the address to the end of the query order.
         self._querying.add(address)
         try:
-            self._learn(address, await self.ask(address, MessageType.WHERE, timeout_ms=self._limits.where_timeout_ms))
+            self._learn(address, await self.ask(address, wire.Where(), timeout_ms=self._limits.where_timeout_ms))
         except Refused as refused:
             raise Unavailable(f"{address} cannot report where the sessions are: {refused.text}") from None
         except Unavailable:
@@ -316,7 +316,7 @@ class Routes:
 
     # ------------------------------------------------------------------ requests
 
-    async def ask(self, address: str, message_type: MessageType, *items: Any, timeout_ms: int | None = None) -> Any:
+    async def ask[Value](self, address: str, request: wire.Request[Value], timeout_ms: int | None = None) -> Value:
         """Send a request and return the response. Raises `Refused`, `Unavailable`, `NotAuthorized` or `ProtocolError`."""
         self._requests += 1
         try:
@@ -325,7 +325,7 @@ class Routes:
                 connection = await self._tasks.share(f"a connection to {address}", partial(self._connect, address))
             heard = connection.heard
             try:
-                response = await connection.request(message_type, *items, timeout_ms=timeout_ms)
+                response = await connection.request(request, timeout_ms=timeout_ms)
             except Unavailable:
                 if connection.heard == heard:
                     connection.close()  # Nothing arrived during the whole request, so the peer is unresponsive.
@@ -379,14 +379,14 @@ class Routes:
         self._kept[address] = connection
         return connection
 
-    def _on_message(self, connection: Connection, message: list[Any]) -> None:
+    def _on_message(self, connection: Connection, message: wire.Message) -> None:
         """Record the route in an OPEN message, which a spare SessionActor broadcasts when it takes over a partition."""
         if not self.admits(connection):
             return
         match message:
-            case [MessageType.OPEN, int(log), int(epoch), *_] if connection.peer_info.get("cluster") == self.cluster:
+            case wire.Open(log, epoch) if connection.peer_info.get("cluster") == self.cluster:
                 self.note(log, Route(epoch, connection.peer))
-            case [MessageType.DIVIDED, int(partitions), int(generation)]:
+            case wire.Divided(partitions, generation):
                 self.note_division(connection, partitions, generation)
 
     def _close_if_idle(self) -> None:

@@ -7,13 +7,13 @@
 import asyncio
 from typing import Final
 
-from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.client.connection.links import Links, SessionSignal
+from trilogue import wire
+from trilogue.client.connection.links import Links
 
 SIGNAL_WAIT_S: Final = 2.0
 
 
-async def send_signal(links: Links, signal: SessionSignal) -> None:
+async def send_signal(links: Links, signal: wire.Signal) -> None:
     """Return when the session's SessionActor has passed the signal on. Raises `Unavailable`."""
     deadline = asyncio.get_running_loop().time() + SIGNAL_WAIT_S
-    await links.ask(signal.session, lambda _: None, MessageType.SIGNAL, *signal, deadline=deadline)
+    await links.ask(signal.session, lambda _: None, signal, deadline=deadline)

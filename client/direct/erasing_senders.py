@@ -3,10 +3,10 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.client.reading.bulk import BulkReader, PartitionStores
 
 ERASURES_AT_ONCE_MAX: Final = 32
@@ -16,13 +16,13 @@ async def erase_sent_by(bulk: BulkReader, session: str, author: str, erase: Call
     """Call `erase` with the seq of each of the author's messages that is not erased yet, and return their number."""
 
     async def page(after: int, stores: PartitionStores) -> tuple[list[int], int | None]:
-        def read(response: Any) -> tuple[list[int], int | None]:
-            match response:
-                case [list(seqs), int() | None as next_after] if next_after is None or next_after > after:
-                    return seqs, next_after
-            raise ProtocolError("the response to SENT_BY is malformed")
+        def read(response: tuple[list[int], int | None]) -> tuple[list[int], int | None]:
+            _, next_after = response
+            if next_after is not None and next_after <= after:
+                raise ProtocolError("the response to SENT_BY does not advance")
+            return response
 
-        return await stores.ask(read, MessageType.SENT_BY, session, author, after)
+        return await stores.ask(read, wire.SentBy(session, author, after))
 
     erased = 0
     after: int | None = 0

@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.grants import (
     SENDER,
@@ -28,7 +29,6 @@ from trilogue.actors.protocol.format.grants import (
     hidden_upto,
     shown,
 )
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.mutations import ANY, APPEND, Mutation, MutationOutcome, MutationResult
@@ -36,6 +36,7 @@ from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.queries import History
 from trilogue.client.direct.mutation_requests import MutationSender
+from trilogue.wire import GrantsResponse
 
 CHECK_EVERY: Final = 32
 COMPACTION_WAIT_S: Final = 2.0
@@ -45,15 +46,6 @@ CACHED_GRANTS_MAX: Final = 200_000
 _MEMBER_GRANTS: Final = 8
 
 
-class GrantsResponse(NamedTuple):
-    """The response to GRANTS."""
-
-    position: list[int]
-    changed: list[str] | None
-    waited_ms: int
-    heads: list[int]
-
-
 class CurrentGrants(NamedTuple):
     """A complete table, and the sessions whose grant differs from the table that the read began with."""
 
@@ -61,16 +53,15 @@ class CurrentGrants(NamedTuple):
     changed: list[str]
 
 
-async def ask_grants(links: Links, log: int, position: list[int] | None, sessions: list[str]) -> GrantsResponse:
+async def ask_grants(links: Links, log: int, position: wire.GrantsPosition | None, sessions: list[str]) -> GrantsResponse:
     """Send GRANTS without a wait. Raises `Unavailable` or `Divided`."""
 
-    def read(item: Any) -> GrantsResponse:
-        response = GrantsResponse._make(item)
-        if [*map(type, response.heads)] != [int] * len(sessions):
+    def read(response: GrantsResponse) -> GrantsResponse:
+        if len(response.heads) != len(sessions):
             raise ValueError("it lacks a head")
         return response
 
-    return await links.ask(log, read, MessageType.GRANTS, log, position, 0, sessions)
+    return await links.ask(log, read, wire.Grants(log, position, 0, sessions))
 
 
 class Grants:
@@ -144,7 +135,7 @@ class Grants:
         holders = set[str]()
 
         async def end_in(log: int) -> None:
-            for holder, seq in await self._links.ask(log, list, MessageType.END_GRANTS, log, session):
+            for holder, seq in await self._links.ask(log, list, wire.EndGrants(log, session)):
                 holders.add(holder)
                 self.written(holder, seq, 1)
 

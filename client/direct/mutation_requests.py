@@ -15,8 +15,9 @@
 
 import secrets
 from time import time_ns
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import (
     Forbidden,
     InvalidRange,
@@ -25,7 +26,6 @@ from trilogue.actors.protocol.errors import (
 )
 from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.format.records import Properties
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RELAYED, producer_id_of, sender_id_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.mutations import (
@@ -158,13 +158,13 @@ class MutationSender:
     async def _ask(self, mutation: Mutation, layout: Layout | None = None) -> MutationResult:
         seen = self._links.heads.of(mutation.session)
 
-        def read(item: Any) -> MutationResult:
-            outcome, seq, head, last_n, properties, *stored_on = item
+        def read(item: wire.MutationResultFields) -> MutationResult:
+            outcome, seq, head, last_n, properties, stored_on = item
             if mutation.action != REPLACE:
                 check_head(mutation.session, head, seen)
-            return MutationResult(outcome, seq, head, last_n, Properties._make(properties), *stored_on)
+            return MutationResult(outcome, seq, head, last_n, Properties._make(properties), stored_on)
 
-        result = await self._links.ask(mutation.session, read, MessageType.RELAY, mutation.item, layout=layout)
+        result = await self._links.ask(mutation.session, read, wire.Relay(mutation), layout=layout)
         if result.outcome == MutationOutcome.TOO_LARGE:
             raise MessageTooLarge(f"a body of {mutation.size_bytes} bytes exceeds the system's `body_bytes_max`")
         self._links.heads.note(mutation.session, result.head)

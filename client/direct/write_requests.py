@@ -19,6 +19,7 @@ from functools import partial
 from time import time_ns
 from typing import Any, Final, NamedTuple
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import (
     ConflictingRetry,
     Forbidden,
@@ -29,7 +30,7 @@ from trilogue.actors.protocol.errors import (
 )
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, body_in, compared_headers, run_columns
 from trilogue.actors.protocol.format.idempotency_keys import digest_of
-from trilogue.actors.protocol.format.wire_messages import Code, MessageType, error_of, is_final
+from trilogue.actors.protocol.format.refusals import Code, error_of, is_final
 from trilogue.actors.protocol.ids import sender_id_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Ack
@@ -185,7 +186,7 @@ class Writes:
             self._in_flight[log] += 1
             link = None if self._links.has_ended(log) else self._links.link(log)
             if link is not None and link.connection is not None and link.is_readable and not self._in_tasks[log]:
-                link.ask_now(_read, partial(self._responded, write), MessageType.WRITE, write.runs)
+                link.ask_now(_read, partial(self._responded, write), wire.Write(write.runs))
             else:
                 self._ask_in_task(write)
         return self._in_flight[log] > before
@@ -212,7 +213,7 @@ class Writes:
         log, runs, _, deadline = write
         outcomes: list[RunOutcome | TrilogueError]
         try:
-            self._stored_on, outcomes = await self._links.ask(log, _read, MessageType.WRITE, runs, deadline=deadline)
+            self._stored_on, outcomes = await self._links.ask(log, _read, wire.Write(runs), deadline=deadline)
         except TrilogueError as error:
             outcomes = [error] * len(runs)
         self._in_tasks[log] -= 1

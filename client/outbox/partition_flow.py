@@ -50,7 +50,7 @@ from trilogue.actors.protocol.errors import (
     TrilogueError,
     counted,
 )
-from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code, error_of, has_moved, is_final
+from trilogue.actors.protocol.format.refusals import Code, error_of, has_moved, is_final
 from trilogue.actors.protocol.ids import sender_of
 from trilogue.actors.protocol.limits import ANSWERS_KEPT_MAX, Limits
 from trilogue.actors.protocol.messages import Ack
@@ -81,6 +81,7 @@ from trilogue.client.outbox.session_queue import (
 )
 from trilogue.client.outbox.submissions import add_runs, with_extras, with_short_keyed_runs
 from trilogue.client.outbox.submit_pacing import EXTENDED_MESSAGES_MIN, PIPELINE_MESSAGES_MIN, Pacer
+from trilogue.wire import REPEATED_KEY
 
 type Submission = tuple[list[list[Any]], list[list[Any]]]
 """The runs for SUBMIT, and the numbers for GIVE_UP."""

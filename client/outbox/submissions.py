@@ -1,4 +1,4 @@
-"""Converts the messages of a queue into the runs of `MessageType.SUBMIT`. Pure, and a hot path.
+"""Converts the messages of a queue into the runs of `wire.Submit`. Pure, and a hot path.
 
 The system orders each sender's messages by their numbers. A run that follows a pending message of another sender names that
 message as its *predecessor*, and the SessionActor stores it only after that one. So the whole session keeps its posted order,

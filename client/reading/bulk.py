@@ -29,6 +29,7 @@ from typing import Any, NamedTuple
 
 import msgpack
 
+from trilogue import wire
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.net.request_strategies import first_response, next_batch_items, retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed, ProtocolError, Unavailable
@@ -40,7 +41,7 @@ from trilogue.actors.protocol.format.records import (
     unpack_record,
     unpack_runs,
 )
-from trilogue.actors.protocol.format.wire_messages import Code, HistoryRange, MessageType, error_of, is_final
+from trilogue.actors.protocol.format.refusals import Code, error_of, is_final
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.layout import partition_number
 from trilogue.actors.protocol.messages import Edit
@@ -48,6 +49,7 @@ from trilogue.actors.runtime.tasks import cancel_and_wait
 from trilogue.client.connection.links import Links, Read
 from trilogue.client.connection.queries import History
 from trilogue.client.reading.marks import PartitionMarks
+from trilogue.wire import HistoryRange
 
 PAGES_AHEAD = 4
 PAGE_SHARE = 4
@@ -175,14 +177,10 @@ class ReadPlanner:
         self._next_seq = max(self._next_seq, first_available)
 
 
-def parse_records_page(response: object) -> RecordsPage:
-    """Parse a RECORDS response. Raises `ProtocolError` if it is malformed."""
-    match response:
-        case [bytes(records), None]:
-            return RecordsPage(unpack_runs(records), len(records), None)
-        case [bytes(records), [str(session), int(first_available)]]:
-            return RecordsPage(unpack_runs(records), len(records), (session, first_available))
-    raise ProtocolError("the response to RECORDS is malformed")
+def parse_records_page(response: tuple[bytes, tuple[str, int] | None]) -> RecordsPage:
+    """Parse a RECORDS response. Raises `ProtocolError` if its runs are malformed."""
+    records, trimmed = response
+    return RecordsPage(unpack_runs(records), len(records), trimmed)
 
 
 def page_problem(pending: list[Window], page: RecordsPage) -> str | None:
@@ -214,17 +212,18 @@ class PartitionStores:
         self._failed: set[str] = set()
         self._holders_lock = asyncio.Lock()
 
-    async def ask[Result](self, read: Read[Result], message_type: MessageType, *items: Any) -> Result:
+    async def get[Value](self, request: wire.LogRead[Value]) -> Value:
+        """Like `ask`, for a response that needs no further check."""
+        return await self.ask(lambda response: response, request)
+
+    async def ask[Value, Result](self, read: Read[Value, Result], request: wire.LogRead[Value]) -> Result:
         """Retry a request until `read` accepts the response. Return `read`'s result, or raise `Unavailable` at the deadline."""
 
         async def once() -> Result:
             named = None
             try:
                 named = await self._load_holders()
-                # A FRAMES request carries its own upper bound.
-                upto = () if message_type == MessageType.FRAMES else (named.committed,)
-                request = message_type, self._log, *upto, *items
-                self.serving, response = await self._first_response(named.addresses, *request)
+                self.serving, response = await self._first_response(named.addresses, request.at(self._log, named.committed))
                 try:
                     return read(response)
                 except Unavailable:
@@ -241,7 +240,7 @@ class PartitionStores:
         try:
             return await retry_until(self._links.deadline(), once)
         except Unavailable as error:
-            raise Unavailable(f"{message_type.name} of partition {self._partition} failed: {error}; try again later") from None
+            raise Unavailable(f"{request.label()} of partition {self._partition} failed: {error}; try again later") from None
 
     async def body_at(self, session: str, seq: int) -> bytes:
         """Return the body of a committed message that begins a run, or no bytes if it was trimmed, deleted or erased."""
@@ -258,7 +257,7 @@ class PartitionStores:
                         return run.bodies[0]
             raise ProtocolError("the response to RECORDS is malformed")
 
-        return await self.ask(read, MessageType.RECORDS, [[*HistoryRange(session, seq - 1, seq, True)]])
+        return await self.ask(read, wire.Records([HistoryRange(session, seq - 1, seq, True)]))
 
     async def committed(self) -> int:
         """Return the last committed frame. No request reads beyond that frame."""
@@ -271,20 +270,18 @@ class PartitionStores:
     async def _load_holders(self) -> Holders:
         """Return the last committed frame of the partition and the stores that hold it."""
 
-        def read(response: Any) -> Holders:
-            match response:
-                case [int(committed), [*named]] if all(type(address) is str for address in named):
-                    if not named:
-                        raise Unavailable(f"no store holds all of partition {self._partition} now")
-                    return Holders(committed, [*dict.fromkeys(named)])
-            raise ProtocolError("the response to HOLDERS is malformed")
+        def read(response: tuple[int, list[str]]) -> Holders:
+            committed, named = response
+            if not named:
+                raise Unavailable(f"no store holds all of partition {self._partition} now")
+            return Holders(committed, [*dict.fromkeys(named)])
 
         async with self._holders_lock:
             if self._holders is None:
-                self._holders = await self._links.ask(self._log, read, MessageType.HOLDERS, self._log)
+                self._holders = await self._links.ask(self._log, read, wire.Holders(self._log))
             return self._holders
 
-    async def _first_response(self, addresses: list[str], *request: Any) -> tuple[str, Any]:
+    async def _first_response(self, addresses: list[str], request: wire.LogRead[Any]) -> tuple[str, Any]:
         """Return the first response and the store's address. Raises `Unavailable` or `Refused` if all stores fail."""
         routes = self._links.routes
         heard: dict[str, int] = {}  # For each store, the counter of received data (`Routes.heard`) when the request was sent.
@@ -296,7 +293,7 @@ class PartitionStores:
                 await asyncio.sleep(self._hedge_s)
             heard[address] = routes.heard(address)
             try:
-                return address, await routes.ask(address, *request)
+                return address, await routes.ask(address, request)
             except Unavailable, Refused:
                 self._failed.add(address)
                 del heard[address]
@@ -361,16 +358,12 @@ class BulkReader:
         Sessions that are created during the scan may be missing. `$trilogue/` sessions are included only with `reserved`.
         """
 
-        def read(response: Any) -> tuple[list[SessionBounds], str]:
-            match response:
-                case [list(items), str(next_above)] if not next_above or next_above > above:
-                    if all(type(item) is list and [*map(type, item)] == [str, int, int] for item in items):
-                        return [SessionBounds(*item) for item in items], next_above
-            raise ProtocolError("the response to SESSIONS is malformed")
-
         while True:
-            page, above = await stores.ask(read, MessageType.SESSIONS, above)
-            for bounds in page:
+            page, following = await stores.get(wire.Sessions(above))
+            if "" < following <= above:
+                raise ProtocolError("the response to SESSIONS does not advance")
+            above = following
+            for bounds in map(SessionBounds._make, page):
                 if reserved or not bounds.session.startswith(RESERVED):
                     yield bounds
             if not above:
@@ -388,15 +381,8 @@ class BulkReader:
         after `above` are returned. An edit's `kind` tells its form (`provenance.form_of`).
         """
 
-        def read(response: Any) -> tuple[list[Edit], tuple[str, int] | None]:
-            match response:
-                case [list(items), None]:
-                    return _edits_in(items), None
-                case [list(items), [str(session), int(revision)]]:
-                    return _edits_in(items), (session, revision)
-            raise ProtocolError("the response to EDITS is malformed")
-
-        return await stores.ask(read, MessageType.EDITS, *after, above)
+        items, following = await stores.get(wire.Edits(*after, above))
+        return _edits_in(items), following
 
     async def all_edits(self, stores: PartitionStores, after: tuple[str, int], above: int | None = None) -> AsyncIterator[Edit]:
         """Yield the edits of all pages that `edits` returns."""
@@ -412,21 +398,18 @@ class BulkReader:
 
     async def deleted(self, stores: PartitionStores, sessions: list[str]) -> list[int]:
         """Return the seq up to which each session is deleted, or 0. Call this only if the partition gives out marks."""
-        return await self._seqs(stores, MessageType.DELETED, sessions)
+        return await self._seqs(stores, wire.Deleted, sessions)
 
     async def heads_at(self, stores: PartitionStores, sessions: list[str], frame: int) -> list[int]:
         """Return each session's last seq in the frames up to `frame`. Call this only if the partition gives out marks."""
-        return await self._seqs(stores, MessageType.HEADS_AT, sessions, frame)
+        return await self._seqs(stores, partial(wire.HeadsAt, frame=frame), sessions)
 
-    async def _seqs(self, stores: PartitionStores, message_type: MessageType, sessions: list[str], *more: int) -> list[int]:
-        def read(response: Any) -> list[int]:
-            if type(response) is not list or {*map(type, response)} != {int}:
-                raise ProtocolError(f"the response to {message_type.name} is malformed")
-            return response
-
+    async def _seqs(
+        self, stores: PartitionStores, request_for: Callable[[list[str]], wire.LogRead[list[int]]], sessions: list[str]
+    ) -> list[int]:
         seqs: list[int] = []
         while some := sessions[len(seqs) : len(seqs) + self._links.limits.records_sessions_max]:
-            seqs += await stores.ask(read, message_type, some, *more)
+            seqs += await stores.get(request_for(some))
         return seqs
 
     async def runs(
@@ -479,7 +462,7 @@ def _ask(stores: PartitionStores, windows: list[Window]) -> asyncio.Task[Records
             raise Unavailable(problem)
         return page
 
-    return asyncio.ensure_future(stores.ask(read, MessageType.RECORDS, [[*window.piece] for window in windows]))
+    return asyncio.ensure_future(stores.ask(read, wire.Records([window.piece for window in windows])))
 
 
 async def each(spans: Iterable[SeqRange]) -> AsyncIterator[SeqRange]:

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import InvalidRange
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import SessionInfo
 from trilogue.actors.protocol.name_filter import NameFilter, check_listing
@@ -85,8 +85,8 @@ async def _next_page(links: Links, wanted: NameFilter, scan: _PartitionScan, cou
             raise ValueError("the listing does not advance")
         return page, ticket
 
-    request = scan.log, *wanted, scan.after, scan.ticket, count
-    page, scan.ticket = await links.ask(scan.log, read, MessageType.LIST, *request)
+    request = wire.List(scan.log, *wanted, scan.after, scan.ticket or 0, count)
+    page, scan.ticket = await links.ask(scan.log, read, request)
     if page:
         scan.after = page[-1].session
     return page

@@ -4,10 +4,10 @@ import contextlib
 import logging
 from typing import Any, NamedTuple
 
+from trilogue import wire
 from trilogue.actors.protocol.delivery.pattern_pages import NUMBER_END
 from trilogue.actors.protocol.errors import InvalidRange
 from trilogue.actors.protocol.format.marks import EPOCH_STEP, NO_MARK, SET_BACK_EPOCH, Mark
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import partition_number
 from trilogue.client.connection.links import Links
 
@@ -35,7 +35,7 @@ class PartitionMarks:
 
     async def find(self, frame: int | None, known: Mark = NO_MARK) -> MarkedFrame:
         """Look up a frame, or with None the last one that has records."""
-        return await self._links.ask(self._log, _marked_frame_of, MessageType.MARK, self._log, frame, known)
+        return await self._links.ask(self._log, _marked_frame_of, wire.Mark(self._log, frame, known))
 
     async def at(self, frame: int | None, known: Mark = NO_MARK) -> Mark:
         """Like `find`, but return only the mark."""

@@ -15,6 +15,7 @@ from contextlib import aclosing
 from itertools import islice
 from typing import Any, NamedTuple
 
+from trilogue import wire
 from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition, PageChange
 from trilogue.actors.protocol.delivery.pattern_pages import (
     FILTER_CHARACTERS_MAX,
@@ -29,7 +30,6 @@ from trilogue.actors.protocol.delivery.pattern_pages import (
 from trilogue.actors.protocol.errors import InvalidSession, ProtocolError
 from trilogue.actors.protocol.format.marks import NO_MARK, Mark
 from trilogue.actors.protocol.format.records import EDIT, GONE, KIND, Run, run_of
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.globs import literal_parts
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.layout import Layout
@@ -123,11 +123,6 @@ def _log_time_of(response: Any) -> int:
     return int(now_us)
 
 
-def _origin_of(response: Any) -> LogOrigin:
-    expired, baseline, *_ = response
-    return LogOrigin(expired, baseline)
-
-
 class PatternSource:
     """Reads one log in pages of about `size_bytes`. Its calls raise `Unavailable` if it does not respond, or `Divided`."""
 
@@ -156,7 +151,7 @@ class PatternSource:
     async def now_us(self) -> int:
         """Return the partition's log time."""
         query = PageQuery(LogPosition(), [["*"]], 0)
-        return await self._links.ask(self._log, _log_time_of, MessageType.FOLLOW, query.item)
+        return await self._links.ask(self._log, _log_time_of, wire.Follow(query))
 
     async def span(self, start: LogPosition | str, *, changes: bool = False) -> LogSpan:
         """Return the `LogSpan` of a reader that begins at `START`, at `NOW` or at a given position.
@@ -165,7 +160,7 @@ class PatternSource:
         """
         position = start if isinstance(start, LogPosition) else LogPosition()
         query = PageQuery(position, self._filters, 0, ChangePosition() if changes else None)
-        last = await self._links.ask(self._log, _last_frame_of, MessageType.FOLLOW, query.item)
+        last = await self._links.ask(self._log, _last_frame_of, wire.Follow(query))
         if start == START:
             expired, baseline = await self.origin()
             return LogSpan(LogPosition(expired), last, baseline)
@@ -196,7 +191,7 @@ class PatternSource:
     async def origin(self) -> LogOrigin:
         """Return how much of the partition retention has removed."""
         stores = self._bulk.stores_of(self._log, self._host)
-        return await stores.ask(_origin_of, MessageType.ORIGIN)
+        return LogOrigin(*await stores.get(wire.Origin()))
 
     async def stored(self, span: LogSpan) -> AsyncGenerator[PatternPage[Run]]:
         """Read the frames of `span` from a store, and yield the matching runs in pages. Each change is a `PageChange`."""
@@ -235,21 +230,21 @@ class PatternSource:
         link = self._links.link(self._log)
         query = self._query(span.start, span.changes)
         await link.readable(self._links.deadline())
-        last, page, newest = await link.poll(self._links.limits.feed_wait_ms, MessageType.FOLLOW, query.item, known)
+        last, page, newest = await link.poll(self._links.limits.feed_wait_ms, wire.Follow(query, known))
         fed = None if page is None else _page_of(page)
         if self._pause_s and (fed is None or (fed.entries and fed.end.frame >= last)):
             self._paused_until_s = asyncio.get_running_loop().time() + self._pause_s
         if fed is not None:
-            yield fed._replace(mark=Mark.of(newest))
+            yield fed._replace(mark=Mark(*newest))
             return
-        async with aclosing(self.stored_pages(span._replace(last=last), Mark.of(newest))) as pages:
+        async with aclosing(self.stored_pages(span._replace(last=last), Mark(*newest))) as pages:
             async for stored in pages:
                 yield stored
 
     async def _scan(self, query: PageQuery, last: int, baseline: Sequence[int]) -> PackedPage:
         # The stores are looked up for each page, so that the page reflects every edit and trim committed until now.
         stores = self._bulk.stores_of(self._log, self._host)
-        return await stores.ask(_page_of, MessageType.SCAN, query.item, last, baseline)
+        return await stores.ask(_page_of, wire.Scan(query, last, baseline))
 
 
 def sources_in(links: Links, bulk: BulkReader, layout: Layout, filters: Filters, size_bytes: int) -> list[PatternSource]:

@@ -34,6 +34,7 @@ from threading import get_ident
 from types import TracebackType
 from typing import Any
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.fan_out import MESSAGE_COST_BYTES, cost_of_messages
@@ -47,13 +48,7 @@ from trilogue.actors.protocol.errors import (
     UsageError,
 )
 from trilogue.actors.protocol.format.records import Run, messages_of, part_of
-from trilogue.actors.protocol.format.wire_messages import (
-    Code,
-    MessageType,
-    error_of,
-    has_moved,
-    is_final,
-)
+from trilogue.actors.protocol.format.refusals import Code, error_of, has_moved, is_final
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import EARLY_MESSAGES, SHARE_BYTES_MIN, SHARE_MESSAGES_MIN, WINDOW_BYTES, WINDOW_MESSAGES
@@ -188,7 +183,7 @@ class PartitionReader:
             size_bytes = max(size_bytes, 0)
             self.messages += messages
             self.size_bytes += size_bytes
-            self._connection.send([MessageType.CREDIT, self._number, messages, size_bytes])
+            self._connection.send(wire.Credit(self._number, messages, size_bytes))
 
     # ------------------------------------------------------------------ called by the link (`DeliveryListener`)
 
@@ -312,8 +307,8 @@ class PartitionReader:
         for at in range(0, len(sessions), size):
             chunk = sessions[at : at + size]
             read = partial(read_start_seqs, len(chunk))
-            total = [len(sessions)] if not at and len(sessions) > size else []
-            begun = await link.ask(connection, read, MessageType.SUBSCRIBE, number, chunk, *credit, *total)
+            total = 0 if at else len(sessions)
+            begun = await link.ask(connection, read, wire.Subscribe(number, chunk, *credit, total))
             if self._over:
                 return False
             for (session, after), started_after in zip(chunk, begun, strict=True):
@@ -357,15 +352,15 @@ class PartitionReader:
         if link is not None:
             link.readers.pop(number, None)
         if connection is not None and not self._over:
-            connection.send([MessageType.UNSUBSCRIBE, number])
+            connection.send(wire.Unsubscribe(number))
         self._over = True
         self._connection = None
         self.messages = self.size_bytes = 0
 
 
-def read_start_seqs(count: int, response: Any) -> list[int]:
+def read_start_seqs(count: int, response: list[int]) -> list[int]:
     """Validate a SUBSCRIBE response, which has the starting seq of each of `count` sessions. Raises `ProtocolError`."""
-    if type(response) is not list or len(response) != count or {*map(type, response)} != {int} or min(response) < 0:
+    if len(response) != count:
         raise ProtocolError(f"the response to SUBSCRIBE has {str(response)[:80]} instead of seqs")
     return response
 

@@ -8,9 +8,9 @@ import asyncio
 import logging
 from typing import Final
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import generation_of, partition_number
 from trilogue.actors.runtime.process import aligned_delay_s
 from trilogue.cluster.control.balance import Move
@@ -88,12 +88,12 @@ class Balancer:
         self._orders = await asyncio.to_thread(self._schedule.update, wanted, stores, logs, state.now_ms())
         for move in self._orders.begin:
             logger.info("partition %d moves from %s to %s", partition_number(move.log), move.source, move.target)
-            self._send(owners[move.log], [MessageType.MOVE, *move])
+            self._send(owners[move.log], wire.Move(*move))
         for leftover in self._orders.release:
             logger.info("%s deletes its former copy of partition %d", leftover.store, partition_number(leftover.log))
-            self._send(owners[leftover.log], [MessageType.RELEASE, *leftover])
+            self._send(owners[leftover.log], wire.Release(*leftover))
 
-    def _send(self, writer: str, order: list[object]) -> None:
+    def _send(self, writer: str, order: wire.Move | wire.Release) -> None:
         if (connection := self._state.connection_to(writer)) is not None and self._may_balance():
             connection.send(order)
 
@@ -102,7 +102,7 @@ class Balancer:
         if (connection := state.connection_to(name)) is None:
             return None
         try:
-            status = await connection.request(MessageType.STATUS, timeout_ms=REPORT_TIMEOUT_MS)
+            status = await connection.request(wire.Status(), timeout_ms=REPORT_TIMEOUT_MS)
             is_full = status["state"].startswith("full")  # Such a store can still release its leftovers.
             if status["state"] != "open" and not is_full:
                 return None
@@ -125,7 +125,7 @@ class Balancer:
             return None
         copies = self._state.desired.record.copies
         try:
-            status = await connection.request(MessageType.STATUS, timeout_ms=REPORT_TIMEOUT_MS)
+            status = await connection.request(wire.Status(), timeout_ms=REPORT_TIMEOUT_MS)
             is_its_writer = (status["partition"], status["generation"]) == (partition_number(log), generation_of(log))
             if not is_its_writer or status["state"] != "open":
                 return None

@@ -14,11 +14,11 @@ import asyncio
 import contextlib
 import logging
 from functools import partial
-from typing import Any
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.layout import LAYOUTS_LOG, generation_of, partition_number
 from trilogue.actors.protocol.register.voter_set import FOUNDERS
 from trilogue.actors.protocol.replication.partition_record import births_of, register_keys
@@ -64,7 +64,7 @@ class Coordinator:
             if (connection := self._state.connection_to(name)) is None:
                 raise Unavailable("it is not connected")
             # A long timeout is fine, because `Assignment` detects an unresponsive spare much sooner.
-            await connection.request(MessageType.TAKE, partition, epoch, timeout_ms=self._limits.supervisor_take_ms)
+            await connection.request(wire.Take(partition, epoch), timeout_ms=self._limits.supervisor_take_ms)
         except (Unavailable, Refused) as error:
             self.handle(assignment.TakeoverRefusedEvent(name, partition, str(error), self._state.now_ms()))
         else:
@@ -104,29 +104,24 @@ class Coordinator:
         if (connection := state.connection_to(name)) is None:
             return
         if state.layouts.step:
-            connection.send([MessageType.LAYOUTS, state.layouts.numbers])
+            connection.send(wire.Layouts(state.layouts.numbers))
         if any(record.setbacks):
-            connection.send([MessageType.SETBACKS, record.setbacks])
+            connection.send(wire.Setbacks(record.setbacks))
         if self._leadership.leads:
             stores = [store for store in state.stores if store not in self.retired_stores]
+            # Settings that may be outdated must delete nothing.
+            rules, keep_s, keep_bytes = record.retention if state.is_current.is_set() else ((), 0, 0)
             plan = record.changes, state.address, *self.voter_set, stores, sorted(self.leaving_stores)
-            connection.send([MessageType.PLAN, *plan, record.copies, record.min_copies, *self._retention()])
+            connection.send(wire.Plan(*plan, record.copies, record.min_copies, keep_s, keep_bytes, rules))
             if state.zones:
-                connection.send([MessageType.ZONES, state.store_zones])
-
-    def _retention(self) -> list[Any]:
-        """Return the retention settings for a PLAN message. [0, 0] tells the SessionActor to delete nothing (rule 3)."""
-        rules, *limits = self._state.desired.record.retention
-        if not self._state.is_current.is_set():
-            return [0, 0]
-        return [*limits, rules] if rules else [*limits]
+                connection.send(wire.Zones(state.store_zones))
 
     async def poll_session_actor(self, name: str, connection: Connection) -> None:
         while not connection.closed:
             with contextlib.suppress(Unavailable, Refused):
                 # Do not use a short timeout, because even a late response proves that the actor is alive. Ignore a response if
                 # the connection has closed in the meantime.
-                match await connection.request(MessageType.PING):
+                match await connection.request(wire.Ping()):
                     case ["session", str(), int(partition), int(epoch), str(state)] if not connection.closed:
                         self.handle(assignment.ActorReportedEvent(name, partition, epoch, state, self._state.now_ms()))
             await asyncio.sleep(aligned_delay_s(self._limits.supervisor_ping_ms / 1000))
@@ -142,7 +137,7 @@ class Coordinator:
         layouts = self._state.layouts
         if layouts.step:
             try:
-                await connection.request(MessageType.FENCE, LAYOUTS_LOG, layouts.step, " ".join(map(str, layouts.numbers)), "")
+                await connection.request(wire.Fence(LAYOUTS_LOG, layouts.step, " ".join(map(str, layouts.numbers)), ""))
             except (Unavailable, Refused) as error:
                 return isinstance(error, Refused) and error.code == Code.DEPOSED
         return True
@@ -156,9 +151,7 @@ class Coordinator:
         """Send a store all actors' addresses, and fetch its epoch for each partition. Return whether the store responded."""
         state = self._state
         try:
-            response = await connection.request(
-                MessageType.WHERE, state.addresses, timeout_ms=state.limits.supervisor_silent_ms
-            )
+            response = await connection.request(wire.Where(state.addresses), timeout_ms=state.limits.supervisor_silent_ms)
             epochs = {int(partition): int(epoch) for partition, (epoch, _) in response["writers"].items()}
         except Unavailable, Refused, TypeError, ValueError, KeyError, AttributeError:
             return False
@@ -175,7 +168,7 @@ class Coordinator:
             if (owner := self._state.connection_to(partition.owner)) is None:
                 return None
             try:
-                status = await owner.request(MessageType.STATUS)
+                status = await owner.request(wire.Status())
                 is_open = status["state"] == "open" or log not in self._published.serving.logs
                 if status["partition"] != partition_number(log) or not is_open or not status["ranges"]:
                     return None
@@ -200,7 +193,7 @@ class Coordinator:
         if (connection := self._state.connection_to(writer)) is None:
             return False
         try:
-            status = await connection.request(MessageType.STATUS)
+            status = await connection.request(wire.Status())
             is_its_writer = (status["partition"], status["generation"]) == (partition_number(log), generation_of(log))
             return bool(is_its_writer and len(status["ranges"]) == 1 and status["whole_copies"] >= copies)
         except Unavailable, Refused, TypeError, KeyError, AttributeError:

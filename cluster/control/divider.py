@@ -14,9 +14,9 @@ from typing import Any, Final
 
 import msgpack
 
+from trilogue import wire
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageError
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layouts
 from trilogue.actors.protocol.register.proposal import ValueWritten
 from trilogue.actors.protocol.replication.partition_record import decision_key
@@ -126,7 +126,7 @@ class Divider:
         """Return an actor's status, which is empty if it does not respond."""
         if (connection := self._state.connection_to(name)) is not None:
             with contextlib.suppress(Unavailable, Refused):
-                return dict(await connection.request(MessageType.STATUS, timeout_ms=self._state.limits.ask_timeout_ms))
+                return dict(await connection.request(wire.Status(), timeout_ms=self._state.limits.ask_timeout_ms))
         return {}
 
     async def _check_actors(self, factor: int) -> None:

@@ -5,11 +5,10 @@ continues. It is harmless if both lead for a while."""
 import asyncio
 import contextlib
 import math
-from typing import Any
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.runtime.process import aligned_delay_s
 from trilogue.cluster.control.state import SupervisorState
 from trilogue.cluster.files import SUPERVISOR, ClusterRecord, fields_of
@@ -40,7 +39,7 @@ class Leadership:
         """Poll whether the other Supervisor leads. If it has an older ClusterRecord, send it this Supervisor's record."""
         while not other.closed:
             with contextlib.suppress(Unavailable, Refused):
-                match await other.request(MessageType.PING, timeout_ms=self._limits.supervisor_silent_ms):
+                match await other.request(wire.Ping(), timeout_ms=self._limits.supervisor_silent_ms):
                     case [str(), str(), bool(leads), int(changes)] if not other.closed:
                         if leads:
                             self.other_led_s = self._state.clock()
@@ -51,13 +50,13 @@ class Leadership:
     async def send_record(self, record: ClusterRecord) -> None:
         if (other := self._state.other_supervisor) is not None:
             with contextlib.suppress(Unavailable, Refused):
-                await other.request(MessageType.WRITTEN, fields_of(record), timeout_ms=self._limits.supervisor_silent_ms)
+                await other.request(wire.Written(fields_of(record)), timeout_ms=self._limits.supervisor_silent_ms)
 
-    async def forward(self, message_type: MessageType, items: list[Any]) -> Any:
+    async def forward[Value](self, request: wire.LeaderRequest[Value]) -> Value:
         """Forward a request to the leading Supervisor and return the response. Raises `Unavailable` on failure or refusal."""
         if (other := self._state.other_supervisor) is None:
             raise Unavailable("no Supervisor leads at this moment: try again")
         try:
-            return await other.request(message_type, *items, timeout_ms=2 * self._limits.machine_answer_ms)
+            return await other.request(request, timeout_ms=2 * self._limits.machine_answer_ms)
         except Refused as refusal:
             raise Unavailable(refusal.text) from None

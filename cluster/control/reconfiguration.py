@@ -18,10 +18,10 @@ import secrets
 from collections.abc import Callable
 from typing import Any
 
+from trilogue import wire
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageError
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.process import aligned_delay_s, spawn
 from trilogue.cluster.config.placement import (
@@ -125,7 +125,7 @@ class Reconfigurer:
         await self.change_newest(lambda record: record.set_back(is_move=is_move))
         # A response shows that an actor has read what was sent before. One that is absent is told when it connects.
         connections = self._state.connections(self._state.all_sessions).values()
-        await asyncio.gather(*(one.request(MessageType.PING) for one in connections), return_exceptions=True)
+        await asyncio.gather(*(one.request(wire.Ping()) for one in connections), return_exceptions=True)
 
     async def rotate_token(self, is_new: bool) -> None:
         """Add a second token or retire the older token, and wait for all actors to confirm. Raises the errors of `change`."""
@@ -141,7 +141,7 @@ class Reconfigurer:
             await self.change(lambda record: record._replace(token_changes=max(count, record.token_changes)), text)
         for name in connections.keys() - state.others:  # The other Supervisor fetches the tokens itself.
             with contextlib.suppress(Unavailable, Refused):
-                if (await connections[name].request(MessageType.STATUS)).get("tokens") == (2 if is_new else 1):
+                if (await connections[name].request(wire.Status())).get("tokens") == (2 if is_new else 1):
                     continue
             state.tokens_may_be_stale = True
             raise Unavailable(f"the token is changed, but {name} has not confirmed it: see `trilogue doctor` in a minute")

@@ -4,13 +4,15 @@ import asyncio
 import os
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import respond_later, respond_with_logs
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
-from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.replication.store_queries import where
 from trilogue.actors.text_files import read_text
 from trilogue.cluster.config.settings import changed
@@ -23,15 +25,6 @@ from trilogue.cluster.metrics.gateway_reports import GatewayList
 from trilogue.cluster.restoring.manifest import APPS
 from trilogue.cluster.status_types import SupervisorStatus
 
-_MESSAGE_TYPES: Final = frozenset(one.value for one in MessageType)
-_FOR_THE_LEADER: Final = (
-    MessageType.CHANGE,
-    MessageType.DRAIN,
-    MessageType.ROTATE,
-    MessageType.BACKED_UP,
-    MessageType.SET_BACK,
-)
-
 
 @dataclass
 class SupervisorRequests:
@@ -42,46 +35,45 @@ class SupervisorRequests:
     gateways: GatewayList
     status: Callable[[], Awaitable[SupervisorStatus]]
 
-    def on_message(self, connection: Connection, message: list[Any]) -> None:
-        state = self.state
-        leadership = self.leadership
-        reconfigurer = self.reconfigurer
-        match message:
-            case [MessageType.PING, int(request)]:
-                connection.reply(request, [SUPERVISOR, state.name, leadership.leads, state.desired.record.changes])
-            case [MessageType.STATUS, int(request)]:
-                respond_later(connection, request, self.status)
-            case [MessageType.WHERE, int(request)]:
-                respond_later(connection, request, self._routing_table)
-            case [MessageType.WRITTEN, int(request), {**fields}]:
-                if (record := record_of({str(name): value for name, value in fields.items()})) is not None:
+    def on_message(self, connection: Connection, request: wire.Message) -> None:
+        if not isinstance(request, wire.Request):
+            raise ProtocolError(f"a Supervisor cannot take this {request.label()}")
+        state, leadership, reconfigurer = self.state, self.leadership, self.reconfigurer
+        respond = partial(respond_later, connection, request.id)
+        match request:
+            case wire.Ping():
+                connection.reply(request.id, [SUPERVISOR, state.name, leadership.leads, state.desired.record.changes])
+            case wire.Status():
+                respond(self.status)
+            case wire.Where():
+                respond(self._routing_table)
+            case wire.Written(fields):
+                if (record := record_of(fields)) is not None:
                     if record.token_changes > state.desired.record.token_changes:
                         state.is_current.clear()
                     reconfigurer.adopt(state.deployment.adopt(record))
-                connection.reply(request, None)
-            case [MessageType.GATEWAY, int(request), {**report}]:
+                connection.reply(request.id, None)
+            case wire.Gateway(report):
                 self.gateways.add(report, state.clock())
-                connection.reply(request, None)
-            case [MessageType.APPS, int(request)]:
-                respond_later(connection, request, lambda: asyncio.to_thread(_apps_in, Path(state.desired.data)))
-            case [MessageType.LOGS, int(request), *arguments]:
-                respond_with_logs(connection, request, arguments)
-            case [int(message_type), int(request), *items] if message_type in _FOR_THE_LEADER and not leadership.leads:
-                respond_later(connection, request, lambda: leadership.forward(MessageType(message_type), items))
-            case [MessageType.CHANGE, int(request), {**settings}]:
-                respond_later(connection, request, lambda: self._change(settings))
-            case [MessageType.ROTATE, int(request), bool(is_new)]:
-                respond_later(connection, request, lambda: reconfigurer.rotate_token(is_new))
-            case [MessageType.DRAIN, int(request), str(machine), bool(empty)]:
-                respond_later(connection, request, lambda: reconfigurer.drain(machine, empty))
-            case [MessageType.BACKED_UP, int(request), int(age_ms)] if age_ms >= 0:
-                respond_later(connection, request, lambda: reconfigurer.note_backup(age_ms))
-            case [MessageType.SET_BACK, int(request), bool(is_move)]:
-                respond_later(connection, request, lambda: reconfigurer.note_setback(is_move))
-            case [int(message_type), int(request), *_] if message_type in _MESSAGE_TYPES:
-                connection.refuse(request, Code.NOT_HERE, "the Supervisor keeps no messages: ask WHERE")
+                connection.reply(request.id, None)
+            case wire.Apps():
+                respond(lambda: asyncio.to_thread(_apps_in, Path(state.desired.data)))
+            case wire.Logs():
+                respond_with_logs(connection, request)
+            case wire.LeaderRequest() if not leadership.leads:
+                respond(partial(leadership.forward, request))
+            case wire.Change(settings):
+                respond(partial(self._change, settings))
+            case wire.Rotate(is_new):
+                respond(partial(reconfigurer.rotate_token, is_new))
+            case wire.Drain(machine, empty):
+                respond(partial(reconfigurer.drain, machine, empty))
+            case wire.BackedUp(age_ms):
+                respond(partial(reconfigurer.note_backup, age_ms))
+            case wire.SetBack(is_move):
+                respond(partial(reconfigurer.note_setback, is_move))
             case _:
-                raise ProtocolError("a message of unknown shape to the Supervisor")
+                connection.refuse(request.id, Code.NOT_HERE, "the Supervisor keeps no messages: ask WHERE")
 
     async def _change(self, settings: dict[Any, Any]) -> dict[str, list[Any]]:
         """Apply the settings. A new number of partitions only begins or abandons a division."""

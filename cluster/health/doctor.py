@@ -8,10 +8,10 @@ from typing import Any, Final, NamedTuple
 
 from cryptography import x509
 
+from trilogue import wire
 from trilogue.actors.net.addresses import split_address
 from trilogue.actors.net.expiry import CERTIFICATE_NOTICE_DAYS
 from trilogue.actors.protocol.errors import Unavailable, counted
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.cluster.config.hosts import is_same_host
@@ -99,9 +99,9 @@ async def examine_set_up(system: LocatedSystem, status: SystemStatus) -> list[Fi
         try:
             async with connection_to(store["address"], system.trust) as connection:
                 before_us = wall_us()
-                clock_us, *_ = await connection.request(MessageType.CLOCK)
+                clock_us, *_ = await connection.request(wire.Clock())
                 after_us = wall_us()
-                facts = await connection.request(MessageType.CHECKUP)
+                facts = await connection.request(wire.Checkup())
         except Unavailable as error:
             findings.append(_check(kinds.DISK_UNUSABLE, store["name"], "not examined", str(error)))
             continue
@@ -125,7 +125,7 @@ async def examine_ray(system: LocatedSystem) -> list[str]:
         return []
     stores = {machine_of(one["address"]): one["address"] for one in status["stores"]}
     wait_ms = DEFAULT_LIMITS.request_timeout_ms
-    asked = (ask(address, system.trust, MessageType.CHECKUP, timeout_ms=wait_ms) for address in stores.values())
+    asked = (ask(address, system.trust, wire.Checkup(), timeout_ms=wait_ms) for address in stores.values())
     responses = await asyncio.gather(*asked, return_exceptions=True)
     machines = {host: facts for host, facts in zip(stores, responses, strict=True) if isinstance(facts, dict)}
     of_memory = (one for host, facts in machines.items() if "ray_memory_monitor" in facts for one in _of_memory(host, facts))

@@ -9,9 +9,9 @@ import contextlib
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from trilogue import wire
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import TrilogueError
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client.connection.discovery import SUPERVISORS
 from trilogue.client.connection.routes import Routes
@@ -89,17 +89,17 @@ class Reporter:
     async def report(self, state: GatewayState) -> None:
         """Send one report. This takes at most `ask_timeout_ms`."""
         report = {**self._status(), "state": state}
-        await asyncio.gather(*(self._request(address, MessageType.GATEWAY, report) for address in self._supervisors))
+        await asyncio.gather(*(self._request(address, wire.Gateway(report)) for address in self._supervisors))
 
     async def _find_supervisors(self) -> None:
         for address in dict.fromkeys([*self._supervisors, *self._routes.addresses]):
-            match await self._request(address, MessageType.WHERE):
+            match await self._request(address, wire.Where()):
                 case {"actors": {**actors}} if found := [str(actors[name]) for name in SUPERVISORS if name in actors]:
                     self._supervisors = found
                     return
 
-    async def _request(self, address: str, message_type: MessageType, *items: Any) -> Any:
+    async def _request(self, address: str, request: wire.Request[Any]) -> Any:
         with contextlib.suppress(TrilogueError, Refused, TimeoutError):
             async with asyncio.timeout(self._limits.ask_timeout_ms / 1000):
-                return await self._routes.ask(address, message_type, *items)
+                return await self._routes.ask(address, request)
         return None

@@ -9,10 +9,10 @@ import os
 from pathlib import Path
 from typing import NamedTuple
 
+from trilogue import wire
 from trilogue.actors.net import in_memory
 from trilogue.actors.net.addresses import split_address
 from trilogue.actors.protocol.errors import LaunchError
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.runtime.green_threads import require_real_threads
 from trilogue.client.connection import discovery
 from trilogue.client.connection.discovery import SUPERVISORS, DiscoveredSystem, OwnSystem, namespace_of, own_namespace, remember
@@ -98,5 +98,5 @@ def _locate_as_client() -> LocatedSystem:
 
 
 async def _cluster_of(known: LocatedSystem) -> str:
-    where = await ask(await first_responding_address(known.addresses, known.trust), known.trust, MessageType.WHERE)
+    where = await ask(await first_responding_address(known.addresses, known.trust), known.trust, wire.Where())
     return str(where["cluster"])

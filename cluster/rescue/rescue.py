@@ -20,12 +20,13 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
 from typing import Any, Final, NamedTuple
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import Unavailable, UsageError
 from trilogue.actors.protocol.format.compacted_frame import header_of
 from trilogue.actors.protocol.format.frames import Header
 from trilogue.actors.protocol.format.marks import EPOCH_STEP, SET_BACK_EPOCH
-from trilogue.actors.protocol.format.wire_messages import Code, FenceResponse, MessageType, StoreView
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.layout import Layouts, partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.register.proposal import VersionConflict
@@ -48,6 +49,7 @@ from trilogue.cluster.running.setbacks import note_setback
 from trilogue.cluster.running.status import gather, leading
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Progress
+from trilogue.wire import FenceResponse
 
 VERSION_STEP: Final = 1 << 40
 FENCE_ATTEMPTS: Final = 5
@@ -261,7 +263,7 @@ class Rescue:
         best = NO_BALLOT, b""
         for name in self._survivors:
             try:
-                response = await self._connections[name].request(MessageType.PREPARE, number, key, *NO_BALLOT)
+                response = await self._connections[name].request(wire.Prepare(number, key, *NO_BALLOT))
             except Refused:
                 continue  # This store is not a member of voter set `number`.
             vote = vote_from_prepare(response, DEFAULT_LIMITS.register_data_bytes_max)
@@ -289,7 +291,7 @@ class Rescue:
         """Record the highest known epochs, and return the stores that may have lost frames that they once held."""
         uncertain: set[str] = set()
         for name in self._survivors:
-            status: StoreStatus = await self._connections[name].request(MessageType.STATUS)
+            status: StoreStatus = await self._connections[name].request(wire.Status())
             for number, one in status["partitions"].items():
                 if not one["certain"]:
                     uncertain.add(name)
@@ -341,23 +343,23 @@ class Rescue:
     async def _fence(self, partition: int, writer: str) -> tuple[int, dict[str, FenceResponse]]:
         """Fence the partition (rule 4). Return the new epoch and each surviving store's response."""
         for _ in range(FENCE_ATTEMPTS):
-            views = await self._request_survivors(MessageType.INSPECT, partition)
-            seen = max(self._epochs.get(partition, 0), *(StoreView(*view).epoch for view in views.values()))
+            views = await self._request_survivors(wire.Inspect(partition))
+            seen = max(self._epochs.get(partition, 0), *(view.epoch for view in views.values()))
             epoch = seen + EPOCH_STEP
             try:
                 responses = await self._request_survivors(
-                    MessageType.FENCE, partition, epoch, writer, self._addresses.get(partition, "")
+                    wire.Fence(partition, epoch, writer, self._addresses.get(partition, ""))
                 )
             except Refused as refusal:
                 if refusal.code != Code.DEPOSED:
                     raise Unavailable(f"partition {partition} cannot be fenced: {refusal.text}") from None
                 continue  # A writer took over with a higher epoch first.
-            return epoch, {name: FenceResponse.of(response) for name, response in responses.items()}
+            return epoch, responses
         raise Unavailable(f"partition {partition} cannot be fenced, because writers keep taking it over: run the rescue again")
 
-    async def _request_survivors(self, message_type: MessageType, *items: Any) -> dict[str, Any]:
+    async def _request_survivors[Value](self, request: wire.Request[Value]) -> dict[str, Value]:
         """Send a request to every surviving store, and return the responses by name. Raises `Unavailable` or `Refused`."""
-        responses = await asyncio.gather(*(self._connections[name].request(message_type, *items) for name in self._survivors))
+        responses = await asyncio.gather(*(self._connections[name].request(request) for name in self._survivors))
         return dict(zip(self._survivors, responses, strict=True))
 
     async def _surviving_logs(self, partition: int, responses: dict[str, FenceResponse]) -> list[SurvivingLog]:
@@ -383,7 +385,7 @@ class Rescue:
 
     async def _header(self, name: str, partition: int, index: int) -> Header | None:
         try:
-            frames = await self._connections[name].request(MessageType.FRAMES, partition, index, index)
+            frames = await self._connections[name].request(wire.Frames(index, index).at(partition))
         except Refused as refusal:
             raise Unavailable(f"{name} cannot read frame {index} of partition {partition}: {refusal.text}") from None
         return header_of(frames[0], DEFAULT_LIMITS.frame_bytes_max) if frames else None

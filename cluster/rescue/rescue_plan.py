@@ -18,8 +18,8 @@ with its replicas. Rules:
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from trilogue.actors.protocol.format.wire_messages import FenceResponse, TailEntry
 from trilogue.actors.protocol.replication.partition_record import VACANT, Range, Replica
+from trilogue.wire import FenceResponse, TailEntry
 
 
 class SurvivingLog(NamedTuple):

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final, Protocol
 
+from trilogue import wire
 from trilogue.actors.journal.identity import open_identity
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.journal.media.files import FilesMedium
@@ -22,7 +23,6 @@ from trilogue.actors.journal.medium import JournalBroken, JournalFull
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable
 from trilogue.actors.protocol.format.marks import BACKUP_WRITER, EPOCH_STEP
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.register.voter_set import rescued
 from trilogue.actors.protocol.replication.partition_record import (
@@ -175,7 +175,7 @@ async def _create_register(directory: Path, manifest: BackupManifest, epochs: di
     acceptor = Acceptor.open(directory, cluster=record.cluster, fresh_acceptor=name, limits=DEFAULT_LIMITS)
     try:
         voter_set = rescued(manifest.voter_set, {FOLDER: name})
-        await acceptor.answer(MessageType.FOUND, [voter_set.number, voter_set.acceptors])
+        await acceptor.answer(wire.Found(voter_set.number, voter_set.acceptors))
         vacant = Replica(store_name(2), VACANT + uuid.uuid4().hex, 0)
         replicas = (replica, vacant) if record.min_copies > 1 else (replica,)
         for log in manifest.logs:
@@ -183,7 +183,7 @@ async def _create_register(directory: Path, manifest: BackupManifest, epochs: di
             epoch = epochs[log.log] + EPOCH_STEP
             written = encode_record(PartitionRecord(epoch, BACKUP_WRITER + name, "", (Range(1, replicas),)))
             ballot = voter_set.number, record_key(log.log), 1, acceptor.id
-            await acceptor.answer(MessageType.PREPARE, [*ballot])
-            await acceptor.answer(MessageType.ACCEPT, [*ballot, [1, written, False]])
+            await acceptor.answer(wire.Prepare(*ballot))
+            await acceptor.answer(wire.Accept(*ballot, (1, written, False)))
     finally:
         await asyncio.to_thread(acceptor.close)

@@ -6,10 +6,10 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
+from trilogue import wire
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import LaunchError, Unavailable, counted
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster.config.descriptions import one_copy_in_words
 from trilogue.cluster.config.settings import REDUNDANCY, Settings, changes, leaves_one_copy
@@ -40,7 +40,7 @@ def notice_deadline() -> float:
 
 
 async def request_supervisor(
-    system: LocatedSystem, message_type: MessageType, *items: Any, is_done: Callable[[SystemStatus], bool] | None = None
+    system: LocatedSystem, request: wire.LeaderRequest[Any], *, is_done: Callable[[SystemStatus], bool] | None = None
 ) -> Any:
     """Send a request to the leading Supervisor, and retry if that Supervisor exits or moves.
 
@@ -61,7 +61,7 @@ async def request_supervisor(
             attempts += 1
             while True:
                 try:
-                    return await connection.request(message_type, *items, timeout_ms=wait_ms)
+                    return await connection.request(request, timeout_ms=wait_ms)
                 except Refused as refusal:
                     if INSTALLING not in refusal.text:  # Ray ends an installation that takes too long.
                         raise
@@ -138,7 +138,7 @@ def add_copies(system: LocatedSystem, settings: Settings, timeout_s: float, prog
         if supervisor is not None and supervisor["is_current"] and record is not None:
             if leaves_one_copy(settings, record):
                 requested = {name: value for name, value in changes(settings).items() if name in REDUNDANCY}
-                run(request_supervisor(poller.system, MessageType.CHANGE, requested))
+                run(request_supervisor(poller.system, wire.Change(requested)))
             elif not record.is_adding_copies:
                 return
             else:
@@ -191,7 +191,7 @@ def grow(system: LocatedSystem, partitions: int, timeout_s: float, progress: Pro
     if "division" not in status and status["missing"]:  # A restarting actor would make the Supervisor refuse.
         progress(f"waiting for {', '.join(status['missing'])}")
         wait_for(lambda: not run(gather_running(system))["missing"], DEFAULT_LIMITS.come_back_ms)
-    changed = run(request_supervisor(system, MessageType.CHANGE, {"partitions": partitions})).get("partitions")
+    changed = run(request_supervisor(system, wire.Change({"partitions": partitions}))).get("partitions")
     poller, shown = StatusPoller(system), ""
     seen: object = None
     deadline = time.monotonic() + timeout_s

@@ -14,11 +14,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from trilogue import wire
 from trilogue.actors.net.connection import NO_HANDSHAKE, Connection, Refused
 from trilogue.actors.net.dialling import connect
 from trilogue.actors.net.tokens import Trust, read_token
 from trilogue.actors.protocol.errors import DataError, NotAuthorized, TrilogueError, Unavailable
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client import Client
 from trilogue.client.addresses import split_addresses
@@ -211,8 +211,8 @@ async def run_file_behind(system: LocatedSystem) -> RunFile | None:
     """
     if system.run is not None:
         return system.run
-    where = await ask(await first_responding_address(system.addresses, system.trust), system.trust, MessageType.WHERE)
-    for status in (await ask_all(where["addresses"], system.trust, MessageType.STATUS)).values():
+    where = await ask(await first_responding_address(system.addresses, system.trust), system.trust, wire.Where())
+    for status in (await ask_all(where["addresses"], system.trust, wire.Status())).values():
         if is_response(status) and status.get("directory"):
             run = find_run_file(Path(status["directory"]).parent)
             if run is not None and run.cluster == where["cluster"]:
@@ -230,25 +230,25 @@ async def connection_to(address: str, trust: Trust | str) -> AsyncIterator[Conne
         connection.close()
 
 
-async def ask(
-    address: str, trust: Trust | str, message_type: MessageType, *items: Any, timeout_ms: int = DEFAULT_LIMITS.ask_timeout_ms
-) -> Any:
+async def ask[Value](
+    address: str, trust: Trust | str, request: wire.Request[Value], timeout_ms: int = DEFAULT_LIMITS.ask_timeout_ms
+) -> Value:
     """Send one request and return the response. Raises `NotAuthorized`, `ProtocolError`, or `Unavailable` (also on refusal)."""
     async with connection_to(address, trust) as connection:
         try:
-            return await connection.request(message_type, *items, timeout_ms=timeout_ms)
+            return await connection.request(request, timeout_ms=timeout_ms)
         except Refused as refusal:
             raise Unavailable(refusal.text) from None
 
 
 async def ask_all(
-    addresses: Iterable[str], trust: Trust | str, message_type: MessageType, timeout_ms: int = DEFAULT_LIMITS.ask_timeout_ms
+    addresses: Iterable[str], trust: Trust | str, request: wire.Request[Any], timeout_ms: int = DEFAULT_LIMITS.ask_timeout_ms
 ) -> dict[str, Any]:
     """Send the same request to all addresses concurrently, and return {address: response or `TrilogueError`}."""
 
     async def one(address: str) -> Any:
         try:
-            return await ask(address, trust, message_type, timeout_ms=timeout_ms)
+            return await ask(address, trust, request, timeout_ms=timeout_ms)
         except TrilogueError as error:
             return error
 
@@ -277,7 +277,7 @@ def _first_error(responses: Mapping[str, Any]) -> TrilogueError:
 
 async def first_responding_address(addresses: Iterable[str], trust: Trust | str) -> str:
     """Return the first address at which an actor responds. Raises `Unavailable` if none does, or `NotAuthorized`."""
-    responses = await ask_all(addresses, trust, MessageType.PING)
+    responses = await ask_all(addresses, trust, wire.Ping())
     for address, response in responses.items():
         if is_response(response):
             return address
@@ -286,7 +286,7 @@ async def first_responding_address(addresses: Iterable[str], trust: Trust | str)
 
 async def check_system_responds(system: LocatedSystem) -> None:
     """Raise `Unavailable` or `NotAuthorized`, with advice, unless one of the system's actors responds."""
-    responses = await ask_all(system.addresses, system.trust, MessageType.PING)
+    responses = await ask_all(system.addresses, system.trust, wire.Ping())
     if not any(map(is_response, responses.values())):
         raise system.no_response_error(responses)
 
@@ -305,19 +305,19 @@ async def stop_workers(system: LocatedSystem, group: str | None = None) -> list[
     limits = DEFAULT_LIMITS
     clock = asyncio.get_running_loop().time
     stopped = set[str]()
-    routes = filter(is_response, (await ask_all(system.addresses, system.trust, MessageType.WHERE)).values())
+    routes = filter(is_response, (await ask_all(system.addresses, system.trust, wire.Where())).values())
     by_epoch = sorted((*writer, number) for route in routes for number, writer in route.get("writers", {}).items())
     writers = {number: address for _, address, number in by_epoch}.values()
     deadline = clock() + (limits.worker_end_ms + limits.feed_silent_ms) / 1000
     while True:
         left: set[str] = set()
-        for address, status in (await ask_all(writers, system.trust, MessageType.STATUS, limits.request_timeout_ms)).items():
+        for address, status in (await ask_all(writers, system.trust, wire.Status(), limits.request_timeout_ms)).items():
             if not is_response(status):
                 raise Unavailable(f"cannot list the workers of a SessionActor: {status}")
             for name, workers in status.get("workers", {}).items():
                 if group in (None, name):
                     left.update(workers)
-                    await ask(address, system.trust, MessageType.DISMISS, name, False, timeout_ms=limits.request_timeout_ms)
+                    await ask(address, system.trust, wire.Dismiss(name, False), timeout_ms=limits.request_timeout_ms)
         if not left:
             return sorted(stopped)
         if clock() > deadline:

@@ -8,8 +8,8 @@ import contextlib
 from pathlib import Path
 from typing import Final
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import DirectoryUnusable
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.cluster.files import ClusterRecord, write_whole
 from trilogue.cluster.running.changes import request_supervisor
 from trilogue.cluster.running.locate import LocatedSystem, ask_all, is_response
@@ -27,10 +27,10 @@ async def note_setback(system: LocatedSystem, *, is_move: bool) -> None:
     actors = (await gather(system))["actors"]
     if leading(actors) is None:
         stores = [store["address"] for store in stores_in(actors).values()]
-        routes = (await ask_all(stores, system.trust, MessageType.WHERE)).values()
+        routes = (await ask_all(stores, system.trust, wire.Where())).values()
         if routes and all(is_response(route) and not route["actors"] for route in routes):  # Only a Supervisor names these.
             return
-    await request_supervisor(system, MessageType.SET_BACK, is_move)
+    await request_supervisor(system, wire.SetBack(is_move))
 
 
 def noting_copy(record: ClusterRecord, data: Path) -> ClusterRecord:

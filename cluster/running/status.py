@@ -19,10 +19,10 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, cast
 
+from trilogue import wire
 from trilogue.actors.net.addresses import newest
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout, partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.register.voter_set import FOUNDERS
@@ -60,7 +60,7 @@ async def gather(system: LocatedSystem) -> SystemStatus:
     found = system.addresses
     # Follow the addresses in the responses: actors may have moved, or the caller may know only one address.
     for _ in range(ADDRESS_HOPS_MAX):
-        requests = (ask_all(found, system.trust, kind) for kind in (MessageType.STATUS, MessageType.WHERE))
+        requests = (ask_all(found, system.trust, kind) for kind in (wire.Status(), wire.Where()))
         statuses, locations = await asyncio.gather(*requests)
         responses |= statuses
         routes += filter(is_response, locations.values())

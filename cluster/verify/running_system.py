@@ -12,10 +12,11 @@ from copy import deepcopy
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.format.spans import last_index_in
-from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.layout import generation_of, partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.status import StoreStatus
@@ -61,7 +62,7 @@ async def verify(system: LocatedSystem, bars: Bars) -> dict[str, Any]:
                 if one is None:
                     raise Unavailable("it does not respond")
                 connections[store] = await stack.enter_async_context(connection_to(one["address"], system.trust))
-                held = await connections[store].request(MessageType.PARTITIONS)
+                held = await connections[store].request(wire.Partitions())
             except (TrilogueError, Refused) as error:
                 connections.pop(store, None)
                 findings.add("unreachable", store, f"{error}: its copies were not read")
@@ -185,7 +186,7 @@ async def _read_page(checker: PartitionChecker, copy: StoreCopy, end: int) -> No
 async def _read_frames(copy: StoreCopy, partition: int, first: int, last: int) -> list[bytes] | Refused:
     """Return a page of frames from index `first` on. If one of the frames is damaged, return the store's refusal instead."""
     try:
-        return list(await copy.connection.request(MessageType.FRAMES, partition, first, last))
+        return await copy.connection.request(wire.Frames(first, last).at(partition))
     except Refused as refusal:
         if refusal.code != Code.CORRUPT:
             raise
@@ -193,8 +194,7 @@ async def _read_frames(copy: StoreCopy, partition: int, first: int, last: int) -
 
 
 async def _last_index(store: Connection, partition: int) -> int:
-    _, last_index = await store.request(MessageType.INSPECT, partition)
-    return int(last_index)
+    return (await store.request(wire.Inspect(partition))).last_index
 
 
 def _first_index(store: StoreStatus, partition: int) -> int:

@@ -10,10 +10,10 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout, partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.replication.cuts import HOLD_MS_MAX, HoldEnd, overrun_logs, unconfirmed_logs
@@ -74,7 +74,7 @@ class _CutReader:
                 if not (address := partitions[log]["address"]):
                     raise Unavailable(partitions[log]["state"])
                 writer = await stack.enter_async_context(connection_to(address, self._poller.system.trust))
-                await writer.request(MessageType.HOLDERS, log)  # Refused until the partition is open.
+                await writer.request(wire.Holders(log))  # Refused until the partition is open.
                 return writer
 
             writers = await _of_each(partitions, connect)
@@ -82,9 +82,9 @@ class _CutReader:
 
     async def _with_holds(self, record: ClusterRecord, status: SystemStatus, writers: Mapping[int, Connection]) -> Cut:
         lease_ms = self._lease_ms
-        proposed = await _of_each(writers, lambda log: writers[log].request(MessageType.HOLD, log, lease_ms))
+        proposed = await _of_each(writers, lambda log: writers[log].request(wire.Hold(log, lease_ms)))
         reports = await _of_each(
-            writers, lambda log: writers[log].request(MessageType.END_HOLD, timeout_ms=DEFAULT_LIMITS.request_timeout_ms)
+            writers, lambda log: writers[log].request(wire.EndHold(), timeout_ms=DEFAULT_LIMITS.request_timeout_ms)
         )
         ends = {log: HoldEnd(*end) for log, (end, _) in reports.items()}
         if overrun := overrun_logs(proposed, ends):

@@ -7,8 +7,8 @@ import asyncio
 import time
 from typing import Final
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import TrilogueError
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.cluster.running.changes import request_supervisor
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.running.status import leading
@@ -26,7 +26,7 @@ async def note_backup(system: LocatedSystem, cut: Cut) -> str:
     system = system._replace(addresses=[*dict.fromkeys([*cut.status["addresses"], *system.addresses])])
     try:
         async with asyncio.timeout(NOTE_WAIT_S):
-            await request_supervisor(system, MessageType.BACKED_UP, int((time.monotonic() - cut.read_at_s) * 1000))
+            await request_supervisor(system, wire.BackedUp(int((time.monotonic() - cut.read_at_s) * 1000)))
     except TimeoutError:
         return f"{_NOT_NOTED}: no Supervisor has recorded it within {NOTE_WAIT_S:.0f} s"
     except TrilogueError as error:

@@ -10,11 +10,11 @@ import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, Final
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.inherited_frames import marker_in
 from trilogue.actors.protocol.format.records import Inherited
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import partition_number
 from trilogue.cluster.restoring.manifest import ChainEnd, LogCopy
 from trilogue.cluster.restoring.pieces import follow
@@ -70,7 +70,7 @@ class LogSource:
         """Return whether the log has this frame, as opposed to another one with its index."""
 
         async def compare(store: Connection) -> bool:
-            crc, epoch = await store.request(MessageType.FRAME_CRC, self.log, end.frame)
+            crc, epoch = await store.request(wire.FrameCrc(end.frame).at(self.log))
             return bool(epoch == end.epoch and crc in (end.crc, None))  # A frame inside a span has no CRC.
 
         return end.frame <= self._cut.ends[self.log] and (not end.frame or await self._with_store(compare))
@@ -79,7 +79,7 @@ class LogSource:
         """Return whether the log has the frame of an ancestor, as far as compaction lets it tell."""
         if not 0 < end.frame <= self._cut.ends[self.log]:
             return not end.frame
-        frames = await self._with_store(lambda store: store.request(MessageType.FRAMES, self.log, end.frame, end.frame))
+        frames = await self._with_store(lambda store: store.request(wire.Frames(end.frame, end.frame).at(self.log)))
         markers = [marker for marker in map(marker_in, frames) if isinstance(marker, Inherited)]
         return all(end.crc in marker.crcs or 0 in marker.crcs for marker in markers)
 
@@ -88,7 +88,7 @@ class LogSource:
 
         async def page(store: Connection) -> list[tuple[ChainEnd, bytes]]:
             reached, taken = end, []
-            for frame in await store.request(MessageType.FRAMES, self.log, end.frame + 1, upto):
+            for frame in await store.request(wire.Frames(end.frame + 1, upto).at(self.log)):
                 reached, stored = follow(reached, frame, stop)
                 taken.append((reached, stored))
             if not taken:
@@ -123,7 +123,7 @@ class LogSource:
                 raise LogDivided
             self._names = {one["address"]: name for name, one in status["actors"].items()}
             if writer := status["partitions"][partition_number(self.log)]["address"]:
-                _, self._holders = await ask(writer, self._poller.system.trust, MessageType.HOLDERS, self.log)
+                _, self._holders = await ask(writer, self._poller.system.trust, wire.Holders(self.log))
 
     async def _connect(self) -> Connection:
         if not self._holders:
@@ -133,7 +133,7 @@ class LogSource:
         self.store = self._names.get(address, address)
         self._reported, self._rewritten = "", None
         await self._wait_for_erasures(store)
-        self._reported, self._rewritten = await store.request(MessageType.REWRITTEN, self.log, self._previous.rewrites)
+        self._reported, self._rewritten = await store.request(wire.Rewritten(self._previous.rewrites).at(self.log))
         self._connection = store
         return store
 
@@ -142,7 +142,7 @@ class LogSource:
         began = clock()
         segments: Any = None
         while True:
-            segments, is_full = await store.request(MessageType.ERASE_NOW, self.log, self._cut.ends[self.log], segments)
+            segments, is_full = await store.request(wire.EraseNow(segments).at(self.log, self._cut.ends[self.log]))
             if segments == []:
                 return
             if clock() - began > (FULL_ERASE_WAIT_S if is_full else ERASE_WAIT_S):

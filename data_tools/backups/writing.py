@@ -13,9 +13,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from trilogue import wire
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import partition_number
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import MEMORY_DEFAULT, ClusterRecord, record_text
@@ -208,7 +208,7 @@ async def _read_apps(system: LocatedSystem, cut: Cut, problems: list[str]) -> st
         if actor["role"] == "supervisor":
             with contextlib.suppress(Unavailable, Refused):
                 async with connection_to(actor["address"], system.trust) as supervisor:
-                    return str(await supervisor.request(MessageType.APPS))
+                    return await supervisor.request(wire.Apps())
     if system.run is not None:
         return (read_file(Directory(Path(system.run.data)), APPS) or b"").decode(errors="replace")
     problems.append("no Supervisor reports the remembered apps, so the backup has none: repeat it")

@@ -3,11 +3,11 @@
 That run has saved a mark for each partition before it read anything. The stores name the sessions in the later frames.
 """
 
-from typing import Any, Final
+from typing import Final
 
-from trilogue.actors.protocol.errors import InvalidRange, ProtocolError
+from trilogue import wire
+from trilogue.actors.protocol.errors import InvalidRange
 from trilogue.actors.protocol.format.marks import Mark
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout
 from trilogue.client.reading.bulk import BulkReader, PartitionStores, SessionBounds
 from trilogue.data_tools.export.manifest import ExportManifest
@@ -38,7 +38,7 @@ async def changed_in(
         return None
     found: list[SessionBounds] = []
     while rest := names[len(found) :]:
-        bounds = await stores.ask(_bounds_of, MessageType.BOUNDS, rest)
+        bounds = await stores.get(wire.Bounds(rest))
         found += (SessionBounds(name, *seqs) for name, seqs in zip(rest, bounds, strict=False))
     return found
 
@@ -46,7 +46,7 @@ async def changed_in(
 async def _names_after(stores: PartitionStores, frame: int) -> list[str] | None:
     names: set[str] = set()
     for _ in range(CHANGED_PAGES_MAX):
-        if (page := await stores.ask(_page_of, MessageType.CHANGED_SESSIONS, frame)) is None:
+        if (page := await stores.get(wire.ChangedSessions(frame))) is None:
             break
         some, frame = page
         names.update(some)
@@ -55,18 +55,3 @@ async def _names_after(stores: PartitionStores, frame: int) -> list[str] | None:
         if frame >= await stores.committed():
             return sorted(names)
     return None
-
-
-def _page_of(response: Any) -> tuple[list[str], int] | None:
-    match response:
-        case None:
-            return None
-        case [list(names), int(frame)]:
-            return names, frame
-    raise ProtocolError("the response to CHANGED_SESSIONS is malformed")
-
-
-def _bounds_of(response: Any) -> list[list[int]]:
-    if type(response) is not list or not response:
-        raise ProtocolError("the response to BOUNDS is malformed")
-    return response

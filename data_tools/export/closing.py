@@ -5,10 +5,10 @@ import secrets
 from functools import partial
 from typing import Final
 
+from trilogue import wire
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import Unavailable, UsageError
 from trilogue.actors.protocol.format.move_states import NO_MOVE, MoveStage, MoveState
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout
 from trilogue.client.connection.links import Links
 
@@ -37,7 +37,7 @@ async def set_move(links: Links, before: list[MoveState], wanted: MoveState) -> 
 
 
 async def _replace(links: Links, log: int, before: MoveState, wanted: MoveState) -> MoveState:
-    return await links.ask(log, MoveState.of, MessageType.MOVE_STATE, log, before, wanted)
+    return await links.ask(log, MoveState.of, wire.MoveState(log, before, wanted))
 
 
 async def close_source(links: Links) -> str:
@@ -49,7 +49,7 @@ async def close_source(links: Links) -> str:
     check_is_no_target(states)
 
     async def check_workers(layout: Layout) -> None:
-        statuses = [await links.ask(log, dict, MessageType.STATUS) for log in layout.logs]
+        statuses = [await links.ask(log, dict, wire.Status()) for log in layout.logs]
         if groups := sorted({group for status in statuses for group, workers in status["workers"].items() if workers}):
             raise _HasWorkers(" and ".join(f"`trilogue handlers stop {group}`" for group in groups))
 

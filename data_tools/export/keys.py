@@ -9,14 +9,14 @@ import zlib
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import count
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgpack
 import pyarrow as pa
 from pydantic import TypeAdapter
 
-from trilogue.actors.protocol.errors import ProtocolError, UsageError
-from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue import wire
+from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.ids import RESERVED, check_key
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.conditional_writes import WRITE_ID_PREFIX
@@ -77,22 +77,16 @@ async def write_keys_of(
     paths: list[str] = []
     keys: list[ExportedKey] = []
 
-    def read(response: Any) -> tuple[list[ExportedKey], list[str] | None]:
-        match response:
-            case [list(page), [str(), str()] | None as after]:
-                return [*map(ExportedKey._make, page)], after
-        raise ProtocolError("the response to KEYS is malformed")
-
     async def write() -> None:
         paths.append(new_path())
         await asyncio.to_thread(target.write, paths[-1], zlib.compress(msgpack.packb(keys)))
         keys.clear()
 
     for stores in map(parts.tables.stores_of, layout.logs):
-        after: list[str] | None = ["", ""]
+        after: tuple[str, str] | None = "", ""
         while after is not None:
-            page, after = await stores.ask(read, MessageType.KEYS, *after, now_us)
-            keys += (one for one in page if _is_a_users(one) and covers(one.session))
+            page, after = await stores.get(wire.Keys(*after, now_us))
+            keys += (one for one in map(ExportedKey._make, page) if _is_a_users(one) and covers(one.session))
             if len(keys) >= FILE_KEYS:
                 await write()
     if keys:

@@ -13,16 +13,16 @@ import zlib
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import aclosing
 from itertools import batched
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgpack
 import pyarrow as pa
 from pydantic import TypeAdapter
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import ProtocolError, UsageError
 from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.format.records import NO_PROPERTIES, Properties
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import RESERVED, check_writable, sender_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.provenance import form_of
@@ -227,15 +227,9 @@ async def _candidates(parts: ClientParts, stores: PartitionStores) -> AsyncItera
 async def _names_with_properties(stores: PartitionStores, count: int) -> AsyncIterator[str]:
     """Yield, in order, at least the sessions that have properties and are not internal. They need not have a message."""
 
-    def read(response: Any) -> tuple[list[str], str | None]:
-        match response:
-            case [list(names), str() | None as next_start]:
-                return names, next_start
-        raise ProtocolError("a list of sessions is malformed")
-
     start: str | None = ""
     while start is not None:
-        names, start = await stores.ask(read, MessageType.WITH_PROPERTIES, start, count)
+        names, start = await stores.get(wire.WithProperties(start, count))
         for name in names:
             if not name.startswith(RESERVED):
                 yield name
@@ -246,15 +240,11 @@ async def _names_with_properties(stores: PartitionStores, count: int) -> AsyncIt
 async def _states(stores: PartitionStores, sessions: list[str]) -> list[ExportedSession]:
     """Return the sessions, with the first seq that their deletions imply."""
 
-    def read(response: Any) -> list[Any]:
-        match response:
-            case [_, _, list(states), *_] if states:
-                return states
-        raise ProtocolError("the response to STATES is malformed")
-
     found: list[ExportedSession] = []
     while rest := sessions[len(found) :]:
-        states = await stores.ask(read, MessageType.STATES, [[session, [], []] for session in rest])
+        _, _, states, _ = await stores.get(wire.States([wire.SessionStateQuery(session, [], []) for session in rest]))
+        if not states:
+            raise ProtocolError("the response to STATES is empty")
         for session, (last_seq, senders, has_all_senders, _, _, *more) in zip(rest, states, strict=False):
             properties = Properties(*more[0]) if more else NO_PROPERTIES
             creators = [sender_of(one) for one in senders if one == creator_id(sender_of(one), properties.life)]

@@ -12,11 +12,11 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import aclosing
 from typing import Any, Final
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.grants import GRANTS
 from trilogue.actors.protocol.format.handler_sessions import LogKind, archived_results, identity_of, values_of
 from trilogue.actors.protocol.format.records import Run
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RESERVED, sender_id_of
 from trilogue.client.commits.chunked_log import manifest_of, states_of
 from trilogue.client.commits.commit_codec import pack_commit
@@ -63,7 +63,9 @@ async def last_numbers(access: PartitionAccess, wanted: Collection[Numbered]) ->
         stores = access.parts.tables.stores_of(log)
         done = 0
         while some := left[done : done + access.limits.records_sessions_max]:
-            answers = await stores.ask(read, MessageType.STATES, [[session, [sender_id], []] for session, sender_id in some])
+            answers = await stores.ask(
+                read, wire.States([wire.SessionStateQuery(session, [sender_id], []) for session, sender_id in some])
+            )
             found |= {one: numbers.get(one[1], 0) for one, numbers in zip(some, answers, strict=False)}
             done += len(answers)
     return found

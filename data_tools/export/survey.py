@@ -2,9 +2,10 @@
 
 import asyncio
 from dataclasses import replace
+from operator import itemgetter
 from typing import Final, NamedTuple
 
-from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue import wire
 from trilogue.actors.protocol.ids import CATALOGUE
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.retention_policy import policy_in
@@ -32,8 +33,9 @@ class Surveyed(NamedTuple):
 
 async def begin_round(parts: ClientParts, layout: Layout, closing: str) -> Round:
     """Describe the system as a run begins."""
-    responses = [await parts.links.ask(log, list, MessageType.SEEK, log, [CATALOGUE], 0, True, False) for log in layout.logs]
-    times_us = [now_us for now_us, _ in responses]
+    times_us: list[int] = [
+        await parts.links.ask(log, itemgetter(0), wire.Seek(log, [CATALOGUE], 0, True, False)) for log in layout.logs
+    ]
     began_us = min(max(times_us), min(times_us) + CLOCK_SPREAD_US_MAX) + 1
     return Round(began_us, parts.links.routes.restores.restore_id or "", closing)
 

@@ -17,10 +17,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import ImportConflict, InvalidImport, UsageError
 from trilogue.actors.protocol.format.headers import pack_headers
 from trilogue.actors.protocol.format.records import RUN
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import (
     IMPORTED_ID,
     MOVED_HANDLER_ID,
@@ -254,7 +254,7 @@ class Copier:
         query = "SELECT min(stored_at_us), session FROM rows WHERE is_new AND partition = ?"
         for partition, log in enumerate(self._layout.logs):
             [(first_us, session)] = self._database.execute(query, (partition,))
-            last_us, *_ = await patiently(partial(self._parts.tables.stores_of(log).ask, list, MessageType.STATES, []))
+            last_us, *_ = await patiently(partial(self._parts.tables.stores_of(log).get, wire.States([])))
             if first_us is not None and first_us < last_us - LATE_US_MAX:
                 raise ImportConflict(
                     f"session {session!r} has messages that are older than those of an earlier round, so they would lose their "
@@ -281,7 +281,7 @@ class Copier:
         size_bytes = 0
 
         async def send() -> None:
-            await patiently(partial(links.ask, self._layout.logs[partition], lambda _: None, MessageType.COPY, copies))
+            await patiently(partial(links.ask, self._layout.logs[partition], lambda _: None, wire.Copy(copies)))
             self.stored += sum(len(one.messages) for one in copies)
             copies.clear()
             on_step()

@@ -16,10 +16,10 @@ from contextlib import closing
 from functools import partial
 from typing import Any, Final
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import ImportConflict, InvalidImport, counted
 from trilogue.actors.protocol.format.handler_sessions import MOVE_STATE
 from trilogue.actors.protocol.format.move_states import NO_MOVE, MoveStage, MoveState
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.provenance import form_of
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, policy_in
 from trilogue.actors.runtime.tasks import for_each
@@ -209,9 +209,9 @@ class MoveRound:
         """Return a session of the system, or "" if it has never been used."""
         parts = parts_of(self._client)
         for log in parts.links.known_layout.logs:
-            names, _ = await patiently(partial(parts.tables.stores_of(log).ask, list, MessageType.KNOWN, "", 2))
+            names, _ = await patiently(partial(parts.tables.stores_of(log).get, wire.Known("", 2)))
             if name := next((one for one in names if not one.startswith(MOVE_STATE)), ""):
-                return str(name)
+                return name
         return ""
 
     async def _retention(self) -> RetentionPolicy:
@@ -268,4 +268,4 @@ class MoveRound:
         if settings := {
             name: value for name, value in zip(("keep_rules", "keep_s", "keep_bytes"), retention, strict=True) if value
         }:
-            await request_supervisor(system_of(self._client), MessageType.CHANGE, settings)
+            await request_supervisor(system_of(self._client), wire.Change(settings))

@@ -3,12 +3,12 @@
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
+from trilogue import wire
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed
 from trilogue.actors.protocol.format.records import Properties, messages_of
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.messages import Edit, Message
 from trilogue.actors.protocol.sequencing.mutations import DELETE, REPLACE, Mutation, MutationOutcome, MutationResult
 from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER, Placement
@@ -30,9 +30,7 @@ class Requests:
 
     async def place(self, placement: Placement) -> MutationResult:
         """Send a placement."""
-        return await patiently(
-            partial(self._parts.links.ask, placement.session, _read_result, MessageType.PLACE, placement.item)
-        )
+        return await patiently(partial(self._parts.links.ask, placement.session, _read_result, wire.Place(placement)))
 
     async def write_arguments(self, session: str, value: LargeValue) -> None:
         """Store the large arguments of a call that is about to be placed."""
@@ -116,6 +114,6 @@ async def patiently[T](once: Callable[[], Awaitable[T]]) -> T:
     return await retry_until(asyncio.get_running_loop().time() + OUTAGE_S_MAX, once)
 
 
-def _read_result(item: Any) -> MutationResult:
-    outcome, seq, head, last_n, properties = item
+def _read_result(item: wire.MutationResultFields) -> MutationResult:
+    outcome, seq, head, last_n, properties, _ = item
     return MutationResult(outcome, seq, head, last_n, Properties._make(properties))

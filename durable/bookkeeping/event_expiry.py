@@ -8,9 +8,9 @@
 from contextlib import aclosing, suppress
 from datetime import timedelta
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import HistoryTrimmed
 from trilogue.actors.protocol.format.handler_sessions import LogKind, described_by
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.retention_policy import policy_in
 from trilogue.client.commits.chunked_log import all_states
@@ -22,7 +22,7 @@ from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS
 
 async def expire_events(access: PartitionAccess, names: GroupSessionNames) -> None:
     """Review the events of a group's actors in one partition."""
-    rules, keep_s, keep_bytes = policy_in(await access.links.ask(access.log, dict, MessageType.STATUS))
+    rules, keep_s, keep_bytes = policy_in(await access.links.ask(access.log, dict, wire.Status()))
     if not keep_s and not keep_bytes and all(rule.is_forever for rule in rules):
         return
     async with aclosing(access.with_messages(all_states(names, LogKind.EVENTS), PAGE_SESSIONS)) as pages:

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
-from trilogue.actors.protocol.delivery.permits import CONCURRENCY_MAX
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.client.calls.call_messages import check_name
@@ -19,6 +18,7 @@ from trilogue.durable.handlers.method_runner import ActorRunner
 from trilogue.durable.retries import RetryPolicy
 from trilogue.durable.states import check_state_class
 from trilogue.values.type_hints.annotations import signature_of, written_hints
+from trilogue.wire import CONCURRENCY_MAX
 
 _READ_ONLY: Final = "__trilogue_read_only__"
 _EXPOSED: Final = "__trilogue_exposed__"

@@ -6,7 +6,6 @@ from collections.abc import Awaitable, Callable
 from datetime import datetime
 from typing import Any, Literal, NamedTuple
 
-from trilogue.actors.protocol.delivery.permits import CONCURRENCY_MAX
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.pattern_relations import covers
@@ -21,6 +20,7 @@ from trilogue.durable.retries import DEFAULT_RETRY, RetryPolicy
 from trilogue.durable.states import check_state_class
 from trilogue.values.class_changes.classes import is_own_package, note_handler_in
 from trilogue.values.type_hints.annotations import adopt_hints, check_resolved
+from trilogue.wire import CONCURRENCY_MAX
 
 Function = Callable[[Event, Context], Awaitable[None] | None]
 

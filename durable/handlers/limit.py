@@ -5,13 +5,13 @@ from decimal import Decimal
 from numbers import Real
 from typing import Final, NoReturn
 
-from trilogue.actors.protocol.delivery.named_limits import COST_UNITS, LimitSettings
-from trilogue.actors.protocol.delivery.permits import CONCURRENCY_MAX
+from trilogue.actors.protocol.delivery.named_limits import COST_UNITS
 from trilogue.actors.protocol.errors import InvalidRange, UsageError
 from trilogue.client.calls.call_messages import check_name
 from trilogue.client.calls.schedules import Duration, microseconds_in
 from trilogue.client.connection.queries import check_count
 from trilogue.durable.handlers.limit_blocks import LimitBlock
+from trilogue.wire import CONCURRENCY_MAX, LimitSettings
 
 RATE_MAX: Final = 10**12
 PER_S_MIN: Final = 0.001

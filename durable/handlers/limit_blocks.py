@@ -16,7 +16,6 @@ from collections.abc import Iterator, Sequence
 from contextvars import ContextVar, Token
 from typing import Final
 
-from trilogue.actors.protocol.delivery.named_limits import LimitSettings
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.durable.handlers.limit_costs import BlockCost, count_from_now
 from trilogue.durable.handlers.limit_deadlocks import LimitHistory, held_warning, may_deadlock, watched_wait
@@ -31,6 +30,7 @@ from trilogue.durable.handlers.limit_host import (
 from trilogue.durable.handlers.limit_refunds import BlockRefund
 from trilogue.durable.replay.attempt_timeouts import AttemptTimeout, TimeoutHold, counted_by_timeouts
 from trilogue.durable.replay.step_runs import StepRun, current_run
+from trilogue.wire import LimitSettings
 
 RENEWAL_PATIENCE_S: Final = 0.25
 PATIENCE_GROWTH: Final = 4

@@ -12,8 +12,8 @@ import asyncio
 import contextlib
 from collections.abc import Iterable
 
-from trilogue.actors.protocol.delivery.named_limits import LimitSettings
 from trilogue.durable.handlers.limit_host import GrantedUse, LimitHost, RenewedCost
+from trilogue.wire import LimitSettings
 
 
 class BlockCost:

@@ -9,9 +9,9 @@ import contextlib
 from collections.abc import Iterable, Iterator
 from typing import Final, Protocol
 
-from trilogue.actors.protocol.delivery.named_limits import LimitSettings
 from trilogue.durable.handlers.limit_host import LimitHost
 from trilogue.durable.replay.attempt_timeouts import TimeoutHold
+from trilogue.wire import LimitSettings
 
 SLEEPS: Final = "sleeps or waits for a signal"
 HELD_WAIT_WARNING_S: Final = 30

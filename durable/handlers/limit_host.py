@@ -4,7 +4,7 @@ import asyncio
 from contextvars import ContextVar
 from typing import Final, Protocol
 
-from trilogue.actors.protocol.delivery.named_limits import LimitSettings
+from trilogue.wire import LimitSettings
 
 
 class RenewedCost(int):

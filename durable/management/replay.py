@@ -15,7 +15,6 @@ from functools import partial
 from itertools import takewhile
 from typing import Any, NoReturn
 
-from trilogue.actors.protocol.delivery.named_limits import LimitSettings
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
 from trilogue.actors.protocol.format.grants import AFTER_MAX
 from trilogue.actors.protocol.format.records import ERASED, Run, part_of
@@ -48,6 +47,7 @@ from trilogue.durable.workers.calls.handler_tasks import note_task
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming, HandledSession, PendingRun
 from trilogue.durable.workers.values.value_transfers import ValueRead, first_read_of
 from trilogue.values.collections.references import SplitState, State
+from trilogue.wire import LimitSettings
 
 
 class Refusal(BaseException):

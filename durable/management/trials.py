@@ -14,7 +14,6 @@ from contextvars import Context as Variables
 from functools import cached_property, partial
 from typing import Any, Final, NamedTuple, NoReturn
 
-from trilogue.actors.protocol.delivery.named_limits import LimitSettings
 from trilogue.actors.protocol.errors import NoResult, Unavailable
 from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.actors.protocol.format.setbacks import Setbacks
@@ -51,6 +50,7 @@ from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult
 from trilogue.durable.workers.rules.failed_events import Failures
 from trilogue.durable.workers.values.value_transfers import ValueRead, first_read_of
 from trilogue.values.collections.references import State
+from trilogue.wire import LimitSettings
 
 IDLE_S: Final = 1.0
 """A method that has repeated its journal, and then waits this long for something other than its host, passes."""

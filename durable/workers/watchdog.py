@@ -16,10 +16,10 @@ import time
 from functools import partial
 from typing import Final
 
+from trilogue import wire
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.net.dialling import connect
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavailable
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.client.client import parts_of
 from trilogue.durable.workers.calls.handler_tasks import session_of
 from trilogue.durable.workers.worker import HandlerWorker
@@ -99,9 +99,9 @@ class Watchdog:
             with contextlib.closing(connection):
                 request = partial(connection.request, timeout_ms=limits.ask_timeout_ms)
                 if blocking is not None:
-                    await request(MessageType.BLOCKED, slot.group, slot.worker, blocking)
-                if questions := await request(MessageType.BEGUN, slot.group, slot.worker, []):
+                    await request(wire.Blocked(slot.group, slot.worker, blocking))
+                if questions := await request(wire.Begun(slot.group, slot.worker, [])):
                     # The SessionActor cannot tell the workers of one process apart.
                     workers = [one._worker for one in [*_watchdogs] if one._name == self._name]
                     answers = [answer for worker in workers for answer in worker.answers_to(questions)]
-                    await request(MessageType.BEGUN, slot.group, slot.worker, answers)
+                    await request(wire.Begun(slot.group, slot.worker, answers))

@@ -27,18 +27,17 @@ from itertools import chain, takewhile
 from operator import itemgetter
 from typing import Any, Final, get_args
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.contests import Begun
 from trilogue.actors.protocol.delivery.feed_filters import pack_patterns
 from trilogue.actors.protocol.delivery.feeds import FeedOwnership, WorkerSlot
-from trilogue.actors.protocol.delivery.named_limits import LimitSettings
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, unpack_shares
 from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.grants import GRANTS
 from trilogue.actors.protocol.format.records import Run, unpack_items
 from trilogue.actors.protocol.format.setbacks import Setbacks
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import sender_id_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import tuned
@@ -138,6 +137,7 @@ from trilogue.durable.workers.rules.partition_progress import NEVER
 from trilogue.durable.workers.values.state_loader import StateLoader
 from trilogue.durable.workers.values.value_transfers import ValueRead, ValueTransfers, first_read_of
 from trilogue.values.class_changes.classes import note_handler_in
+from trilogue.wire import LimitSettings
 
 logger = logging.getLogger(f"{HANDLER_LOGS}.worker")
 _Load = LoadCommitEffect | RebaseEffect
@@ -313,13 +313,13 @@ class HandlerWorker:
             answers += {(ticket, *one.begun_in(session)) for one in [*self._partitions]}
         return answers
 
-    def on_contested(self, connection: Connection, questions: list[Any]) -> None:
-        """Handle a CONTESTED message."""
-        answers = self.answers_to(questions)
+    def on_contested(self, connection: Connection, message: wire.Contested) -> None:
+        """Answer the questions."""
+        answers = self.answers_to(message.questions)
 
         async def respond() -> None:
             with contextlib.suppress(Unavailable, Refused):  # The next connection gets the questions again.
-                await connection.request(MessageType.BEGUN, self.slot.group, self.slot.worker, answers)
+                await connection.request(wire.Begun(self.slot.group, self.slot.worker, answers))
 
         self.tasks.spawn(respond(), "trilogue-contest")
 
@@ -476,7 +476,7 @@ class _PartitionWorker:
     async def finish(self) -> None:
         """Give up the partition, and wait for the running calls."""
         names = self._names
-        leave = partial(self._access.links.ask, self._access.log, lambda _: None, MessageType.DISMISS, names.group, True)
+        leave = partial(self._access.links.ask, self._access.log, lambda _: None, wire.Dismiss(names.group, True))
         self.tasks.spawn(retry_forever(leave), "trilogue-leave")
         self._set_shares(0, 0)
         self._calls.hand_overs.leave()
@@ -508,12 +508,12 @@ class _PartitionWorker:
             if dispatcher.shares and dispatcher.progress.feed_after is None:
                 await self._until(lambda: dispatcher.progress.feed_after is not None, limits.feed_tick_ms)
             above = dispatcher.progress.feed_after
-            ownership, upto, pages, shares, *setbacks = await retry_forever(partial(self._poll_feed, above))
+            ownership, upto, pages, shares, setbacks = await retry_forever(partial(self._poll_feed, above))
             if ownership == FeedOwnership.END or self._worker.stopped.is_set():
                 self._worker.stop()
                 return
             if setbacks:
-                self._routes.restores.learn(*setbacks)
+                self._routes.restores.learn(setbacks)
             self._set_shares(unpack_shares(shares) if ownership == FeedOwnership.ON else 0, upto)
             if tenure != (tenure := (link.connection, dispatcher.shares)) and dispatcher.busy:
                 # Another worker may have had these shares for a moment. Its last claims may still be in flight.
@@ -562,8 +562,8 @@ class _PartitionWorker:
             await link.readable(self._access.links.deadline())
             # After a failover, let the worker that owned the partition poll first.
             await asyncio.sleep(self.limits.look_ms / 1000)
-        request = above, *slot, self._patterns
-        return await link.poll(self.limits.feed_wait_ms, MessageType.FEED, *request, urgent=True)
+        request = wire.Feed(above, *slot, self._patterns)
+        return await link.poll(self.limits.feed_wait_ms, request, urgent=True)
 
     # ------------------------------------------------------------------ effects
 

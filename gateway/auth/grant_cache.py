@@ -19,15 +19,16 @@ from collections import OrderedDict
 from collections.abc import Collection
 from typing import Final, Protocol
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
 from trilogue.actors.protocol.format.grants import GrantTable, grants_session
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.runtime.tasks import Tasks, shielded
 from trilogue.client.connection.routes import Divided
-from trilogue.client.direct.grants import GrantsResponse, ask_grants
+from trilogue.client.direct.grants import ask_grants
 from trilogue.client.parts import ClientParts
 from trilogue.client.rooms import is_of_actor
 from trilogue.durable.catalogue.entries import CATALOGUE, catalogue_of
+from trilogue.wire import GrantsResponse
 
 LEASE_S: Final = 4.5
 TICK_S: Final = 0.25
@@ -234,8 +235,8 @@ class GrantCache:
         self._read_soon(member)
 
     async def _watch(self, watch: _Watch) -> None:
-        position: list[int] | None = None
-        applied: list[int] | None = None
+        position: wire.GrantsPosition | None = None
+        applied: wire.GrantsPosition | None = None
         may_wait = False
         while watch.members:
             asked_s = self._loop.time()
@@ -261,15 +262,15 @@ class GrantCache:
             self._join(member, self._links.known_layout.log_of(member.session))
 
     async def _changes(
-        self, watch: _Watch, position: list[int] | None, applied: list[int] | None, may_wait: bool
+        self, watch: _Watch, position: wire.GrantsPosition | None, applied: wire.GrantsPosition | None, may_wait: bool
     ) -> GrantsResponse:
         log, wait_ms = watch.log, UNAPPLIED_POLL_MS if watch.unapplied else POLL_MS
         link = self._links.link(log)
         if not may_wait or link.connection is None:
             return await ask_grants(self._links, log, position, [])
         async with asyncio.timeout(POLL_MS / 1000 + POLL_PATIENCE_S):
-            request = log, position, wait_ms, list[str](), applied
-            return GrantsResponse._make(await link.poll(wait_ms, MessageType.GRANTS, *request))
+            request = wire.Grants(log, position, wait_ms, [], applied)
+            return await link.poll(wait_ms, request)
 
     # ------------------------------------------------------------------ leases and eviction
 

@@ -11,15 +11,16 @@ import asyncio
 from collections import OrderedDict
 from typing import Final
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import SIGNAL_BYTES_MAX
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation
-from trilogue.client.connection.links import Links, SessionSignal
+from trilogue.client.connection.links import Links
 from trilogue.client.connection.signals import send_signal
 from trilogue.gateway.auth.authentication import AdmittedRequest
 from trilogue.gateway.responses import RETRY_SOON, HttpResponse, problem, query_of, value_of
 from trilogue.gateway.sessions.checks import Checker, Draft
+from trilogue.wire import SIGNAL_BYTES_MAX
 
 SIGNALS_PER_S: Final = 10
 SIGNALS_AT_ONCE: Final = 30
@@ -71,7 +72,7 @@ class SignalRoute:
                 return problem(413, f"the application has rewritten the signal to more than {SIGNAL_BYTES_MAX} bytes")
             call.access.check_unchanged()
         try:
-            await send_signal(self._links, SessionSignal(session, member, body.translate(_ONE_LINE).strip()))
+            await send_signal(self._links, wire.Signal(session, member, body.translate(_ONE_LINE).strip()))
         except Unavailable:
             return problem(503, "the system does not answer, so the signal may be lost", RETRY_SOON)
         return HttpResponse(204)

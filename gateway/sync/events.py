@@ -6,11 +6,11 @@ Events with an unread count have a *prefix*, which is the same for all members, 
 from collections.abc import Sequence
 from typing import Any, Final
 
+from trilogue import wire
 from trilogue.actors.protocol.delivery.fan_out import cost_of_messages
 from trilogue.actors.protocol.format.records import Properties
 from trilogue.actors.protocol.messages import Edit, Message
 from trilogue.actors.protocol.sequencing.mutations import MutationResult
-from trilogue.client.connection.links import SessionSignal
 from trilogue.gateway.heavy_work import INLINE_S_MAX
 from trilogue.gateway.responses import BadRequest, HttpResponse, json_of, value_of
 from trilogue.gateway.sessions import streams
@@ -70,7 +70,7 @@ def edits_event(session: str, since: int, properties: Properties, edits: list[Ed
     return b'event: edits\ndata:{"session":%b,"since":%d,"revision":%d,"edits":%b}\n\n' % fields
 
 
-def signal_event(signal: SessionSignal) -> bytes:
+def signal_event(signal: wire.Signalled) -> bytes:
     """Encode a `signal` event."""
     fields = json_of(signal.session), json_of(signal.sender), signal.value
     return b'event: signal\ndata:{"session":%b,"sender":%b,"value":%b}\n\n' % fields

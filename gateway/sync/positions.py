@@ -7,12 +7,12 @@ from collections.abc import Collection, Iterator
 from functools import partial
 from typing import Protocol
 
+from trilogue import wire
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.ids import POSITIONS
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.runtime.tasks import Tasks
-from trilogue.client.connection.links import SessionSignal
 from trilogue.client.direct.read_positions import MemberPositions, Positions
 
 
@@ -69,7 +69,7 @@ class FollowedPositions:
             self._changed = None
         self.refresh()
 
-    def signalled(self, signal: SessionSignal) -> None:
+    def signalled(self, signal: wire.Signalled) -> None:
         pass
 
     async def _load(self) -> None:

@@ -12,12 +12,12 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final, Protocol
 
+from trilogue import wire
 from trilogue.actors.protocol.delivery.fan_out import cost_of_messages
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.records import NO_PROPERTIES, Properties
 from trilogue.actors.protocol.messages import Edit, Message
 from trilogue.actors.protocol.provenance import shown_time_us
-from trilogue.client.connection.links import SessionSignal
 from trilogue.client.direct.unread_counts import COUNTED_MESSAGES_MAX, CountedRoom, senders_of, unread_among
 from trilogue.gateway.auth.access import is_call
 from trilogue.gateway.responses import json_of
@@ -177,7 +177,7 @@ class Room(CountedRoom):
         if self.is_loaded and self.changed_at is not None:
             self._schedule(self, True)
 
-    def signalled(self, signal: SessionSignal) -> None:
+    def signalled(self, signal: wire.Signalled) -> None:
         event = events.signal_event(signal)
         for place in self.places:
             if place.is_shown:

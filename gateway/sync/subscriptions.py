@@ -19,15 +19,16 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final, Protocol
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import ClientClosed, InvalidRange, TrilogueError, Unavailable
-from trilogue.actors.protocol.format.wire_messages import Code, MessageType, has_moved
+from trilogue.actors.protocol.format.refusals import Code, has_moved
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
 from trilogue.client.client import parts_of
-from trilogue.client.connection.links import Delivery, Links, PartitionLink, SessionSignal, deliveries_of
+from trilogue.client.connection.links import Delivery, Links, PartitionLink, deliveries_of
 from trilogue.client.connection.routes import Divided
 from trilogue.client.reading.subscriptions import read_start_seqs, subscription_numbers
 
@@ -53,7 +54,7 @@ class Watcher(Protocol):
     def changed(self) -> None:
         """Handle a new revision of the session."""
 
-    def signalled(self, signal: SessionSignal) -> None:
+    def signalled(self, signal: wire.Signalled) -> None:
         """Handle a signal."""
 
 
@@ -137,7 +138,7 @@ class _Lane:
             partition = self._partitions[log] = _Partition(self, log)
         return partition
 
-    def _signalled(self, signal: SessionSignal) -> None:
+    def _signalled(self, signal: wire.Signalled) -> None:
         group = self.owner.groups.get(signal.session)
         if group is not None and group.partition.lane is self:  # The first lane may follow the session for another reader.
             group.watchers[signal.session].signalled(signal)
@@ -246,7 +247,7 @@ class _Group:
         self.partition.subscribed += len(watchers)
         sessions = [(one.name, one.heard) for one in watchers]
         read = partial(read_start_seqs, len(sessions))
-        seqs = await self._link.ask(self._connection, read, MessageType.SUBSCRIBE, self._number, sessions, *credit)
+        seqs = await self._link.ask(self._connection, read, wire.Subscribe(self._number, sessions, *credit))
         for watcher, after in zip(watchers, seqs, strict=True):
             if watcher.name in self.watchers:
                 watcher.heard = max(after, watcher.heard or 0)  # A delivery may have overtaken this task.
@@ -266,7 +267,7 @@ class _Group:
         self.partition.subscribed -= self._size
         self._link.readers.pop(self._number, None)
         if self._connection is self._link.connection:
-            self._connection.send([MessageType.UNSUBSCRIBE, self._number])
+            self._connection.send(wire.Unsubscribe(self._number))
         watchers, self.watchers = self.watchers, {}
         for session, watcher in watchers.items():
             del self._owner.groups[session]
@@ -279,7 +280,7 @@ class _Group:
         self._used_bytes += delivery.size_bytes
         window_messages, window_bytes = self._window
         if self._used_messages >= window_messages // 4 or self._used_bytes >= window_bytes // 4:
-            self._connection.send([MessageType.CREDIT, self._number, self._used_messages, self._used_bytes])
+            self._connection.send(wire.Credit(self._number, self._used_messages, self._used_bytes))
             self._used_messages = self._used_bytes = 0
         if (watcher := self.watchers.get(delivery.session)) is not None:
             watcher.heard = delivery.last_seq

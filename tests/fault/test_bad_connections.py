@@ -21,12 +21,12 @@ import pytest
 
 from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
+from trilogue import wire
 from trilogue.actors.net.addresses import split_address
 from trilogue.actors.net.dialling import connect
 from trilogue.actors.net.framing import pack
 from trilogue.actors.net.tls import Tls
 from trilogue.actors.net.tokens import Trust
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import KIB, MIB
 from trilogue.cli.operations.certs import issue
 from trilogue.client import Client, Prefix, Rights, new_token
@@ -38,7 +38,7 @@ async def intrude(token: str, tls: str, *addresses: str) -> None:
     never_reading = await connect(addresses[0], Trust(token, tls=tls), on_message=lambda *_: None, on_closed=lambda *_: None)
     never_reading.pause_reading()
     print("ready", flush=True)
-    never_reading.send_packed(pack([MessageType.HISTORY, 1, "large", 0, 1]) * 10_000)
+    never_reading.send_packed(pack(wire.History("large", 0, 1, id=1)) * 10_000)
     hello = bytearray() if tls else pack([b"TRLG", 4, bytes(32), bytes(32)])
     if tls:
         Tls(tls, hello.extend, accepts=False)

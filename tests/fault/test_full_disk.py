@@ -11,7 +11,7 @@ from local_system.campaign import ACTOR_BOUND_S, SPARE_BOUND_S, Campaign
 from local_system.small_disk import small_disk
 from local_system.system import LocalSystem
 from local_system.waiting import eventually
-from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue import wire
 from trilogue.cluster.running.locate import connection_to
 
 pytestmark = pytest.mark.long
@@ -92,6 +92,6 @@ def test_a_store_with_a_full_disk_is_read_only_until_space_is_freed(
 def _newest_frames(system: LocalSystem, address: str, upto: int) -> list[bytes]:
     async def read() -> list[bytes]:
         async with connection_to(address, system.token) as connection:
-            return list(await connection.request(MessageType.FRAMES, 0, max(1, upto - 3), upto))
+            return list(await connection.request(wire.Frames(max(1, upto - 3), upto).at(0)))
 
     return asyncio.run(read())

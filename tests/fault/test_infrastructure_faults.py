@@ -18,7 +18,7 @@ from local_system.small_disk import small_disk
 from local_system.waiting import eventually
 from redis_server import NewServer
 from redis_store import DURABLE
-from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue import wire
 from trilogue.actors.protocol.limits import MIB, tuned
 from trilogue.client import Ack, SyncClient
 
@@ -98,9 +98,9 @@ def test_a_store_whose_disk_was_full_is_used_again_once_space_is_freed(tmp_path:
                 load.client.post("large", body)
             system.until("store-2", state=lambda state: state.startswith("full"))
             replace_with_the_spare(system, load)
-            first_frame = system.ask("store-2", MessageType.FRAMES, 0, 1, 1)
+            first_frame = system.ask("store-2", wire.Frames(1, 1).at(0))
             assert first_frame
-            assert first_frame == system.ask("store-1", MessageType.FRAMES, 0, 1, 1)
+            assert first_frame == system.ask("store-1", wire.Frames(1, 1).at(0))
 
             ballast.unlink()
             use_store_2_again(system)

@@ -17,8 +17,8 @@ from local_system.folding import command
 from local_system.trimming import until_whole
 from local_system.waiting import eventually
 from seeds import seed
+from trilogue import wire
 from trilogue.actors.net.dialling import connect
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.client import SyncClient
 
 ROLES = ("writer", "source", "target")
@@ -77,8 +77,8 @@ class Moves(ThreadWorkload):
         address = self._system.address_of(self._system.writers[0])
         connection = await connect(address, TOKEN, on_message=lambda *_: None, on_closed=lambda *_: None)
         with contextlib.closing(connection):
-            connection.send([MessageType.MOVE, 0, source, target])
-            while (status := await connection.request(MessageType.STATUS))["move"]:
+            connection.send(wire.Move(0, source, target))
+            while (status := await connection.request(wire.Status()))["move"]:
                 if len(status["members"]) == 4:
                     return True
         return False

@@ -21,6 +21,7 @@ from asgi import AsgiRequest
 from in_process_system import TOKEN, System
 from local_system.gateway import SECRET as KEY
 from local_system.gateway import token_of
+from trilogue import wire
 from trilogue.actors.journal.control_records import FenceRecord, FrameFound, decode_control
 from trilogue.actors.journal.identity import open_identity
 from trilogue.actors.journal.journal import Journal
@@ -35,7 +36,6 @@ from trilogue.actors.protocol.errors import DataError, NotAuthorized, ProtocolEr
 from trilogue.actors.protocol.format.compacted_frame import header_of
 from trilogue.actors.protocol.format.frames import decode_frame, encode_frame
 from trilogue.actors.protocol.format.records import unpack_records
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB
 from trilogue.actors.protocol.replication.partition_record import decode_record
 from trilogue.actors.runtime.event_log import line_of, read_logs
@@ -115,7 +115,7 @@ def principal(data: bytes) -> None:
         for frame in frames_of(data):
             connection.send_packed(frame)
         with suppress(Unavailable, Refused, NotAuthorized):  # The fuzzed request ids may collide with the client's.
-            await connection.request(MessageType.PING)
+            await connection.request(wire.Ping())
         assert await system.client.heads(["closed"]) == {"closed": 1}
         connection.close()
 
@@ -266,14 +266,14 @@ SEEDS: dict[Callable[[bytes], None], list[bytes]] = {
     principal: [
         _packed(*messages) for session in ("open", "closed") for messages in (
             [[21, [[session, EVE, 1, [5], [b"x"]], [session, EVE, 2, [5], [b"y"], ["key"]]]], [22, [[session, EVE, 3]]]],
-            [[23, 9, session, 0, 5], [24, 9, session, 1], [25, 9, [session]], [29, 9, session, 2], [30, 9, 0]],
-            [[26, 9, 1, [[session, 0]], 5, 500], [27, 1, 1, 1], [28, 1]], [[91, 9, [[session, EVE, 4, [5], [b"z"]]]]],
-            [[61, 9, 0, 9, [[session, 0, 5, True]]], [61, 9, 1, 9, [[session, 0, 5, True]]], [62, 9, 0, 1, ""], [3, 9]],
-            [[51, 9, 0, 1, 5], [51, 9, 1, 1, 5], [33, 9, 0, 99, "w", "a"]], [[23, 9, session, (1 << 64) - 1, 1], _HELLO],
-            [[94, 9, [session, k, _RELAYED, (k << 32) + 1, 5, b"x", "a/b", False, -1, -1, 1, True]] for k in range(5)],
-            [[64, 9, 0, 1, session, 0, None], [64, 9, 1, 1, session, 0, 0], [23, 9, session, 0, 5, 9]],
+            [[23, session, 0, 5], [24, session, 1], [25, [session]], [29, session, 2], [30, 0]],
+            [[26, 1, [[session, 0]], 5, 500], [27, 1, 1, 1], [28, 1]], [[91, [[session, EVE, 4, [5], [b"z"]]]]],
+            [[61, [[session, 0, 5, True]], 9, 0, 9], [61, [[session, 0, 5, True]], 9, 1, 9], [62, "", 9, 0, 1], [3]],
+            [[51, 1, 5, 9, 0], [51, 1, 5, 9, 1], [33, 0, 99, "w", "a"]], [[23, session, (1 << 64) - 1, 1], _HELLO],
+            [[94, [session, k, _RELAYED, (k << 32) + 1, 5, b"x", "a/b", False, -1, -1, 1, True, b"", [], 0]] for k in range(5)],
+            [[64, session, 0, None, 9, 0, 1], [64, session, 0, 0, 9, 1, 1], [23, session, 0, 5, 9]],
             [[22, [[session, _RELAYED, 7]]]],
-            [[94, 9, [session, 1, _RELAYED, 1, 5, None, "", False, -1, -1, 0, False, b"", [[b"x", b""]] * k]] for k in (2, 3)],
+            [[94, [session, 1, _RELAYED, 1, 5, None, "", False, -1, -1, 0, False, b"", [[b"x", b""]] * k, 0]] for k in (2, 3)],
         )
     ],
     http: [

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from local_system.bare import NEW, TOKEN, BareSystem, serving
-from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue import wire
 from trilogue.actors.protocol.replication.cuts import HoldEnd
 from trilogue.cli import main as cli
 from trilogue.cluster import launch
@@ -18,7 +18,7 @@ from trilogue.data_tools.backups.last_backup import note_backup
 
 
 def is_confirmed(system: BareSystem, writer: str) -> bool:
-    response = system.ask(writer, MessageType.END_HOLD)
+    response = system.ask(writer, wire.EndHold())
     return bool(response) and HoldEnd(*response[0]).is_confirmed
 
 
@@ -29,7 +29,7 @@ def test_a_writer_is_confirmed_while_it_cannot_commit_but_not_without_a_quorum(t
         system.until("session-0", state=lambda state: state.startswith("waiting"))
         assert is_confirmed(system, "session-0")
         system.kill("store-2")
-        assert not HoldEnd(*system.ask("session-0", MessageType.END_HOLD)[0]).is_confirmed
+        assert not HoldEnd(*system.ask("session-0", wire.EndHold())[0]).is_confirmed
 
 
 def test_a_cut_that_cannot_be_proven_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

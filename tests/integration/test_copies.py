@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from local_system.bare import NEW, TOKEN, BareSystem
+from trilogue import wire
 from trilogue.actors.protocol.format.frames import decode_frame
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import tuned
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.running.status import gather
@@ -24,7 +24,7 @@ def frames_of(system: BareSystem, store: str, last: int) -> list[tuple[int, int]
     """Return (index, CRC) of the partition's frames up to `last`, as the store serves them."""
     found: list[tuple[int, int]] = []
     while len(found) < last:
-        page = system.ask(store, MessageType.FRAMES, 0, len(found) + 1, last)
+        page = system.ask(store, wire.Frames(len(found) + 1, last).at(0))
         if not page:
             break
         found += [(header.index, header.header_crc) for header in (decode_frame(frame, 1 << 23) for frame in page)]
@@ -128,4 +128,4 @@ def test_a_store_that_starts_slowly_is_not_replaced_by_a_spare(tmp_path: Path) -
         after = system.until("session-0", state="open")
         assert after["ranges"] == before["ranges"]
         assert read(system) == [b"1", b"2"]
-        assert system.ask("store-4", MessageType.PARTITIONS) == []
+        assert system.ask("store-4", wire.Partitions()) == []

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from trilogue import wire
 from trilogue.actors.net import byte_stream, server
 from trilogue.actors.net.addresses import is_beyond_loopback, split_address
 from trilogue.actors.net.dialling import connect
 from trilogue.actors.net.tokens import Trust
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import MIB, tuned
 from trilogue.cli.operations.certs import issue
 from trilogue.client import NotAuthorized, Prefix, Rights, TrilogueError, new_token
@@ -32,7 +32,9 @@ def network(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @contextlib.asynccontextmanager
 async def echo(trust: Trust) -> AsyncIterator[server.Server]:
-    made = server.Server(trust, {}, lambda peer, said: peer.reply(said[1], said[2:]), lambda _: None, lambda *_: None, LIMITS)
+    made = server.Server(
+        trust, {}, lambda peer, said: peer.reply(said.id, getattr(said, "body", [])), lambda _: None, lambda *_: None, LIMITS
+    )
     await made.listen("127.0.0.1:0")
     try:
         yield made
@@ -70,7 +72,7 @@ async def round_trip(trust: Trust, token: Trust | str, body: bytes = BODY, chunk
     """Return all that has crossed the network, and the server's TLS status."""
     async with echo(trust) as acceptor, relay(acceptor.address, seen := bytearray(), chunk_bytes=chunk_bytes) as address:
         with contextlib.closing(await connect(address, token)) as connection:
-            assert await connection.request(MessageType.PING, body) == [body]
+            assert await connection.request(wire.Query("", "", body, "", False)) == body
         return bytes(seen), acceptor.status()["tls"]
 
 

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from local_system.bare import TOKEN, BareSystem, serving
+from trilogue import wire
 from trilogue.actors.net.dialling import connect
 from trilogue.actors.protocol.format.frames import decode_frame, payload_of
 from trilogue.actors.protocol.format.records import ALIAS, KEYED, unpack_items
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import tuned
 from trilogue.client import Ack, ConflictingKey
 from trilogue.cluster.verify.log_checker import Findings, PartitionChecker
@@ -44,7 +44,7 @@ async def request_all(system: BareSystem, sender: str) -> list[Ack]:
 async def frames_of(system: BareSystem, store: str) -> list[bytes]:
     connection = await connect(system.address_of(store), TOKEN, on_message=lambda *_: None, on_closed=lambda *_: None)
     frames: list[bytes] = []
-    while more := await connection.request(MessageType.FRAMES, 0, len(frames) + 1, 1 << 30):
+    while more := await connection.request(wire.Frames(len(frames) + 1, 1 << 30).at(0)):
         frames += more
     connection.close()
     return frames

@@ -29,8 +29,8 @@ from local_system.scripts import DEADLINE_S
 from local_system.system import LocalSystem
 from local_system.waiting import eventually
 from prometheus import firing_alerts
+from trilogue import wire
 from trilogue.actors import host_checks
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.runtime import system_calls
 from trilogue.cli import main as cli
 from trilogue.cli.operations import certs
@@ -462,7 +462,7 @@ def test_a_certificate_that_expires_in_three_days(operator, monkeypatch, whose):
 
 @causes("backup_old")
 def test_a_backup_of_two_days_ago(operator, system):
-    asyncio.run(request_supervisor(system, MessageType.BACKED_UP, 2 * 86_400_000))
+    asyncio.run(request_supervisor(system, wire.BackedUp(2 * 86_400_000)))
     operator.hears("backup_old")
 
 

@@ -7,16 +7,16 @@ from typing import Any
 
 import pytest
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.dialling import connect
 from trilogue.actors.net.server import Server
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits, tuned
 from trilogue.actors.protocol.register.proposal import ValueFound, ValueWritten, VersionConflict
 from trilogue.actors.protocol.register.voter_set import VoterSet
 from trilogue.actors.replication.register_client import RegisterClient
-from trilogue.actors.store.acceptor import VOTES, Acceptor
+from trilogue.actors.store.acceptor import Acceptor
 
 TOKEN = "the token"
 STORES = ("store-1", "store-2", "store-3", "store-4")
@@ -41,12 +41,11 @@ class Store:
         self.server = Server(TOKEN, info, self._on_message, lambda _: None, lambda *_: None, DEFAULT_LIMITS)
         await self.server.listen("127.0.0.1:0")
 
-    def _on_message(self, connection: Connection, message: list[Any]) -> None:
-        message_type, request, *arguments = message
-        assert message_type in VOTES
-        self.asked.append(message_type)
+    def _on_message(self, connection: Connection, message: wire.Message) -> None:
+        assert isinstance(message, wire.VoterSet | wire.Found | wire.Prepare | wire.Accept)
+        self.asked.append(type(message))
         if not self.silent:
-            self.acceptor.serve(connection, request, message_type, arguments)
+            self.acceptor.serve(connection, message)
 
     async def stop(self) -> None:
         await self.server.close()
@@ -178,9 +177,9 @@ def test_a_write_takes_two_round_trips_to_the_voters_and_a_read_takes_one(tmp_pa
         await client.voter_set()
         system.asked("store-1")
         assert await client.compare_and_set("k", 0, b"a") == ValueWritten(1)
-        assert system.asked("store-1") == [MessageType.PREPARE, MessageType.ACCEPT]
+        assert system.asked("store-1") == [wire.Prepare, wire.Accept]
         assert await client.read("k") == ValueFound(1, b"a")
-        assert system.asked("store-1") == [MessageType.PREPARE]
+        assert system.asked("store-1") == [wire.Prepare]
 
     run_scenario(tmp_path, scenario)
 
@@ -225,7 +224,7 @@ def test_operation_resumes_when_the_quorum_returns(tmp_path: Path) -> None:
         await system.down("store-1", "store-2")
         change = asyncio.create_task(client.compare_and_set("k", 0, b"a"))
         system.asked("store-3")
-        while MessageType.VOTER_SET not in system.stores["store-3"].asked:  # noqa: ASYNC110  # a round has failed
+        while wire.VoterSet not in system.stores["store-3"].asked:  # noqa: ASYNC110  # a round has failed
             await asyncio.sleep(0)
         await system.up("store-1")
         assert await change == ValueWritten(1)
@@ -304,8 +303,8 @@ def test_a_key_that_is_born_later_needs_no_earlier_voter_set(tmp_path: Path) -> 
     run_scenario(tmp_path, scenario)
 
 
-@pytest.mark.parametrize("last", [MessageType.FOUND, MessageType.PREPARE], ids=["decided", "told"])
-def test_interrupted_voter_set_change_is_finished_by_another_client(tmp_path: Path, last: MessageType) -> None:
+@pytest.mark.parametrize("last", [wire.Found, wire.Prepare], ids=["decided", "told"])
+def test_interrupted_voter_set_change_is_finished_by_another_client(tmp_path: Path, last: type) -> None:
     async def scenario(system: System) -> None:
         mover, other = system.client(), system.client()
         assert await mover.compare_and_set("k", 0, b"a") == ValueWritten(1)

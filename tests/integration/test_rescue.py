@@ -9,8 +9,8 @@ from unittest.mock import AsyncMock
 import pytest
 
 from local_system.bare import NEW, TOKEN, BareSystem
+from trilogue import wire
 from trilogue.actors.protocol.errors import InvalidRange, Unavailable
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.register.voter_set import ERA, founders_of
 from trilogue.actors.protocol.replication.partition_record import decode_record, record_key
 from trilogue.actors.replication.register_client import RegisterClient
@@ -80,7 +80,7 @@ def started(root: Path, stores: int = 4, min_copies: int = COPIES) -> BareSystem
 
 def known_epoch(system: BareSystem) -> int:
     """Return the highest epoch that store-1 knows."""
-    return int(system.ask("store-1", MessageType.INSPECT, 0)[0])
+    return int(system.ask("store-1", wire.Inspect(0))[0])
 
 
 def record_of(system: BareSystem) -> Any:

@@ -5,9 +5,12 @@ import shutil
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 
+from raw_messages import raw
+from trilogue import wire
 from trilogue.actors.config import StoreConfig
 from trilogue.actors.journal.control_records import HeadRecord, encode_control
 from trilogue.actors.journal.journal import Journal
@@ -17,7 +20,7 @@ from trilogue.actors.net.dialling import connect
 from trilogue.actors.protocol.errors import NewerFormat, Unavailable
 from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.format.records import RUN, Run, pack_records
-from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.store import actor as store_actor
 from trilogue.actors.store import reader as store_reader
@@ -94,7 +97,7 @@ class World:
         now = loop.time
         self._monkeypatch.setattr(loop, "time", lambda: now() + seconds)
 
-    async def heard(self, message: list[Any]) -> None:
+    async def heard(self, message: wire.Message) -> None:
         await self.until(lambda: message in self.said)
 
     @staticmethod
@@ -113,7 +116,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[Scenario],
 
 async def join(writer: Connection, epoch: int, number: int, first: int, *kept: list[int], name: str = "w") -> list[Any]:
     prev_crc = crc(LOG[first - 2]) if first > 1 else 0
-    answer: list[Any] = await writer.request(MessageType.JOIN, 0, epoch, name, "h:1", number, first, prev_crc, list(kept))
+    answer: list[Any] = await writer.request(wire.Join(0, epoch, name, "h:1", number, first, prev_crc, list(kept)))
     return answer
 
 
@@ -129,8 +132,8 @@ def test_a_store_reports_actor_addresses_even_if_it_cannot_open_its_journal(run:
         asker = await world.writer()
         await join(asker, 3, 1, 1)
         actors = {"supervisor": "h:7", "session-1": "h:8"}
-        await asker.request(MessageType.WHERE, actors)
-        route = await asker.request(MessageType.WHERE)
+        await asker.request(wire.Where(actors))
+        route = await asker.request(wire.Where())
         assert route["writers"] == {0: [3, "h:1"]}
         assert {*route["addresses"]} == {asker.peer, "h:1", "h:7", "h:8"}
         assert route["actors"] == actors
@@ -140,8 +143,8 @@ def test_a_store_reports_actor_addresses_even_if_it_cannot_open_its_journal(run:
         with pytest.raises(NewerFormat):
             await world.start()
         asker = await world.writer()
-        await asker.request(MessageType.WHERE, actors)
-        route = await asker.request(MessageType.WHERE)
+        await asker.request(wire.Where(actors))
+        route = await asker.request(wire.Where())
         assert "writers" not in route, "it cannot know them"
         assert {*route["addresses"]} >= {"h:7", "h:8"}
 
@@ -160,36 +163,32 @@ def test_store_that_joins_late_serves_the_whole_log_once_it_is_backfilled(
     async def scenario(world: World) -> None:
         await world.start()
         writer = await world.writer()
-        assert await join(writer, 2, 1, 11) == [0, True, 11, [[10, 0, crc(LOG[9])]]]
-        writer.send([MessageType.APPEND, 0, 2, "w", LOG[10:]])
-        await world.heard([MessageType.STORED, 0, 2, 20, crc(LOG[19])])
-        assert await writer.request(MessageType.FRAMES, 0, 11, 12) == LOG[10:12]
-        assert await writer.request(MessageType.FRAMES, 0, 10, 12) == []
-        for message_type, *rest in (
-            (MessageType.STATES, []),
-            (MessageType.RUNS, "s", 0, 10),
-            (MessageType.RECALL, "s", SENDER, 1, 1),
-        ):
+        assert await join(writer, 2, 1, 11) == (0, True, 11, [(10, 0, crc(LOG[9]))])
+        writer.send(wire.Append(0, 2, "w", LOG[10:]))
+        await world.heard(wire.Stored(0, 2, 20, crc(LOG[19])))
+        assert await writer.request(wire.Frames(11, 12).at(0)) == LOG[10:12]
+        assert await writer.request(wire.Frames(10, 12).at(0)) == []
+        for read in wire.States([]), wire.Runs("s", 0, 10), wire.Recall("s", SENDER, 1, 1):
             with pytest.raises(Refused, match="from frame 11 on only") as refused:
-                await writer.request(message_type, 0, 19, *rest)
+                await writer.request(read.at(0, 19))
             assert refused.value.code == Code.UNAVAILABLE
-        assert await writer.request(MessageType.FILL, 0, 2, "w", LOG[5:10]) == [6, 5, crc(LOG[4])]
-        assert await writer.request(MessageType.FILL, 0, 2, "w", LOG[:4]) == [6, 5, crc(LOG[4])]
-        assert await writer.request(MessageType.FRAMES, 0, 1, 9) == [], "what does not lie right below the base was not taken"
+        assert await writer.request(wire.Fill(0, 2, "w", LOG[5:10])) == (6, 5, crc(LOG[4]))
+        assert await writer.request(wire.Fill(0, 2, "w", LOG[:4])) == (6, 5, crc(LOG[4]))
+        assert await writer.request(wire.Frames(1, 9).at(0)) == [], "what does not lie right below the base was not taken"
         assert (await world.store.status())["partitions"][0]["base"] == 6
-        assert await writer.request(MessageType.FILL, 0, 2, "w", LOG[:5]) == [1, 0, 0]
+        assert await writer.request(wire.Fill(0, 2, "w", LOG[:5])) == (1, 0, 0)
         for _ in range(2):
-            assert await writer.request(MessageType.FRAMES, 0, 1, 20) == LOG
-            states = await writer.request(MessageType.STATES, 0, 20, [["s", [SENDER], []], ["unknown", [], []]])
-            assert states[1:] == [20, [[20, {SENDER: 20}, True, {}, False], [0, {}, True, {}, False]], []]
-            runs = await writer.request(MessageType.RUNS, 0, 20, "s", 4, 2)
+            assert await writer.request(wire.Frames(1, 20).at(0)) == LOG
+            states = await writer.request(wire.States([["s", [SENDER], []], ["unknown", [], []]]).at(0, 20))
+            assert states[1:] == (20, [[20, {SENDER: 20}, True, {}, False], [0, {}, True, {}, False]], [])
+            runs = await writer.request(wire.Runs("s", 4, 2).at(0, 20))
             assert [body for one in runs for body in one[7]] == [b"message 5", b"message 6"]
-            assert await writer.request(MessageType.FENCE, 0, 2, "w", "h:1") == [
+            assert await writer.request(wire.Fence(0, 2, "w", "h:1")) == (
                 19,
                 True,
                 1,
-                [[i, 1, crc(LOG[i - 1])] for i in (19, 20)],
-            ]
+                [(i, 1, crc(LOG[i - 1])) for i in (19, 20)],
+            )
             world.crash()
             await world.start()
             writer = await world.writer()
@@ -204,9 +203,9 @@ def test_damaged_store_keeps_its_intact_frames_while_it_is_backfilled(
     async def scenario(world: World) -> None:
         await world.start()
         writer = await world.writer()
-        await writer.request(MessageType.FENCE, 0, 2, "w", "h:1")
-        writer.send([MessageType.APPEND, 0, 2, "w", LOG])
-        await world.heard([MessageType.STORED, 0, 2, 20, crc(LOG[19])])
+        await writer.request(wire.Fence(0, 2, "w", "h:1"))
+        writer.send(wire.Append(0, 2, "w", LOG))
+        await world.heard(wire.Stored(0, 2, 20, crc(LOG[19])))
         world.crash()
         for index in (4, 12):
             world.damage(LOG[index - 1][:64])
@@ -214,17 +213,17 @@ def test_damaged_store_keeps_its_intact_frames_while_it_is_backfilled(
         writer = await world.writer()
         status = await world.store.status()
         assert (status["incarnation"], [damage["segment"] for damage in status["damage"]]) == (2, [1, 1])
-        assert await writer.request(MessageType.FRAMES, 0, 13, 20) == LOG[12:]
-        assert await writer.request(MessageType.LACKS, 0) == [13, 12, crc(LOG[11])]
+        assert await writer.request(wire.Frames(13, 20).at(0)) == LOG[12:]
+        assert await writer.request(wire.Lacks(0)) == (13, 12, crc(LOG[11]))
         assert (await join(writer, 3, 1, 20))[2] == 13, "nothing is cut"
-        assert await writer.request(MessageType.FILL, 0, 3, "w", [LOG[11]]) == [5, 4, crc(LOG[3])]
+        assert await writer.request(wire.Fill(0, 3, "w", [LOG[11]])) == (5, 4, crc(LOG[3]))
         world.crash()
         await world.start()
         writer = await world.writer()
-        assert await writer.request(MessageType.LACKS, 0) == [5, 4, crc(LOG[3])]
-        assert await writer.request(MessageType.FILL, 0, 3, "w", [LOG[3]]) == [1, 0, 0]
-        assert await writer.request(MessageType.FRAMES, 0, 1, 20) == LOG
-        runs = await writer.request(MessageType.RUNS, 0, 20, "s", 0, 20)
+        assert await writer.request(wire.Lacks(0)) == (5, 4, crc(LOG[3]))
+        assert await writer.request(wire.Fill(0, 3, "w", [LOG[3]])) == (1, 0, 0)
+        assert await writer.request(wire.Frames(1, 20).at(0)) == LOG
+        runs = await writer.request(wire.Runs("s", 0, 20).at(0, 20))
         assert [one[4] for one in runs] == [*range(1, 21)]
 
     run(scenario)
@@ -237,7 +236,7 @@ def test_deposed_writer_can_neither_join_nor_backfill_a_store(run: Callable[[Sce
         old, new = await world.writer(), await world.writer()
         await join(old, 2, 1, 11)
         await join(new, 3, 1, 11, name="v")
-        for request in (join(old, 2, 2, 11), old.request(MessageType.FILL, 0, 2, "w", LOG[:1])):
+        for request in (join(old, 2, 2, 11), old.request(wire.Fill(0, 2, "w", LOG[:1]))):
             with pytest.raises(Refused, match="epoch 2 is too low") as refused:
                 await request
             assert refused.value.code == Code.DEPOSED
@@ -252,29 +251,29 @@ def test_deposed_writer_can_neither_join_nor_backfill_a_store(run: Callable[[Sce
 @pytest.mark.parametrize(
     "message",
     [
-        [MessageType.JOIN, 1, 0, 2, "w", "h:1", 0, 11, 5, []],
-        [MessageType.JOIN, 1, 0, 2, "w", "h:1", 1, 0, 5, []],
-        [MessageType.JOIN, 1, 0, 2, "w", "h:1", 1, 1, 5, []],
-        [MessageType.JOIN, 1, 0, 2, "w", "h:1", 1, 11, 1 << 32, []],
-        [MessageType.JOIN, 1, 0, 2, "w", "h:1", 1, 11, 5, [[3, 2]]],
-        [MessageType.JOIN, 1, 0, 2, "w", "h:1", 1, 11, 5, [[3]]],
-        [MessageType.JOIN, 1, 2, 2, "w", "h:1", 1, 11, 5, []],
-        [MessageType.FILL, 1, 0, 2, "w", ["text"]],
-        [MessageType.FILL, 1, 2, 2, "w", []],
-        [MessageType.HEARD, 1, 2],
-        [MessageType.INSPECT, 1, 0, 2],
-        [MessageType.HEARTBEAT, 2, 1, "w", False],
-        [MessageType.HEARTBEAT, 0, 1, "w"],
+        raw(wire.Join, 0, 2, "w", "h:1", 0, 11, 5, []),
+        raw(wire.Join, 0, 2, "w", "h:1", 1, 0, 5, []),
+        raw(wire.Join, 0, 2, "w", "h:1", 1, 1, 5, []),
+        raw(wire.Join, 0, 2, "w", "h:1", 1, 11, 1 << 32, []),
+        raw(wire.Join, 0, 2, "w", "h:1", 1, 11, 5, [[3, 2]]),
+        raw(wire.Join, 0, 2, "w", "h:1", 1, 11, 5, [[3]]),
+        raw(wire.Join, 2, 2, "w", "h:1", 1, 11, 5, []),
+        wire.Fill(0, 2, "w", ["text"], id=1),
+        wire.Fill(2, 2, "w", [], id=1),
+        wire.Heard(2, id=1),
+        raw(wire.Inspect, 0, 2, 1),
+        wire.Heartbeat(2, 1, "w", False),
+        raw(wire.Heartbeat, 0, 1, "w"),
     ],
 )
-def test_malformed_message_only_closes_its_connection(run: Callable[[Scenario], None], message: list[Any]) -> None:
+def test_malformed_message_only_closes_its_connection(run: Callable[[Scenario], None], message: wire.Message) -> None:
     async def scenario(world: World) -> None:
         await world.start()
         writer = await world.writer()
         writer.send(message)
         await world.until(lambda: writer.closed)
         assert all(one["epoch"] == 0 for one in (await world.store.status())["partitions"].values())
-        assert await (await world.writer()).request(MessageType.PING) == ["store", "store-1"]
+        assert await (await world.writer()).request(wire.Ping()) == ["store", "store-1"]
 
     run(scenario)
 
@@ -288,25 +287,25 @@ def test_store_reports_the_time_since_it_last_heard_from_the_writer(run: Callabl
         await world.start()
         writer, spare = await world.writer(), await world.writer()
         patience_ms = DEFAULT_LIMITS.writer_silent_ms
-        assert await spare.request(MessageType.HEARD, 0) == [0, -1, 0]
-        await writer.request(MessageType.FENCE, 0, 2, "w", "h:1")
-        epoch, silent_ms, may_be_silent_ms = await spare.request(MessageType.HEARD, 0)
+        assert await spare.request(wire.Heard(0)) == (0, -1, 0)
+        await writer.request(wire.Fence(0, 2, "w", "h:1"))
+        epoch, silent_ms, may_be_silent_ms = await spare.request(wire.Heard(0))
         assert (epoch, silent_ms < 1000, may_be_silent_ms) == (2, True, patience_ms)
         world.pass_time(5)
-        await spare.request(MessageType.INSPECT, 0)
-        spare.send([MessageType.HEARTBEAT, 0, 2, "another", False])
+        await spare.request(wire.Inspect(0))
+        spare.send(wire.Heartbeat(0, 2, "another", False))
         with pytest.raises(Refused):
-            await spare.request(MessageType.FENCE, 0, 1, "another", "h:1")
-        assert 5000 <= (await spare.request(MessageType.HEARD, 0))[1] < 20_000, "what others say is not the writer's voice"
-        writer.send([MessageType.HEARTBEAT, 0, 2, "w", True])
-        await writer.request(MessageType.PING)  # Ensure that the earlier messages have been processed.
-        assert 0 <= (await spare.request(MessageType.HEARD, 0))[1] < 1000
+            await spare.request(wire.Fence(0, 1, "another", "h:1"))
+        assert 5000 <= (await spare.request(wire.Heard(0)))[1] < 20_000, "what others say is not the writer's voice"
+        writer.send(wire.Heartbeat(0, 2, "w", True))
+        await writer.request(wire.Ping())  # Ensure that the earlier messages have been processed.
+        assert 0 <= (await spare.request(wire.Heard(0)))[1] < 1000
         world.pass_time(5)
-        writer.send([MessageType.APPEND, 0, 2, "w", LOG[:1]])
-        await world.heard([MessageType.STORED, 0, 2, 1, crc(LOG[0])])
-        assert 0 <= (await spare.request(MessageType.HEARD, 0))[1] < 1000
+        writer.send(wire.Append(0, 2, "w", LOG[:1]))
+        await world.heard(wire.Stored(0, 2, 1, crc(LOG[0])))
+        assert 0 <= (await spare.request(wire.Heard(0)))[1] < 1000
         writer.close()
-        while await spare.request(MessageType.HEARD, 0) != [2, -1, 0]:  # noqa: ASYNC110
+        while await spare.request(wire.Heard(0)) != (2, -1, 0):  # noqa: ASYNC110
             await asyncio.sleep(0.005)
 
     run(scenario)
@@ -317,14 +316,14 @@ def test_store_responds_to_a_heartbeat_only_if_its_writer_has_been_replaced(run:
     async def scenario(world: World) -> None:
         await world.start()
         old, new = await world.writer(), await world.writer()
-        await old.request(MessageType.FENCE, 0, 2, "w", "h:1")
-        old.send([MessageType.HEARTBEAT, 0, 2, "w", True])
-        await old.request(MessageType.PING)
+        await old.request(wire.Fence(0, 2, "w", "h:1"))
+        old.send(wire.Heartbeat(0, 2, "w", True))
+        await old.request(wire.Ping())
         assert world.said == []
-        await new.request(MessageType.FENCE, 0, 3, "v", "h:2")
-        old.send([MessageType.HEARTBEAT, 0, 2, "w", True])
-        await old.request(MessageType.PING)
-        assert [said[:4] for said in world.said] == [[MessageType.NOT_STORED, 0, 2, Code.DEPOSED]]
+        await new.request(wire.Fence(0, 3, "v", "h:2"))
+        old.send(wire.Heartbeat(0, 2, "w", True))
+        await old.request(wire.Ping())
+        assert world.said == [wire.NotStored(0, 2, Code.DEPOSED, ANY)]
 
     run(scenario)
 
@@ -334,17 +333,17 @@ def test_writer_is_notified_of_a_corrupted_frame_on_its_next_heartbeat(run: Call
     async def scenario(world: World) -> None:
         await world.start()
         writer = await world.writer()
-        await writer.request(MessageType.FENCE, 0, 2, "w", "h:1")
-        writer.send([MessageType.APPEND, 0, 2, "w", LOG])
-        await world.heard([MessageType.STORED, 0, 2, 20, crc(LOG[19])])
+        await writer.request(wire.Fence(0, 2, "w", "h:1"))
+        writer.send(wire.Append(0, 2, "w", LOG))
+        await world.heard(wire.Stored(0, 2, 20, crc(LOG[19])))
         world.damage(b"message 5")
         with pytest.raises(Refused):
-            await writer.request(MessageType.FRAMES, 0, 5, 5)
-        writer.send([MessageType.HEARTBEAT, 0, 2, "w", True])
-        await world.heard([MessageType.BAD_FRAMES, 0])
-        assert await writer.request(MessageType.LACKS, 0) == [1, 5, crc(LOG[4])]
-        assert await writer.request(MessageType.FILL, 0, 2, "w", [LOG[4]]) == [1, 0, 0]
-        assert await writer.request(MessageType.FRAMES, 0, 5, 5) == [LOG[4]]
+            await writer.request(wire.Frames(5, 5).at(0))
+        writer.send(wire.Heartbeat(0, 2, "w", True))
+        await world.heard(wire.BadFrames(0))
+        assert await writer.request(wire.Lacks(0)) == (1, 5, crc(LOG[4]))
+        assert await writer.request(wire.Fill(0, 2, "w", [LOG[4]])) == (1, 0, 0)
+        assert await writer.request(wire.Frames(5, 5).at(0)) == [LOG[4]]
 
     run(scenario)
 
@@ -356,9 +355,9 @@ def test_index_is_updated_in_the_background_up_to_the_commit_index(run: Callable
     async def scenario(world: World) -> None:
         await world.start()
         writer = await world.writer()
-        await writer.request(MessageType.FENCE, 0, 2, "w", "h:1")
-        writer.send([MessageType.APPEND, 0, 2, "w", LOG])
-        await world.heard([MessageType.STORED, 0, 2, 20, crc(LOG[19])])
+        await writer.request(wire.Fence(0, 2, "w", "h:1"))
+        writer.send(wire.Append(0, 2, "w", LOG))
+        await world.heard(wire.Stored(0, 2, 20, crc(LOG[19])))
 
         async def indexed_upto() -> int:
             return int((await world.store.status())["index"]["indexed_upto"].get(0, 0))
@@ -374,12 +373,12 @@ def test_index_is_updated_in_the_background_up_to_the_commit_index(run: Callable
 def test_new_store_knows_no_session(run: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         await world.start()
-        assert await (await world.writer()).request(MessageType.STATES, 0, 0, [["s", [], []]]) == [
+        assert await (await world.writer()).request(wire.States([["s", [], []]]).at(0, 0)) == (
             0,
             0,
             [[0, {}, True, {}, False]],
             [],
-        ]
+        )
 
     run(scenario)
 
@@ -393,21 +392,21 @@ def test_store_answers_register_requests_even_if_its_journal_is_full_or_has_a_ne
     async def scenario(world: World) -> None:
         await world.start()
         writer = await world.writer()
-        acceptor, number, _ = await writer.request(MessageType.VOTER_SET)
+        acceptor, number, _ = await writer.request(wire.VoterSet())
         assert (len(acceptor), number) == (32, 0)
         with monkeypatch.context() as patch:
             patch.setattr(Journal, "append", full)
             with pytest.raises(Unavailable, match="is full"):
-                await writer.request(MessageType.FENCE, 0, 2, "w", "h:1")
-        assert (await (await world.writer()).request(MessageType.VOTER_SET))[0] == acceptor
+                await writer.request(wire.Fence(0, 2, "w", "h:1"))
+        assert (await (await world.writer()).request(wire.VoterSet()))[0] == acceptor
         world.crash()
         world.upgrade()
         with pytest.raises(NewerFormat):
             await world.start()
         again = await world.writer()
-        assert (await again.request(MessageType.VOTER_SET))[0] == acceptor
+        assert (await again.request(wire.VoterSet()))[0] == acceptor
         with pytest.raises(Refused, match="refuses to serve"):
-            await again.request(MessageType.INSPECT, 0)
+            await again.request(wire.Inspect(0))
 
     run(scenario)
 

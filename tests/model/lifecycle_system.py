@@ -15,8 +15,8 @@ import pyarrow.parquet as pq
 from lifecycle_model import CALL
 
 from asgi import AsgiRequest
+from trilogue import wire
 from trilogue.actors.config import SessionConfig, StoreConfig
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import tuned
 from trilogue.client import Client, HistoryTrimmed
 from trilogue.client.reading.cursors import parse_cursor
@@ -99,8 +99,8 @@ class System:
         async def plan() -> None:
             for address in self.located.addresses:
                 async with connection_to(address, self.test.token) as connection:
-                    connection.send([MessageType.PLAN, 1, "", 0, {}, ["store-1"], [], 1, 1, 0, 0, [[session, 0, count]]])
-                    await connection.request(MessageType.STATUS)
+                    connection.send(wire.Plan(1, "", 0, {}, ["store-1"], [], 1, 1, 0, 0, [[session, 0, count]]))
+                    await connection.request(wire.Status())
 
         asyncio.run(plan())
 

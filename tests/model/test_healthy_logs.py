@@ -12,6 +12,7 @@ import pytest
 
 from folding_stores import Log, Store
 from sizes import full_size
+from trilogue import wire
 from trilogue.actors.protocol.format.compacted_frame import header_of, items_of, with_records
 from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.format.inherited_frames import ChildFilter
@@ -41,7 +42,6 @@ from trilogue.actors.protocol.format.records import (
     pack_records,
 )
 from trilogue.actors.protocol.format.spans import ChainFollower, expanded, span_of
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import RELAYED, sender_id_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.mutations import APPEND, CREATE, DELETE, REPLACE, Mutation, number_of
@@ -131,7 +131,7 @@ class History:
         store = self.rng.choice(self.log.stores)
         start = ""
         while start is not None:
-            folds, start = store.ask(MessageType.FOLDS, self.log.last, start, ago(self.jumps, self.now_us, 24 * HOUR_US))
+            folds, start = store.ask(wire.Folds(start, ago(self.jumps, self.now_us, 24 * HOUR_US)), self.log.last)
             for fold in folds:
                 self.note(fold._replace(stored_at_us=self.now_us))
 

@@ -13,12 +13,14 @@ from typing import Any
 
 import msgpack
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import Server
 from trilogue.actors.protocol.delivery.fan_out import MESSAGE_COST_BYTES
-from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code, MessageType
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.client import Client, SyncClient
+from trilogue.wire import REPEATED_KEY
 
 TOKEN = "a token for tests"
 DEADLINE_S = 600.0
@@ -163,12 +165,12 @@ class FakeSessionActor:
         self.has_light_user = False  # The response to BULK.
         self.page_messages = 1000
         self.answer_head: Callable[[str, int], int] = lambda session, head: head
-        self.heard: list[list[Any]] = []
+        self.heard: list[Any] = []
         self.submitter: Connection | None = None  # the last connection that submitted something
         # (subscription id, session) -> (connection, position)
         self.subscriptions: dict[tuple[int, str], tuple[Connection, int]] = {}
         self.credit: dict[int, list[int]] = {}  # Remaining credit per subscription: [messages, bytes].
-        self._held: list[tuple[Connection, list[Any]]] = []
+        self._held: list[tuple[Connection, wire.Message]] = []
         info = {"role": "session", "name": f"session-{partition}", "cluster": "test"}
         self.server = Server(TOKEN, info, self._on_message, self._on_opened, lambda connection, reason: None, limits)
         self.limits = limits
@@ -232,101 +234,99 @@ class FakeSessionActor:
         entries = self.cluster.sessions.get(session, [])[after : after + limit]
         return [[1, session, i, n, seq, 7, [5], [body]] for seq, (i, n, body) in enumerate(entries, after + 1)]
 
-    def received(self, what: MessageType) -> list[list[Any]]:
+    def received(self, what: type[wire.Message]) -> list[Any]:
         """Return all received messages of type `what`."""
-        return [message for message in self.heard if message[0] == what]
+        return [message for message in self.heard if type(message) is what]
 
     # ------------------------------------------------------------------ internals
 
     def _on_opened(self, connection: Connection) -> None:
         if self.is_spare:
-            connection.send([MessageType.WAITING, -1, "it is a spare: it owns no partition", False])
+            connection.send(wire.Waiting(-1, "it is a spare: it owns no partition", False))
         elif self.waiting_text is not None:
-            connection.send([MessageType.WAITING, self.partition, self.waiting_text, False])
+            connection.send(wire.Waiting(self.partition, self.waiting_text, False))
         else:
-            connection.send([MessageType.OPEN, self.partition, self.epoch, 3, self.limits.body_bytes_max])
+            connection.send(wire.Open(self.partition, self.epoch, 3, self.limits.body_bytes_max))
 
-    def _on_message(self, connection: Connection, message: list[Any]) -> None:
+    def _on_message(self, connection: Connection, message: wire.Message) -> None:
         self.heard.append(message)
         if self.silent:
             return
         match message:
-            case [MessageType.SUBMIT, runs]:
+            case wire.Submit(runs):
                 self.submitter = connection
                 self.submit(connection, runs)
-            case [MessageType.GIVE_UP, numbers]:
+            case wire.GiveUp(numbers):
                 known = {(s, i, n): self.cluster.numbers(s, i).get(n) for s, i, n in numbers}
                 self.cluster.skips |= {number for number, seq in known.items() if seq is None}
                 acks = [[*number, 1, seq or 0, seq is not None] for number, seq in known.items()]
-                self._answer(connection, [MessageType.ACKED, self.epoch, 3, acks, 1])
-            case [MessageType.CREDIT, number, messages, size]:
+                self._answer(connection, wire.Acked(self.epoch, 3, acks, 1))
+            case wire.Credit(number, messages, size):
                 if number in self.credit:
                     self._give(number, messages, size)
                     self._feed()
-            case [MessageType.UNSUBSCRIBE, number]:
+            case wire.Unsubscribe(number):
                 self.credit.pop(number, None)
                 self.subscriptions = {key: value for key, value in self.subscriptions.items() if key[0] != number}
-            case [MessageType.TRIM, int(request), session, before] if not 0 < before <= self._head(session) + 1:
+            case wire.Trim(session, before, id=request) if not 0 < before <= self._head(session) + 1:
                 connection.refuse(request, Code.INVALID_RANGE, f"before={before}: 1 to {self._head(session) + 1}")
-            case [_, int(request), *items]:
-                if message[0] not in (MessageType.WHERE, MessageType.PING, MessageType.BULK) and self.refuse_requests:
+            case wire.Request(id=request):
+                if not isinstance(message, wire.Where | wire.Ping | wire.Bulk) and self.refuse_requests:
                     code, text = self.refuse_requests.pop(0)
                     connection.refuse(request, Code(code), text)
                 else:
                     with contextlib.suppress(NotYet):
-                        connection.reply(request, self.answer(connection, message[0], items))
+                        connection.reply(request, self.answer(connection, message))
 
-    def answer(self, connection: Connection, message_type: int, items: list[Any]) -> Any:
+    def answer(self, connection: Connection, request: wire.Request[Any]) -> Any:
         cluster = self.cluster
-        match message_type, items:
-            case MessageType.WHERE, _:
+        match request:
+            case wire.Where():
                 writers = {partition: list(writer) for partition, writer in cluster.writers.items()}
                 return {"cluster": "test", "partitions": cluster.partitions, "writers": writers, "addresses": []}
-            case MessageType.HISTORY, [session, after, limit] if after + 1 < cluster.first(session) and after < self._head(
-                session
-            ):
+            case wire.History(session, after, limit) if after + 1 < cluster.first(session) and after < self._head(session):
                 return [cluster.first(session), self._head(session)]
-            case MessageType.BULK, _:
+            case wire.Bulk():
                 return self.has_light_user
-            case MessageType.HISTORY, [session, after, limit, *_]:
+            case wire.History(session, after, limit):
                 return [self.runs(session, after, min(limit, self.page_messages)), self._head(session)]
-            case MessageType.NEWEST, [session, last]:
+            case wire.Newest(session, last):
                 head = self._head(session)
                 start = max(head - min(last, self.page_messages), cluster.first(session) - 1)
                 return [self.runs(session, start, last), head]
-            case MessageType.TRIM, [session, before]:
+            case wire.Trim(session, before):
                 cluster.trimmed[session] = max(before, cluster.first(session))
                 return cluster.first(session)
-            case MessageType.HEADS, [sessions]:
+            case wire.Heads(sessions):
                 return [self._head(session) for session in sessions]
-            case MessageType.EXTENTS, [sessions]:
+            case wire.Extents(sessions):
                 return [[self._head(session), 0] for session in sessions]
-            case MessageType.HOLDERS, [_]:
+            case wire.Holders():
                 return [1, [self.server.address]]  # The fake also acts as the store.
-            case MessageType.RECORDS, [_, _, pieces]:
+            case wire.Records(pieces):
                 records = [run for session, after, last, _ in pieces for run in self.runs(session, after, last - after)]
                 return [b"".join(map(msgpack.packb, records[: self.page_messages])), None]
-            case MessageType.MARK, _:
+            case wire.Mark():
                 return [[1, 7], self.epoch]
-            case MessageType.DELETED, [_, _, sessions]:
+            case wire.Deleted(sessions):
                 return [0] * len(sessions)
-            case MessageType.STATES, [_, upto, asked]:
+            case wire.States(asked, upto=upto):
                 return [0, upto, [[self._head(session), {}, False, {}, False] for session, _, _ in asked], []]
-            case MessageType.CHANGED_SESSIONS, _:
+            case wire.ChangedSessions():
                 return None  # Any session may have changed.
-            case MessageType.SEEK, _:
+            case wire.Seek():
                 return [1, []]
-            case MessageType.KNOWN | MessageType.WITH_PROPERTIES, [_, _, start, _]:
+            case wire.Known(start) | wire.WithProperties(start):
                 return [sorted(name for name in cluster.sessions if name >= start), None]
-            case MessageType.STATUS, _:
+            case wire.Status():
                 return {"keep_rules": [], "keep_s": 0, "keep_bytes": 0}
-            case MessageType.EDITS | MessageType.KEYS, _:
+            case wire.Edits() | wire.Keys():
                 return [[], None]
-            case MessageType.SESSIONS, [_, _, above]:
+            case wire.Sessions(above):
                 named = sorted(name for name in cluster.sessions if name > above)
                 page = [[name, 1, len(cluster.sessions[name])] for name in named[: self.page_messages]]
                 return [page, named[self.page_messages - 1] if len(named) > self.page_messages else ""]
-            case MessageType.SUBSCRIBE, [number, sessions, messages, size, *_]:
+            case wire.Subscribe(number, sessions, messages, size):
                 self._give(number, messages, size)
                 begun = []
                 for session, after in sessions:
@@ -372,15 +372,15 @@ class FakeSessionActor:
                 if refused is not None:
                     refusals.append([session, sender_id, n, 1, *refused])
         if refusals:
-            connection.send([MessageType.REFUSED, self.epoch, refusals])
+            connection.send(wire.Refused(self.epoch, refusals))
         if acks:
-            self._answer(connection, [MessageType.ACKED, self.epoch, 3, acks, 1])
+            self._answer(connection, wire.Acked(self.epoch, 3, acks, 1))
         self._feed()
 
     def _repeats(self, *number: Any) -> int:
         return REPEATED_KEY if number in self.cluster.aliases else True
 
-    def _answer(self, connection: Connection, message: list[Any]) -> None:
+    def _answer(self, connection: Connection, message: wire.Message) -> None:
         if self.holding:
             self._held.append((connection, message))
         else:
@@ -397,7 +397,7 @@ class FakeSessionActor:
             credit, due = self.credit[number], []
             first = self.cluster.first(session)
             if at + 1 < first and at < len(self.cluster.sessions[session]) and min(credit) > 0:
-                connection.send([MessageType.ENDED, number, Code.TRIMMED, f"begins with {first}", session, first])
+                connection.send(wire.Ended(number, Code.TRIMMED, f"begins with {first}", (session, first)))
                 del self.credit[number]
                 self.subscriptions = {key: value for key, value in self.subscriptions.items() if key[0] != number}
                 continue
@@ -409,4 +409,4 @@ class FakeSessionActor:
                 credit[1] -= len(run[7][0]) + MESSAGE_COST_BYTES
             if due:
                 self.subscriptions[number, session] = (connection, at + len(due))
-                connection.send([MessageType.DELIVER, [number], due])
+                connection.send(wire.Deliver([number], due))

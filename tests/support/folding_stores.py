@@ -4,6 +4,8 @@ import random
 from collections import defaultdict
 from pathlib import Path
 
+from raw_messages import received
+from trilogue import wire
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.journal.identity import open_identity
 from trilogue.actors.journal.journal import Journal
@@ -12,15 +14,7 @@ from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.compacted_frame import header_of
 from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.format.records import ALIAS, EDIT, EXPIRY, REVISED, RUN, SKIP, TRIM, pack_records
-from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.storage.store_state import (
-    AppendRequestEvent,
-    BackfillRequestEvent,
-    FenceRequestEvent,
-    JoinRequestEvent,
-    RespondEffect,
-    WriteFrame,
-)
+from trilogue.actors.protocol.storage.store_state import RespondEffect, WriteFrame
 from trilogue.actors.store.contents import StoreContents
 from trilogue.actors.store.reader import StoreReader
 from trilogue.actors.store.write_queue import record_of
@@ -65,12 +59,12 @@ class Store:
         writes = [one for one in effects if not isinstance(one, RespondEffect)]
         entries = [one.frame if isinstance(one, WriteFrame) else record_of(one) for one in writes]
         self.held.stored(writes, self.journal.append(entries) if entries else [])
-        return effects[-1].message[-1]
+        return effects[-1].message
 
-    def ask(self, message_type, *arguments):
+    def ask(self, read, upto=0):
         for _ in range(100):
             try:
-                return self.reader.reading(message_type, [0, *arguments])()
+                return self.reader.reading(received(read.at(0, upto)))()
             except Unavailable as error:
                 if "has indexed" not in str(error):
                     raise
@@ -82,7 +76,7 @@ class Store:
 
     def frames(self, first: int, last: int) -> list[bytes]:
         found = []
-        while first <= last and (page := self.ask(MessageType.FRAMES, first, last)):
+        while first <= last and (page := self.ask(wire.Frames(first, last))):
             found += page
             first = header_of(page[-1], len(page[-1])).index + 1
         return found
@@ -111,7 +105,7 @@ class Log:
         self.epoch += 1
         self.joins = 0
         for store in self.stores:
-            store.handle(FenceRequestEvent(None, 1, 0, self.epoch, FILLER[1], ""))
+            store.handle(wire.Fence(0, self.epoch, FILLER[1], ""))
 
     def append(self, *records) -> None:
         frame, self.crc = encode_frame(
@@ -126,7 +120,7 @@ class Log:
         )
         self.last += 1
         for store in self.stores:
-            assert store.handle(AppendRequestEvent(None, 0, self.epoch, FILLER[1], [frame])) == self.crc
+            assert store.handle(wire.Append(0, self.epoch, FILLER[1], [frame])).crc == self.crc
 
     def run(self, session: str, sender_id: str, messages: int = 1, size: int = 600):
         numbers, bodies = self.seqs[session, sender_id], self.bodies[session]
@@ -173,7 +167,7 @@ class Log:
         """Log the folds that the store proposes, and return their number."""
         start, logged = "", 0
         while start is not None:
-            folds, start = store.ask(MessageType.FOLDS, self.last, start, NO_KEYS_US)
+            folds, start = store.ask(wire.Folds(start, NO_KEYS_US), self.last)
             if folds:
                 self.append(*(fold._replace(stored_at_us=self.last + 1) for fold in folds))
             logged += len(folds)
@@ -182,7 +176,7 @@ class Log:
 
     def join(self, store: Store) -> None:
         self.joins += 1
-        store.handle(JoinRequestEvent(None, 1, 0, self.epoch, FILLER[1], "", self.joins, self.last + 1, self.crc, []))
+        store.handle(wire.Join(0, self.epoch, FILLER[1], "", self.joins, self.last + 1, self.crc, []))
         if store not in self.stores:
             self.stores.append(store)
         self.append()
@@ -192,6 +186,6 @@ class Log:
         _, index, _ = store.held.state.lacks(0)
         while index:
             frames = self.rng.choice(sources).frames(max(1, index - self.rng.choice([0, 3, 40])), index)
-            _, lacked, _ = store.handle(BackfillRequestEvent(None, 1, 0, self.epoch, FILLER[1], frames))
+            _, lacked, _ = store.handle(wire.Fill(0, self.epoch, FILLER[1], frames)).value
             assert lacked < index
             index = lacked

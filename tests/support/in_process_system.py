@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
+from trilogue import wire
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import LAYOUTS_LOG, Layouts
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.runtime import process
@@ -83,10 +83,10 @@ class System:
         self._actors.layouts = layouts
         for writer in writers:
             async with connection_to(await writer.ready(), TOKEN) as connection:
-                connection.send([MessageType.LAYOUTS, layouts.numbers])
-                await connection.request(MessageType.PING)
+                connection.send(wire.Layouts(layouts.numbers))
+                await connection.request(wire.Ping())
         text = " ".join(map(str, layouts.numbers))
-        await ask(self.store_address, TOKEN, MessageType.FENCE, LAYOUTS_LOG, layouts.step, text, "")
+        await ask(self.store_address, TOKEN, wire.Fence(LAYOUTS_LOG, layouts.step, text, ""))
 
     def new_client(self, limits: Limits = DEFAULT_LIMITS) -> Client:
         return Client("alice", address=",".join(self.known.addresses), token=TOKEN, limits=limits)

@@ -12,6 +12,7 @@ from history_checker import Holding
 from history_checker import StoreContents as Seen
 from history_checker.journals import read_segments
 from journal_backends import CLUSTER, Files, Place, number_of, segment_name
+from trilogue import wire
 from trilogue.actors.journal.compaction import Compaction, LeftOf
 from trilogue.actors.journal.control_records import (
     ChainBroken,
@@ -34,15 +35,7 @@ from trilogue.actors.protocol.format.compacted_frame import compact_frame, heade
 from trilogue.actors.protocol.format.frames import decode_frame, encode_frame, payload_of
 from trilogue.actors.protocol.format.records import RUN
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.protocol.storage.store_state import (
-    AppendRequestEvent,
-    BackfillRequestEvent,
-    Event,
-    FenceRequestEvent,
-    JoinRequestEvent,
-    RespondEffect,
-    WriteFrame,
-)
+from trilogue.actors.protocol.storage.store_state import Event, RespondEffect, WriteFrame
 from trilogue.actors.store.contents import StoreContents
 from trilogue.actors.store.write_queue import record_of
 
@@ -365,12 +358,12 @@ class Store:
             first, end = whole.committed_upto + 1, whole.last + 1
             asked = 1, first, whole.crc_before(first), []
             there = 0 if state.certain else first - 1
-            self.ask(FenceRequestEvent(None, 1, *who, "") if state.certain else JoinRequestEvent(None, 1, *who, "", *asked))
+            self.ask(wire.Fence(*who, "") if state.certain else wire.Join(*who, "", *asked))
             known = (index for index in range(whole.base, end) if state.crc_at(index) == whole.crc_before(index + 1))
             behind = range(max(there, *known, 0) + 1, end)
-            self.ask(AppendRequestEvent(None, *who, [self.frames[partition, i, whole.crc_before(i + 1)] for i in behind]))
+            self.ask(wire.Append(*who, [self.frames[partition, i, whole.crc_before(i + 1)] for i in behind]))
             while (lacks := state.lacks) is not None:
-                self.ask(BackfillRequestEvent(None, 1, *who, [self.frames[partition, *lacks]]))
+                self.ask(wire.Fill(*who, [self.frames[partition, *lacks]]))
                 assert state.lacks != lacks, "the store must accept the missing frames"
             assert (state.base, state.last_index, state.last_crc) == (1, whole.last, whole.crc_before(whole.last + 1))
             assert state.certain

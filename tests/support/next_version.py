@@ -27,32 +27,26 @@ CHANGES = (
     ("actors/store/actor.py", '"version": VERSION,', SHOWN),
     ("actors/session/actor.py", '"version": VERSION,', SHOWN),
     ("cluster/control/actor_configs.py", "        url=server,\n", "        url=server,\n        phase='new',\n"),
-    # A new message type from a SessionActor to a client.
-    ("actors/protocol/format/wire_messages.py", "    ENDED = 16\n", "    ENDED = 16\n    PHASE = 17\n"),
+    # A new message from a SessionActor to a client.
+    ("wire/to_clients.py", "class Changed(", "class Phase(Message, tag=18):\n    phase: str\n\n\nclass Changed("),
     (
         "actors/session/actor.py",
-        "self._log.copies, body_bytes_max])\n",
-        "self._log.copies, body_bytes_max])\n"
-        f"            if connection.version >= {NEXT}:\n                connection.send([MessageType.PHASE, 'full'])\n",
+        "self._log.copies, body_bytes_max))\n",
+        "self._log.copies, body_bytes_max))\n"
+        f"            if connection.version >= {NEXT}:\n                connection.send(wire.Phase('full'))\n",
     ),
     (
         "client/connection/links.py",
-        "            case MessageType.REFUSED:\n",
-        "            case MessageType.PHASE:\n                assert message[1:] == ['full']\n"
-        "            case MessageType.REFUSED:\n",
+        "            case wire.AwaitAgain():\n",
+        "            case wire.Phase(phase):\n                assert phase == 'full'\n            case wire.AwaitAgain():\n",
     ),
-    # An extra trailing item in a message from a SessionActor to a store.
+    # A message from a SessionActor to a store, which replaces one with fewer fields.
+    ("wire/to_stores.py", "class Inspect(", "class Pulse(Heartbeat, tag=44):\n    phase: str = 'full'\n\n\nclass Inspect("),
     (
         "actors/replication/replicated_log.py",
-        "self.writer, key in warm])",
-        f"self.writer, key in warm, *['full'] * (links[key].version >= {NEXT})])",
+        "send(wire.Heartbeat(",
+        f"send((wire.Pulse if links[key].version >= {NEXT} else wire.Heartbeat)(",
     ),
-    (
-        "actors/store/actor.py",
-        "if [*map(type, message)] != _HEARTBEAT_TYPES or",
-        f"if [*map(type, message)] != [*_HEARTBEAT_TYPES, *[str] * (link.version >= {NEXT})] or",
-    ),
-    ("actors/store/actor.py", "epoch, writer, warm = message\n", "epoch, writer, warm = message[:5]\n"),
 )
 
 

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from trilogue import wire
 from trilogue.actors.index.entries import RecordLocation, sender_crc
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.journal.identity import open_identity
@@ -18,7 +19,6 @@ from trilogue.actors.protocol.format.compacted_frame import find_record, header_
 from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.format.records import RUN, Run, TrimmedRun, pack_records
 from trilogue.actors.protocol.limits import KIB, tuned
-from trilogue.actors.protocol.storage.store_state import BackfillRequestEvent, FenceRequestEvent
 from trilogue.actors.store.compactor import Compactor
 from trilogue.actors.store.contents import StoreContents
 from trilogue.actors.store.frame_positions import FramePositions
@@ -81,10 +81,10 @@ class Store:
 
     def fill(self, *frames: bytes) -> list[int]:
         """Backfill frames as a writer would. Return the next missing frame as [base, index, CRC]."""
-        for event in (FenceRequestEvent(None, 1, 0, *FILLER, ""), BackfillRequestEvent(None, 1, 0, *FILLER, list(frames))):
+        for event in (wire.Fence(0, *FILLER, ""), wire.Fill(0, *FILLER, list(frames))):
             *writes, tell = self.held.state.handle(event)
             self.held.stored(writes, self.journal.append([record_of(write) for write in writes]))
-        lacks: list[int] = tell.message[3]
+        lacks: list[int] = tell.message.value
         return lacks
 
     def catch_up(self) -> None:

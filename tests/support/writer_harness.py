@@ -7,9 +7,10 @@ would, so tests need no handwritten responses.
 from collections.abc import Sequence
 from typing import Any
 
+from trilogue import wire
 from trilogue.actors.protocol.format.frames import Header, decode_frame, encode_frame
 from trilogue.actors.protocol.format.records import pack_records
-from trilogue.actors.protocol.format.wire_messages import Code, FenceResponse, MessageType, StoreView, TailEntry
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.protocol.replication.partition_record import Replica
 from trilogue.actors.protocol.replication.takeover import FenceRefusedEvent
@@ -21,16 +22,8 @@ from trilogue.actors.protocol.replication.writer_events import (
     SendJoinEffect,
 )
 from trilogue.actors.protocol.storage.partition_state import Fence
-from trilogue.actors.protocol.storage.store_state import (
-    AppendRequestEvent,
-    BackfillRequestEvent,
-    FenceRequestEvent,
-    JoinRequestEvent,
-    RespondEffect,
-    StoreState,
-    WriteFill,
-    WriteFrame,
-)
+from trilogue.actors.protocol.storage.store_state import RespondEffect, StoreState, WriteFill, WriteFrame
+from trilogue.wire import FenceResponse, StoreView, TailEntry
 
 LOG_ID, PARTITION = 7, 3
 A, B, C, D, E = (Replica(f"store-{letter}", f"uuid-{letter}", 1) for letter in "abcde")
@@ -139,24 +132,20 @@ class InMemoryStore:
         return self._state.view(PARTITION)
 
     def fence(self, epoch: int, writer: str) -> FencedEvent | FenceRefusedEvent:
-        code, value = self._reply(FenceRequestEvent(None, 1, PARTITION, epoch, writer, ""))
-        return FenceRefusedEvent(self.key, value) if code else FencedEvent(self.key, FenceResponse.of(value))
+        code, value = self._reply(wire.Fence(PARTITION, epoch, writer, ""))
+        return FenceRefusedEvent(self.key, value) if code else FencedEvent(self.key, value)
 
     def join(self, epoch: int, writer: str, ask: SendJoinEffect) -> JoinedEvent | FramesRefusedEvent:
-        asked = JoinRequestEvent(None, 1, PARTITION, epoch, writer, "", ask.number, ask.first, ask.prev_crc, ask.intervals)
+        asked = wire.Join(PARTITION, epoch, writer, "", ask.number, ask.first, ask.prev_crc, ask.intervals)
         code, value = self._reply(asked)
-        return (
-            FramesRefusedEvent(self.key, epoch, Code(code), value)
-            if code
-            else JoinedEvent(self.key, ask.number, FenceResponse.of(value))
-        )
+        return FramesRefusedEvent(self.key, epoch, Code(code), value) if code else JoinedEvent(self.key, ask.number, value)
 
     def append(self, epoch: int, writer: str, frame: bytes) -> FramesStoredEvent | FramesRefusedEvent:
-        (message,) = self._do(AppendRequestEvent(None, PARTITION, epoch, writer, [frame]))
+        (message,) = self._do(wire.Append(PARTITION, epoch, writer, [frame]))
         match message:
-            case [int(message_type), _, int(epoch), int(index), int(crc)] if message_type == MessageType.STORED:
+            case wire.Stored(_, epoch, index, crc):
                 return FramesStoredEvent(self.key, epoch, index, crc)
-            case [_, _, int(epoch), int(code), str(text)]:
+            case wire.NotStored(_, epoch, code, text):
                 return FramesRefusedEvent(self.key, epoch, Code(code), text)
         raise AssertionError(message)
 
@@ -166,15 +155,15 @@ class InMemoryStore:
 
     def fill(self, epoch: int, writer: str, frames: list[bytes]) -> list[int]:
         """Backfill these frames, and return the next missing frame as `lacks` does."""
-        code, value = self._reply(BackfillRequestEvent(None, 1, PARTITION, epoch, writer, frames))
+        code, value = self._reply(wire.Fill(PARTITION, epoch, writer, frames))
         assert code == 0, value
         assert isinstance(value, list)
         return value
 
     def _reply(self, event: Any) -> tuple[int, Any]:
         (message,) = self._do(event)
-        assert message[0] == MessageType.REPLY
-        return message[2], message[3]
+        assert isinstance(message, wire.Reply)
+        return message.code, message.value
 
     def _do(self, event: Any) -> list[list[Any]]:
         messages = []
@@ -182,6 +171,6 @@ class InMemoryStore:
             match effect:
                 case WriteFrame(_, index, frame) | WriteFill(_, index, frame, _):
                     self._bytes[index] = frame
-                case RespondEffect(_, message, _):
+                case RespondEffect(message, _):
                     messages.append(message)
         return messages

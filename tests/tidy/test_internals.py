@@ -15,7 +15,20 @@ from internals import Internal, defined_names, uses_of_internals
 pytestmark = pytest.mark.quick
 
 ROOT = Path(__file__).resolve().parents[2]
-FOLDERS = ("root", "actors", "values", "client", "durable", "cluster", "data_tools", "gateway", "cli", "testing", "bench")
+FOLDERS = (
+    "root",
+    "wire",
+    "actors",
+    "values",
+    "client",
+    "durable",
+    "cluster",
+    "data_tools",
+    "gateway",
+    "cli",
+    "testing",
+    "bench",
+)
 FRAMES, CODE, BYTECODE, GC, PRIVATE, PATHS = Internal
 
 ALLOWED = {

@@ -12,12 +12,15 @@ from pathlib import Path
 import grimp
 import pytest
 
+from trilogue import wire
+
 pytestmark = pytest.mark.quick
 
 ROOT = Path(__file__).resolve().parents[2]
-FOLDERS = ("actors", "values", "client", "durable", "cluster", "data_tools", "gateway", "cli", "testing", "bench")
+FOLDERS = ("wire", "actors", "values", "client", "durable", "cluster", "data_tools", "gateway", "cli", "testing", "bench")
 MODULES = sorted(path for folder in ("root", *FOLDERS) for path in (ROOT / folder).rglob("*.py"))
-PROTOCOL = sorted((ROOT / "actors" / "protocol").rglob("*.py"))
+WIRE = sorted((ROOT / "wire").glob("*.py"))
+PROTOCOL = [*WIRE, *sorted((ROOT / "actors" / "protocol").rglob("*.py"))]
 ALLOWED_IN_PROTOCOL = {
     "__future__", "array", "bisect", "collections", "dataclasses", "enum", "hashlib", "itertools", "msgpack", "struct",
     "fnmatch", "functools", "json", "math", "operator", "re", "typing", "unicodedata", "zlib_ng", "msgspec",
@@ -32,14 +35,14 @@ def imported(path: Path) -> set[str]:
             found |= {alias.name for alias in node.names}
         elif isinstance(node, ast.ImportFrom):
             assert node.level == 0, f"{path}: a relative import"
-            found.add(node.module or "")
+            found |= {f"trilogue.{alias.name}" for alias in node.names} if node.module == "trilogue" else {node.module or ""}
     return found
 
 
 @pytest.mark.parametrize("path", PROTOCOL, ids=lambda path: str(path.relative_to(ROOT)))
 def test_protocol_is_pure(path: Path) -> None:
     """The protocol may import only the listed modules: no clock, randomness, files or event loop."""
-    foreign = {name for name in imported(path) if not name.startswith("trilogue.actors.protocol")}
+    foreign = {name for name in imported(path) if not name.startswith(("trilogue.actors.protocol", "trilogue.wire"))}
     # `sys` is for `intern`, and `datetime` for `timedelta`.
     own = {"caller_warnings.py": {"inspect", "warnings"}, "grants.py": {"sys"}, "plain_numbers.py": {"datetime"}}.get(
         path.name, set()
@@ -95,7 +98,15 @@ def test_no_source_imports_a_path_that_only_exports_names():
 
 
 def test_a_name_means_one_class():
-    classes = (node.name for path in MODULES for node in ast.parse(path.read_text()).body if isinstance(node, ast.ClassDef))
+    """A message's name includes its package, as in `wire.History`, so no source may import it alone."""
+    messages = {name for name, one in vars(wire).items() if isinstance(one, type) and issubclass(one, wire.Message)}
+    classes = []
+    for path in MODULES:
+        body = ast.parse(path.read_text()).body
+        names = [node.name for node in body if isinstance(node, ast.ClassDef)]
+        classes += [f"wire.{name}" if path in WIRE and name in messages else name for name in names]
+        imports = (node for node in body if isinstance(node, ast.ImportFrom) and node.module.startswith("trilogue.wire"))
+        assert path in WIRE or not messages & {one.name for node in imports for one in node.names}, path
     repeated = {name for name, count in Counter(classes).items() if count > 1 and not name.startswith("_")}
     # Both classes of each pair are public or pickled by name, so neither can be renamed.
     assert repeated == {"Failure", "Gateway", "SessionActor", "StoreActor", "Supervisor"}

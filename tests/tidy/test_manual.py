@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from trilogue import wire
+
 ROOT = Path(__file__).resolve().parents[2]
 MODULES = [path for marker in ROOT.glob("*/py.typed") for path in marker.parent.rglob("*.py")]
 ARCHITECTURE = re.sub(r"```.*?```", "", (ROOT / "ARCHITECTURE.md").read_text(), flags=re.DOTALL)
@@ -49,7 +51,7 @@ def test_every_identifier_in_the_architecture_document_is_defined_in_the_source(
     names = {name for name in re.findall(r"`([^`]+)`", ARCHITECTURE) if re.fullmatch(r"\w+|_?[A-Z]\w+\.\w+", name)}
     names -= {"simulation"}  # A folder in the table of faults.
     assert "Sequencer.submit" in names
-    assert sorted(name for name in names if not {name, f"MessageType.{name}"} & definitions().keys()) == []
+    assert sorted(names - definitions().keys() - {kind.label() for kind in wire.declared()}) == []
 
 
 def test_the_architecture_document_cites_the_right_file_for_each_name():

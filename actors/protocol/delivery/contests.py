@@ -17,18 +17,11 @@ from itertools import count
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.limits import Limits
+from trilogue.wire import Question
 
 KEPT_MS: Final = 60_000
 CONTESTS_MAX: Final = 8_192
 """The most contests that are kept. Their questions fit into one wire message."""
-
-
-class Question(NamedTuple):
-    """Tells a worker that the session's commit `number` is contested."""
-
-    ticket: int
-    session: str
-    number: int
 
 
 class Begun(NamedTuple):

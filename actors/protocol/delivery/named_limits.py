@@ -14,13 +14,15 @@ Pure, and kept only in memory. A worker declares its new and withdrawn *uses*, h
 """
 
 from collections import OrderedDict, deque
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, TypedDict
 
+from trilogue import wire
 from trilogue.actors.protocol.delivery.fair_queue import FairQueue
 from trilogue.actors.protocol.delivery.permits import TableClock
 from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.wire import LimitSettings
 
 COST_UNITS: Final = 1_000_000
 """A cost of 1 has this many units, so that sums are exact."""
@@ -31,15 +33,6 @@ PARTY_LEVELS_MAX: Final = 16
 WITNESSES_MAX: Final = 8
 RENEWAL: Final = "\0"
 """The prefix of a renewal's party. An older table treats a renewal like any other use."""
-
-
-class LimitSettings(NamedTuple):
-    """A named limit. A `rate`, in units, or a `concurrency` of 0 stands for none."""
-
-    name: str  # GROUP/NAME
-    rate: int
-    per_ms: int
-    concurrency: int
 
 
 class WantedUse(NamedTuple):
@@ -61,27 +54,6 @@ class WantedUse(NamedTuple):
         return self.party.startswith(RENEWAL)
 
 
-class UsesDeclaration(NamedTuple):
-    """A USES message. `received` counts the grants on this connection, and only its first message has `spent_by` (rule 4)."""
-
-    settings: LimitSettings
-    worker: bytes
-    held: int
-    spent: int
-    received: int
-    wanted: Sequence[WantedUse]
-    withdrawn: Sequence[int]
-    spent_by: Mapping[bytes, int]
-
-
-class UsesGrant(NamedTuple):
-    """The items of a USES_GRANTED message."""
-
-    name: str
-    tickets: list[int]
-    spent_by: dict[bytes, int]
-
-
 class LimitWait(NamedTuple):
     """The `name` of the limit for which a session waits, or else "" and the time since its last wait."""
 
@@ -100,19 +72,6 @@ class LimitStatus(TypedDict):
     running: int
     waiting: int
     longest_wait_s: float
-
-
-def uses_declaration_of(items: list[Any]) -> UsesDeclaration:
-    """Parse a USES message. Raises `ProtocolError`."""
-    match items:
-        case [[str(name), rate, per_ms, most], bytes(worker), held, spent, received, [*wanted], [*withdrawn], dict(spent_by)]:
-            if all(type(one) is list and [*map(type, one)] == [int, int, str, str] for one in wanted):
-                uses = [*map(WantedUse._make, wanted)]
-                numbers = rate, per_ms, most, held, spent, received, *withdrawn, *spent_by.values(), *(one.cost for one in uses)
-                if all(type(number) is int and number >= 0 for number in numbers):
-                    settings = LimitSettings(name, rate, per_ms, most)
-                    return UsesDeclaration(settings, worker, held, spent, received, uses, withdrawn, spent_by)
-    raise ProtocolError("a USES message has an unknown shape")
 
 
 @dataclass(slots=True, eq=False)
@@ -187,7 +146,7 @@ class LimitTable:
         self._limits: dict[str, _SharedLimit] = {}
         self._served_ms: OrderedDict[str, int] = OrderedDict()  # When each session's last wait ended.
 
-    def declare(self, source: Hashable, declared: UsesDeclaration, now_ms: int, *, may_grant: bool) -> dict[Any, UsesGrant]:
+    def declare(self, source: Hashable, declared: wire.Uses, now_ms: int, *, may_grant: bool) -> dict[Any, wire.UsesGranted]:
         """Record a worker's declaration, and return what to send to which connection. Raises `ProtocolError`."""
         settings, heard_ms = declared.settings, self._clock.listen(now_ms)
         if (limit := self._limits.get(settings.name)) is None:
@@ -216,7 +175,7 @@ class LimitTable:
             spent_by = self._spent_by(limit, now_ms)
             witnesses = [one.source for one in limit.users.values() if tickets and self._is_listening(one)]
             tickets = {target: [] for target in (source, *witnesses[:WITNESSES_MAX])} | tickets
-        return {target: UsesGrant(settings.name, some, spent_by) for target, some in tickets.items()}
+        return {target: wire.UsesGranted(settings.name, some, spent_by) for target, some in tickets.items()}
 
     def lost(self, source: Hashable, now_ms: int) -> None:
         """Withdraw the uses of a closed connection, and forget the disconnected workers that no longer count."""
@@ -260,13 +219,13 @@ class LimitTable:
             found |= dict.fromkeys(waiting, LimitWait(name.partition("/")[2], 0))
         return found
 
-    def _enqueue(self, limit: _SharedLimit, user: _LimitUser, declared: UsesDeclaration, now_ms: int) -> None:
+    def _enqueue(self, limit: _SharedLimit, user: _LimitUser, declared: wire.Uses, now_ms: int) -> None:
         limit.withdraw(user, declared.withdrawn)
         if len(user.waiting) + len(declared.wanted) > WAITING_USES_MAX:
             raise ProtocolError("a worker has declared too many uses of a limit")
-        for use in declared.wanted:
+        for use in map(WantedUse._make, declared.wanted):
             user.waiting.setdefault(use.ticket, _QueuedUse(user, use, now_ms))
-        for ticket in (*user.passed_over, *(use.ticket for use in declared.wanted)):
+        for ticket in (*user.passed_over, *(ticket for ticket, _, _, _ in declared.wanted)):
             if (one := user.waiting.get(ticket)) is not None:
                 limit.queue_of(one.use).add(one)
         user.passed_over.clear()

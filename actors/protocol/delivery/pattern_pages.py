@@ -23,6 +23,7 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
+from trilogue import wire
 from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition, PageChange, changes_in
 from trilogue.actors.protocol.delivery.slotted_runs import Outline, SlottedCache, SlottedRuns
 from trilogue.actors.protocol.errors import ProtocolError
@@ -188,24 +189,17 @@ class PageQuery(NamedTuple):
     changes: ChangePosition | None = None  # None unless the reader asks for changes.
     slots: tuple[int, int] | None = None  # The first hash slot of the wanted sessions, and the one after the last.
 
-    @property
-    def item(self) -> Sequence[Any]:
-        """The array to send. The last fields are omitted while they are None."""
-        return self if self.slots is not None else self[:-1] if self.changes is not None else self[:-2]
-
     @classmethod
-    def of(cls, item: Any) -> PageQuery:
-        """Parse a query from an array. Raises `ProtocolError` for an unknown shape."""
-        match item:
-            case [[int(frame), int(passed)], list(filters), int(size)] if 0 < len(filters) <= FILTERS_MAX:
-                if all(0 <= number < NUMBER_END for number in (frame, passed, size)) and all(map(_is_filter, filters)):
-                    return cls(LogPosition(frame, passed), filters, size)
-            case [position, filters, size, list(changes)] if len(changes) == len(ChangePosition._fields):
-                if all(type(number) is int and 0 <= number < NUMBER_END for number in changes):
-                    return cls.of([position, filters, size])._replace(changes=ChangePosition(*changes))
-            case [*query, changes, [int(first), int(end)]] if len(query) == 3 and 0 <= first < end <= SLOTS:
-                return cls.of(query if changes is None else [*query, changes])._replace(slots=(first, end))
-        raise ProtocolError("a request to follow a pattern has an unknown shape")
+    def of(cls, fields: wire.PageQueryFields) -> PageQuery:
+        """Return a request's query. Raises `ProtocolError` if it exceeds a bound."""
+        position, filters, size_bytes, changes, slots = fields
+        if (
+            not 0 < len(filters) <= FILTERS_MAX
+            or any(map(is_too_large, filters))
+            or (slots and not slots[0] < slots[1] <= SLOTS)
+        ):
+            raise ProtocolError("a request to follow a pattern has invalid patterns or slots")
+        return cls(LogPosition(*position), filters, size_bytes, changes and ChangePosition(*changes), slots)
 
     @property
     def is_cheap(self) -> bool:
@@ -248,10 +242,6 @@ def is_too_large(patterns: Sequence[str]) -> bool:
     if len(patterns) > LARGE_PATTERNS_MAX or size > LARGE_FILTER_CHARACTERS_MAX:
         return True
     return size > LARGE_GLOB_CHARACTERS_MAX and sum(map(len, not_plain(patterns))) > LARGE_GLOB_CHARACTERS_MAX
-
-
-def _is_filter(item: Any) -> bool:
-    return type(item) is list and {*map(type, item)} <= {str} and not is_too_large(item)
 
 
 @lru_cache(maxsize=256)

@@ -18,22 +18,10 @@ from dataclasses import dataclass
 from itertools import count
 from typing import Any, Final, NamedTuple
 
-from trilogue.actors.protocol.errors import ProtocolError
+from trilogue import wire
 from trilogue.actors.protocol.limits import Limits
 
 HOST_PARTITION: Final = 0
-CONCURRENCY_MAX: Final = 1_000_000
-
-
-class Declaration(NamedTuple):
-    """A worker's PERMITS message for one actor class. `received` counts the permits it has got on its current connection."""
-
-    name: str  # GROUP/CLASS
-    worker: bytes
-    cap: int
-    held: int
-    wanted: int
-    received: int
 
 
 class Grant(NamedTuple):
@@ -42,15 +30,6 @@ class Grant(NamedTuple):
     source: Any
     name: str
     permits: int
-
-
-def declaration_of(items: list[Any]) -> Declaration:
-    """Parse a PERMITS message. Raises `ProtocolError`."""
-    if [*map(type, items)] == [str, bytes, int, int, int, int]:
-        declared = Declaration(*items)
-        if 0 < declared.cap <= CONCURRENCY_MAX and min(declared.held, declared.wanted, declared.received) >= 0:
-            return declared
-    raise ProtocolError("a PERMITS message has an unknown shape")
 
 
 @dataclass(slots=True, eq=False)
@@ -101,7 +80,7 @@ class PermitTable:
         """Begin to grant permits, with a delay after a takeover (rule 4). Declarations made before this call stay valid."""
         self.clock.grants_from_ms = now_ms + (self.clock.silent_ms if is_takeover else 0)
 
-    def declare(self, source: Hashable, declared: Declaration, now_ms: int, *, may_grant: bool = True) -> list[Grant]:
+    def declare(self, source: Hashable, declared: wire.Permits, now_ms: int, *, may_grant: bool = True) -> list[Grant]:
         """Record a worker's declaration, and return the permits that can now be granted for the declared actor class."""
         holders = self._holders.setdefault(declared.name, {})
         one = holders.get(declared.worker)

@@ -93,13 +93,13 @@ class ResultWaiters:
         self._counts: defaultdict[Hashable, int] = defaultdict(int)  # Updating a `Counter` takes twice as long.
         self._held: dict[str, _Held] = {}  # By session, only for awaited actors.
 
-    def listen(self, source: Hashable, groups: Mapping[Any, Any]) -> None:
+    def listen(self, source: Hashable, groups: Mapping[str, str]) -> None:
         """Declare {actor class: group} for a source (rule 2). Raises `ProtocolError` if the declaration is malformed."""
         known = self.listeners.setdefault(source, {})
         known.update(groups)
         names = (*groups, *groups.values())
-        if len(known) > CLASSES_MAX or not all(type(name) is str and len(name) <= SESSION_BYTES_MAX for name in names):
-            raise ProtocolError("a LISTEN message has an unknown shape, or too many classes")
+        if len(known) > CLASSES_MAX or any(len(name) > SESSION_BYTES_MAX for name in names):
+            raise ProtocolError("a LISTEN message has too long a name, or too many classes")
 
     def acked(self, source: Hashable, acks: Iterable[Sequence[Any]]) -> list[ResultLookup]:
         """Make a source wait for the results of its newly acked calls. Return lookups for calls stored earlier (rule 3)."""

@@ -10,9 +10,7 @@ A restore, a copied data directory or a rescue can set a log back. The log then 
    when it was given out. A frame that was written after a further one cannot be the reader's.
 """
 
-from typing import Any, Final, NamedTuple
-
-from trilogue.actors.protocol.errors import ProtocolError
+from typing import Final, NamedTuple
 
 EPOCH_STEP: Final = 1 << 20
 """A backup or a rescue adds this margin to the highest known epoch, because higher ones may exist."""
@@ -29,13 +27,6 @@ class Mark(NamedTuple):
 
     frame: int = 0
     crc: int = 0
-
-    @classmethod
-    def of(cls, item: Any) -> Mark:
-        """Parse a mark from an array. Raises `ProtocolError` for an unknown shape."""
-        if type(item) is list and [*map(type, item)] == [int, int] and min(item) >= 0:
-            return cls(*item)
-        raise ProtocolError("a mark has an unknown shape")
 
     @classmethod
     def given(cls, frame: int, crc: int | None, epoch: int) -> Mark:

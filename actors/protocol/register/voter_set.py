@@ -18,11 +18,11 @@ import msgpack
 
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.invariants import require
-from trilogue.actors.protocol.register.votes import NUMBER_MAX
 
 VOTER_SET_KEY = "charter"
 """The register key that holds the next voter set. Unlike other keys, it is never migrated to that voter set."""
 FOUNDERS = 3
+NUMBER_MAX = 2**62
 ACCEPTORS_MAX = 9
 ERA = 1 << 20
 """Each era (the period between two quorum rescues) can use this many numbers for its voter sets."""
@@ -108,13 +108,6 @@ def decode_voter_set(data: bytes) -> VoterSet:
         case [number, acceptors]:
             return voter_set_from(number, acceptors)
     raise ProtocolError("a voter set of unknown shape")
-
-
-def check_number(number: Any) -> int:
-    """Return `number` if it is a valid voter set number in a request (0 means the newest); raise `ProtocolError` otherwise."""
-    if type(number) is int and 0 <= number < NUMBER_MAX:
-        return number
-    raise ProtocolError("a voter set number of unknown shape")
 
 
 def voter_set_from(number: Any, acceptors: Any) -> VoterSet:

@@ -12,11 +12,11 @@ An acceptor keeps one `AcceptorCell` (its promise and accepted value) per key. R
 
 from typing import Any, NamedTuple
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.invariants import require
 
 KEY_BYTES_MAX = 255
-NUMBER_MAX = 2**62
 
 
 class Ballot(NamedTuple):
@@ -106,37 +106,24 @@ def check_key(key: Any) -> str:
     raise ProtocolError(f"a register key must be a str of 1 to {KEY_BYTES_MAX} bytes")
 
 
-def ballot_from(fields: Any) -> Ballot:
-    """Parse a ballot from message fields. Raises `ProtocolError`."""
-    match fields:
-        case [int(n), str(proposer)] if type(n) is int and 0 <= n < NUMBER_MAX and (n == 0) == (proposer == ""):
-            return Ballot(n, proposer)
-    raise ProtocolError("a ballot of unknown shape")
+def ballot_from(n: int, proposer: str) -> Ballot:
+    """Return a message's ballot. Raises `ProtocolError`."""
+    if (n == 0) != (proposer == ""):
+        raise ProtocolError("a ballot of unknown shape")
+    return Ballot(n, proposer)
 
 
-def value_from(fields: Any, data_bytes_max: int) -> Value:
-    """Parse a value from message fields. Raises `ProtocolError`."""
-    match fields:
-        case [int(version), bytes(data), bool(moved)] if type(version) is int and 0 <= version < NUMBER_MAX:
-            if len(data) <= data_bytes_max and (version > 0 or not data):
-                return Value(version, data, moved)
-    raise ProtocolError("a register value has an unknown shape")
+def value_from(fields: wire.ValueFields, data_bytes_max: int) -> Value:
+    """Return a message's value. Raises `ProtocolError`."""
+    value = Value(*fields)
+    if len(value.data) > (data_bytes_max if value.version else 0):
+        raise ProtocolError("a register value has an unknown shape")
+    return value
 
 
-def vote_from_prepare(fields: Any, data_bytes_max: int) -> Vote:
-    """Parse the vote in a response to PREPARE. Raises `ProtocolError`."""
-    match fields:
-        case [bool(ok), promised, accepted, value]:
-            promised_ballot = ballot_from(promised)
-            accepted_ballot = ballot_from(accepted)
-            if (accepted_ballot == NO_BALLOT) == (value is None):
-                return Vote(ok, promised_ballot, accepted_ballot, None if value is None else value_from(value, data_bytes_max))
-    raise ProtocolError("a response to PREPARE of unknown shape")
-
-
-def vote_from_accept(fields: Any) -> Vote:
-    """Parse the vote in a response to ACCEPT. Raises `ProtocolError`."""
-    match fields:
-        case [bool(ok), promised]:
-            return Vote(ok, ballot_from(promised), NO_BALLOT, None)
-    raise ProtocolError("a response to ACCEPT of unknown shape")
+def vote_from_prepare(fields: wire.VoteFields, data_bytes_max: int) -> Vote:
+    """Return the vote in a response to PREPARE. Raises `ProtocolError`."""
+    ok, promised, accepted, value = fields
+    if (accepted == NO_BALLOT) != (value is None):
+        raise ProtocolError("a response to PREPARE of unknown shape")
+    return Vote(ok, ballot_from(*promised), ballot_from(*accepted), value and value_from(value, data_bytes_max))

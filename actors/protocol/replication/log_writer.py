@@ -33,7 +33,7 @@ from collections.abc import Iterable, Sequence
 from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.format.inherited_frames import ending_of
 from trilogue.actors.protocol.format.records import Inherited, pack_records
-from trilogue.actors.protocol.format.wire_messages import RELEASE_BASE, Code, FenceResponse
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.invariants import require, violated
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.replication.disk_space import stores_to_do_without
@@ -75,6 +75,7 @@ from trilogue.actors.protocol.replication.writer_events import (
     WriterStoppedEffect,
     WriterTickEvent,
 )
+from trilogue.wire import RELEASE_BASE, FenceResponse
 
 _new = tuple.__new__
 UNKNOWN = -1

@@ -13,7 +13,6 @@ partition without a record in the register is new, and is created as follows:
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from trilogue.actors.protocol.format.wire_messages import StoreView
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.replication import takeover, writer_events
@@ -32,6 +31,7 @@ from trilogue.actors.protocol.replication.writer_events import (
     WriterStoppedEffect,
     WriterTickEvent,
 )
+from trilogue.wire import StoreView
 
 
 class Inspect(NamedTuple):

@@ -25,7 +25,6 @@ from typing import NamedTuple
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.frames import decode_frame
 from trilogue.actors.protocol.format.marks import BACKUP_WRITER, SET_BACK_EPOCH
-from trilogue.actors.protocol.format.wire_messages import FenceResponse
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
 from trilogue.actors.protocol.replication.log_writer import LogWriter
@@ -43,6 +42,7 @@ from trilogue.actors.protocol.replication.writer_events import (
     WriterStoppedEffect,
     WriterTickEvent,
 )
+from trilogue.wire import FenceResponse
 
 
 class RecordReadEvent(NamedTuple):

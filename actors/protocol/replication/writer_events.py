@@ -5,9 +5,10 @@ A store is identified by its key, a string that combines its UUID and incarnatio
 
 from typing import NamedTuple
 
-from trilogue.actors.protocol.format.wire_messages import Code, FenceResponse
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
 from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Replica
+from trilogue.wire import FenceResponse
 
 # ---------------------------------------------------------------------- events
 

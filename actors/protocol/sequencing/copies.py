@@ -7,10 +7,11 @@
    them are missing, they are stored like any other imported messages (``placements``).
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import ProtocolError, UsageError
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey, digest_of
 from trilogue.actors.protocol.format.records import BODIES, FIRST_SEQ, GONE, KEYED, KIND, RUN, SESSION, TRIM, Properties
@@ -67,13 +68,8 @@ class Copy(NamedTuple):
         return 2 * PLACED_RECORD_BYTES + keys_bytes + size_of(self.messages)
 
 
-_SHAPE: Final = [str, int, int, list, list, bytes, str, int]
-
-
-def copies_of(items: list[Any], limits: Limits) -> list[Copy]:
-    """Parse and validate the copies of a request. Raises `ProtocolError`."""
-    if not all(type(item) is list and [*map(type, item)] == _SHAPE for item in items):
-        raise ProtocolError("a copy has an unknown shape")
+def copies_of(items: Sequence[wire.CopyFields], limits: Limits) -> list[Copy]:
+    """Return a request's copies. Raises `ProtocolError` if one is invalid."""
     placed = placed_messages_of([one for item in items for one in item[3]])
     copies, end = [], 0
     for session, first_seq, stored_at_us, own, keys, digest, producer_id, first_n in items:

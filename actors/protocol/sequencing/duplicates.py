@@ -11,9 +11,10 @@
 
 from trilogue.actors.protocol.format.idempotency_keys import digest_of
 from trilogue.actors.protocol.format.records import Alias, Numbered, Run, TrimmedRun
-from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.sequencing.sequencer_events import AckedEffect, Effect, RefusedEffect, Retry, RunRefusal
+from trilogue.wire import REPEATED_KEY
 
 _SKIPPED = 0, None
 

@@ -26,6 +26,7 @@ from collections.abc import Sequence
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import InvalidBatch, MessageTooLarge, ProtocolError
 from trilogue.actors.protocol.format.body_forms import FORM_REVISION_MAX, FORM_SENDER_ID, BodyForm, form_numbers
 from trilogue.actors.protocol.format.grants import is_revocation
@@ -72,15 +73,8 @@ class Mutation(NamedTuple):
     seq: int = 0  # the message to replace, or the last message to delete (rule 9)
     of_anyone: bool = False  # True if the replaced message may belong to another sender.
     headers: bytes = b""  # The packed headers of an appended message.
-    batch: Sequence[Sequence[bytes]] = ()  # [body, packed headers] of each message to append, instead of `body` and `headers`
+    batch: Sequence[tuple[bytes, bytes]] = ()  # Each message's body and packed headers, instead of `body` and `headers`
     form: int = 0  # The `BodyForm` of a replacing body.
-
-    @property
-    def item(self) -> Sequence[Any]:
-        """The array to send. The last three fields are omitted while they are empty."""
-        if self.form:
-            return (*self[:-1], int(self.form))
-        return self[: self._fields.index("form" if self.batch else "batch" if self.headers else "headers")]
 
     @property
     def bodies(self) -> list[bytes]:
@@ -149,7 +143,7 @@ class MutationResult(NamedTuple):
     head: int = 0
     last_n: int = 0
     properties: Properties = Properties()
-    # (writer's epoch, number of copies, number of machines), for a batch's ack. Responses to other mutations omit this field.
+    # (writer's epoch, number of copies, number of machines), for a batch's ack
     stored_on: Sequence[int] = ()
 
     @property
@@ -183,37 +177,31 @@ def check_batch(mutation: Mutation, limits: Limits) -> Mutation:
     return mutation
 
 
-_SHAPES: Final = [
-    [str, int, str, int, int, body, str, bool, int, int, int, bool, *later]
-    for body in (bytes, type(None))
-    for later in ((), (bytes,), (bytes, list), (bytes, list, int))
-]
 _N_MAX: Final = (EPOCH_MAX + 1) * EPOCH_NUMBERS
 
 
-def mutation_of(item: Any, limits: Limits) -> Mutation:
-    """Parse a mutation from an array, without validating its names. Raises `ProtocolError`."""
-    if type(item) is list and [*map(type, item)] in _SHAPES:
-        mutation = Mutation(*item)
-        if mutation.headers:
-            check_packed([mutation.headers])
-        if mutation.batch:
-            _check_batch_shape(mutation)
-        if mutation.action == LOOK:
-            return Mutation(mutation.session)
-        if (
-            LOOK < mutation.action <= REPLACE
-            and has_epochs(mutation.sender_id)
-            and mutation.sender_id != FORM_SENDER_ID
-            and 0 <= mutation.form < len(BodyForm)
-            and 0 < mutation.n <= _N_MAX
-            and 0 <= mutation.sent_at_us < TIME_END_US
-            and mutation.size_bytes <= limits.body_bytes_max
-            and len(kind := mutation.content_type) <= CONTENT_TYPE_BYTES_MAX
-            and kind.isascii()
-            and kind.isprintable()
-        ):
-            return mutation
+def mutation_of(fields: wire.MutationFields, limits: Limits) -> Mutation:
+    """Return a request's mutation, without validating its names. Raises `ProtocolError`."""
+    mutation = Mutation(*fields)
+    if mutation.headers:
+        check_packed([mutation.headers])
+    if mutation.batch:
+        _check_batch_shape(mutation)
+    if mutation.action == LOOK:
+        return Mutation(mutation.session)
+    if (
+        LOOK < mutation.action <= REPLACE
+        and has_epochs(mutation.sender_id)
+        and mutation.sender_id != FORM_SENDER_ID
+        and 0 <= mutation.form < len(BodyForm)
+        and 0 < mutation.n <= _N_MAX
+        and 0 <= mutation.sent_at_us < TIME_END_US
+        and mutation.size_bytes <= limits.body_bytes_max
+        and len(kind := mutation.content_type) <= CONTENT_TYPE_BYTES_MAX
+        and kind.isascii()
+        and kind.isprintable()
+    ):
+        return mutation
     raise ProtocolError("a mutation has an unknown shape")
 
 
@@ -223,7 +211,6 @@ def _check_batch_shape(mutation: Mutation) -> None:
         (mutation.action, mutation.body, mutation.headers, mutation.closes) != (APPEND, None, b"", False)
         or in_epoch
         or len(mutation.batch) > BATCH_MESSAGES_MAX
-        or not all(type(one) is list and [*map(type, one)] == [bytes, bytes] for one in mutation.batch)
     ):
         raise ProtocolError("a batch has an unknown shape")
     check_packed([headers for _, headers in mutation.batch])

@@ -23,6 +23,7 @@ from itertools import groupby, repeat
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import ProtocolError, UsageError
 from trilogue.actors.protocol.format.headers import check_packed, with_import_mark
 from trilogue.actors.protocol.format.records import CLEARED, EDIT, GONE, REVISED, RUN, SKIP, TRIM, Properties
@@ -87,11 +88,6 @@ class Placement(NamedTuple):
     origin: Origin | None = None
 
     @property
-    def item(self) -> Sequence[Any]:
-        """The array to send, which omits an empty last field."""
-        return self if self.origin is not None else self[:-1]
-
-    @property
     def is_probe(self) -> bool:
         """Whether it only asks for its marker (rule 1)."""
         return not self.messages and self.origin is None
@@ -114,32 +110,21 @@ class Placement(NamedTuple):
 
 
 _SENDER_ID: Final = itemgetter(0)
-_MESSAGE_TYPES: Final[tuple[set[type], ...]] = {str}, {int}, {bytes, type(None)}, {bytes}
-_SHAPES: Final = [[str, str, int, int, list], [str, str, int, int, list, list]]
 
 
-def _origin_of(item: list[Any]) -> Origin:
-    match item:
-        case [[str(kind), bool(), int(), int(), int()] as fields, list(markers)] if (
-            len(kind) <= CONTENT_TYPE_BYTES_MAX
-            and kind.isascii()
-            and kind.isprintable()
-            and all(type(number) is int and 0 <= number <= PLACED_SEQ_MAX for number in fields[2:])
-            and len(markers) <= ORIGIN_MARKERS_MAX
-            and all(type(marker) is str for marker in markers)
-        ):
-            return Origin(Properties._make(fields), markers)
-    raise ProtocolError("a placement has an invalid origin")
+def _origin_of(fields: wire.PropertiesFields, markers: list[str]) -> Origin:
+    kind, _, *numbers = fields
+    is_type = len(kind) <= CONTENT_TYPE_BYTES_MAX and kind.isascii() and kind.isprintable()
+    if not is_type or min(numbers) < 0 or max(numbers) > PLACED_SEQ_MAX or len(markers) > ORIGIN_MARKERS_MAX:
+        raise ProtocolError("a placement has an invalid origin")
+    return Origin(Properties(*fields), markers)
 
 
-def placed_messages_of(items: list[Any]) -> list[PlacedMessage]:
-    """Parse messages from arrays, and validate their times and headers. Raises `ProtocolError`."""
+def placed_messages_of(items: wire.PlacedMessages) -> list[PlacedMessage]:
+    """Return a request's messages, and validate their times and headers. Raises `ProtocolError`."""
     if not items:
         return []
-    columns = [*zip(*items, strict=True)] if {*map(type, items)} == {list} and {*map(len, items)} == {4} else []
-    if not columns or not all({*map(type, one)} <= types for one, types in zip(columns, _MESSAGE_TYPES, strict=True)):
-        raise ProtocolError("a placed message has an unknown shape")
-    _, times_us, _, headers = columns
+    _, times_us, _, headers = zip(*items, strict=True)
     if min(times_us) < 0 or max(times_us) >= TIME_END_US:
         raise ProtocolError("a placed message has an invalid time")
     if any(headers):
@@ -147,12 +132,10 @@ def placed_messages_of(items: list[Any]) -> list[PlacedMessage]:
     return placed_messages(items)
 
 
-def placement_of(item: Any, limits: Limits) -> Placement:
-    """Parse and validate a placement from an array. Raises `ProtocolError`."""
-    if type(item) is not list or [*map(type, item)] not in _SHAPES:
-        raise ProtocolError("a placement has an unknown shape")
-    session, marker, after, first_seq, items, *more = item
-    origin = _origin_of(more[0]) if more else None
+def placement_of(fields: wire.PlacementFields, limits: Limits) -> Placement:
+    """Return a request's placement. Raises `ProtocolError` if it is invalid."""
+    session, marker, after, first_seq, items, moved = fields
+    origin = moved and _origin_of(*moved)
     messages = placed_messages_of(items)
     placement = Placement(session, marker, after, first_seq, messages, origin)
     if not 0 <= after < first_seq <= PLACED_SEQ_MAX + 1 - len(messages):

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import lru_cache
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.actors.protocol.format.wire_messages import Code
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.ids import check_sender_id, check_session, partition_of
 from trilogue.actors.protocol.sequencing.sequencer_events import RunRefusal
 

@@ -75,7 +75,7 @@ from trilogue.actors.protocol.format.records import (
     TrimmedRun,
     Unnumbered,
 )
-from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.ids import check_session, has_epochs, partition_of
 from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.limits import KIB, Limits
@@ -130,6 +130,7 @@ from trilogue.actors.protocol.sequencing.session_cache import (
     with_expired_keys_unused,
 )
 from trilogue.actors.protocol.timing.log_clock import Times, ago
+from trilogue.wire import REPEATED_KEY
 
 RECORD_OVERHEAD_BYTES = 640
 MESSAGE_OVERHEAD_BYTES = 16

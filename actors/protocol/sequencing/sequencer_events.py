@@ -11,13 +11,14 @@ from trilogue.actors.protocol.ids import KEY_BYTES_MAX, are_plain, check_key
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.mixed_runs import MIXED_FIELDS, check_mixed
 from trilogue.actors.protocol.sequencing.mutations import Mutation, MutationResult
+from trilogue.wire import SessionStateQuery
 
 Source = Hashable
 """The origin of a submission and the destination of its response. In production it is a connection."""
 
 
 class SubmittedEvent(NamedTuple):
-    """A client has submitted runs, in the forms of `MessageType.SUBMIT`. `check_runs` has validated their shape."""
+    """A client has submitted runs, in the forms of `wire.Submit`. `check_runs` has validated their shape."""
 
     source: Source
     runs: list[list[Any]]
@@ -65,14 +66,6 @@ class StoredSessionState(NamedTuple):
     keys: dict[str, KnownKey] = {}  # noqa: RUF012  # never mutated
     keys_whole: bool = False
     properties: Properties = NO_PROPERTIES
-
-
-class SessionStateQuery(NamedTuple):
-    """A query to a store for a session's state, including these senders and keys."""
-
-    session: str
-    senders: list[str]
-    keys: list[str]
 
 
 class LookupResultEvent(NamedTuple):

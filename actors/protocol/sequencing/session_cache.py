@@ -33,14 +33,9 @@ from trilogue.actors.protocol.format.records import KEYS, NO_PROPERTIES, SESSION
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.evicted_keys import EvictedKeys
-from trilogue.actors.protocol.sequencing.sequencer_events import (
-    HeadsLoadedEffect,
-    LookupEffect,
-    SessionStateQuery,
-    Source,
-    StoredSessionState,
-)
+from trilogue.actors.protocol.sequencing.sequencer_events import HeadsLoadedEffect, LookupEffect, Source, StoredSessionState
 from trilogue.actors.protocol.sequencing.uncached_names import UncachedNames
+from trilogue.wire import SessionStateQuery
 
 EVICTED_DELETIONS_MAX = 16_384
 EXCESS_SHARE = 4

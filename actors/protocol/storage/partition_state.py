@@ -36,10 +36,10 @@ from typing import NamedTuple
 
 from trilogue.actors.protocol.format.frames import SPAN_VERSION, Header
 from trilogue.actors.protocol.format.spans import Link
-from trilogue.actors.protocol.format.wire_messages import RELEASE_BASE, FenceResponse, TailEntry
 from trilogue.actors.protocol.invariants import require, violated
 from trilogue.actors.protocol.storage.frame_table import FrameTable, TwoEndedArray
 from trilogue.actors.protocol.storage.frame_table import Interval as Interval
+from trilogue.wire import RELEASE_BASE, FenceResponse, TailEntry
 
 NOTHING_YET = 1 << 64
 """Greater than every frame index. In `own_from`, it means that the current writer has not written a frame here yet."""

@@ -16,64 +16,18 @@
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import header_of
 from trilogue.actors.protocol.format.frames import VERSION, Header, decode_frame
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.format.spans import Link, clipped
-from trilogue.actors.protocol.format.wire_messages import STORED, Code, MessageType, StoreView
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.storage.partition_state import Fence, Interval, PartitionState
+from trilogue.wire import StoreView
 
 _new = tuple.__new__  # Builds a `NamedTuple` without its Python-level `__new__`: 0.15 µs instead of 0.3.
-
-
-class AppendRequestEvent(NamedTuple):
-    """A writer's request to append frames."""
-
-    source: Any
-    partition: int
-    epoch: int
-    writer: str
-    frames: list[bytes]
-
-
-class FenceRequestEvent(NamedTuple):
-    """A writer's request that the store obey it from now on."""
-
-    source: Any
-    request_id: int
-    partition: int
-    epoch: int
-    writer: str
-    address: str
-
-
-class JoinRequestEvent(NamedTuple):
-    """A writer's request that the store become a replica from frame `first` onward. `intervals` are the frames that the
-    partition record lists for the store."""
-
-    source: Any
-    request_id: int
-    partition: int
-    epoch: int
-    writer: str
-    address: str
-    number: int
-    first: int
-    prev_crc: int
-    intervals: list[Interval]
-
-
-class BackfillRequestEvent(NamedTuple):
-    """A writer's request to backfill frames that the store is missing (`PartitionState.lacks`)."""
-
-    source: Any
-    request_id: int
-    partition: int
-    epoch: int
-    writer: str
-    frames: list[bytes]
 
 
 class WriteFrame(NamedTuple):
@@ -116,15 +70,14 @@ class WriteFill(NamedTuple):
 
 
 class RespondEffect(NamedTuple):
-    """Send `message` to `source`. With `after_sync`, first wait until all earlier writes are on disk."""
+    """Respond with `message`. With `after_sync`, first wait until all earlier writes are on disk."""
 
-    source: Any
-    message: list[Any]
+    message: wire.Message
     after_sync: bool
 
 
-_Request = FenceRequestEvent | JoinRequestEvent | BackfillRequestEvent
-type Event = AppendRequestEvent | _Request
+_Request = wire.Fence | wire.Join | wire.Fill
+type Event = wire.Append | _Request
 Write = WriteFrame | WriteFence | WriteJoin | WriteFill
 type Effect = Write | RespondEffect
 
@@ -140,11 +93,11 @@ class StoreState:
 
     def handle(self, event: Event) -> list[Effect]:
         """Process one request and return its effects. A malformed frame raises `ProtocolError` and changes nothing."""
-        if isinstance(event, AppendRequestEvent):
+        if isinstance(event, wire.Append):
             return self._append(event)
-        if isinstance(event, FenceRequestEvent):
+        if isinstance(event, wire.Fence):
             return self._fence(event)
-        return self._join(event) if isinstance(event, JoinRequestEvent) else self._fill(event)
+        return self._join(event) if isinstance(event, wire.Join) else self._fill(event)
 
     def partition(self, partition: int) -> PartitionState:
         """Return the partition's state, creating it on first use."""
@@ -160,7 +113,7 @@ class StoreState:
 
     # ------------------------------------------------------------------ requests
 
-    def _append(self, event: AppendRequestEvent) -> list[Effect]:
+    def _append(self, event: wire.Append) -> list[Effect]:
         partition, epoch = event.partition, event.epoch
         state = self.partitions.get(partition) or self.partition(partition)
         fence = state.fence
@@ -186,10 +139,10 @@ class StoreState:
             state.take(header)
             effects.append(_new(WriteFrame, (partition, index, frame)))
         if checked:
-            effects.append(_new(RespondEffect, (event.source, [STORED, partition, epoch, index, crc], True)))
+            effects.append(_new(RespondEffect, (wire.Stored(partition, epoch, index, crc), True)))
         return effects
 
-    def _checked(self, event: AppendRequestEvent | BackfillRequestEvent, *, is_append: bool) -> list[tuple[Header, bytes]]:
+    def _checked(self, event: wire.Append | wire.Fill, *, is_append: bool) -> list[tuple[Header, bytes]]:
         """Validate all frames and return (header, frame) pairs. Raises `ProtocolError` if a frame does not belong here."""
         log_id = self._log_id
         frame_bytes_max = self._limits.frame_bytes_max
@@ -207,33 +160,33 @@ class StoreState:
             checked.append((header, frame))
         return checked
 
-    def _fence(self, event: FenceRequestEvent) -> list[Effect]:
+    def _fence(self, event: wire.Fence) -> list[Effect]:
         state = self.partition(event.partition)
         if state.refuses(event.epoch, event.writer):
             return [self._deposed(event, state)]
         state.obey(Fence(event.epoch, event.writer, event.address))
-        return [WriteFence(event.partition, state.fence), self._answer(event, list(state.answer()))]
+        return [WriteFence(event.partition, state.fence), self._answer(event, state.answer())]
 
-    def _join(self, event: JoinRequestEvent) -> list[Effect]:
+    def _join(self, event: wire.Join) -> list[Effect]:
         state = self.partition(event.partition)
         if state.refuses(event.epoch, event.writer):
             return [self._deposed(event, state)]
         if state.obeys(event.epoch, event.writer):
             if event.number == state.joins:
-                return [self._answer(event, list(state.answer()))]
+                return [self._answer(event, state.answer())]
             if event.number < state.joins:
                 text = f"join {event.number} of epoch {event.epoch} comes after join {state.joins}"
                 return [self._refusal(event, Code.NOT_CHAINED, text)]
         fence = Fence(event.epoch, event.writer, event.address)
         state.obey(fence)
-        asked = event.number, event.first, event.prev_crc, event.intervals
+        asked = event.number, event.first, event.prev_crc, [*event.intervals]
         kept = state.join(*asked)
         if kept is None:  # Record where the log ends, so that recovery can find the end even if earlier records are corrupted.
             asked = event.number, state.last_index + 1, state.last_crc, [(1, state.last_index)]
         write = WriteJoin(event.partition, fence, *asked, kept, state.base)
-        return [write, self._answer(event, list(state.answer()))]
+        return [write, self._answer(event, state.answer())]
 
-    def _fill(self, event: BackfillRequestEvent) -> list[Effect]:
+    def _fill(self, event: wire.Fill) -> list[Effect]:
         state = self.partition(event.partition)
         if not state.obeys(event.epoch, event.writer):
             return [self._deposed(event, state)]
@@ -258,17 +211,15 @@ class StoreState:
 
     @staticmethod
     def _answer(event: _Request, value: Any) -> RespondEffect:
-        return RespondEffect(event.source, [MessageType.REPLY, event.request_id, 0, value], after_sync=True)
+        return RespondEffect(wire.Reply(event.id, 0, value), after_sync=True)
 
     @staticmethod
     def _refusal(event: _Request, code: Code, text: str) -> RespondEffect:
-        return RespondEffect(event.source, [MessageType.REPLY, event.request_id, int(code), text], after_sync=False)
+        return RespondEffect(wire.Reply(event.id, int(code), text), after_sync=False)
 
     @staticmethod
-    def _not_stored(event: AppendRequestEvent, code: Code, text: str) -> RespondEffect:
-        return RespondEffect(
-            event.source, [MessageType.NOT_STORED, event.partition, event.epoch, int(code), text], after_sync=False
-        )
+    def _not_stored(event: wire.Append, code: Code, text: str) -> RespondEffect:
+        return RespondEffect(wire.NotStored(event.partition, event.epoch, int(code), text), after_sync=False)
 
     # ------------------------------------------------------------------ journal replay
 

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from itertools import accumulate
 from typing import Final, NamedTuple
 
-from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue import wire
 from trilogue.actors.protocol.retention_policy import policy_in
 from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.commits.failures.kept import ListEntry, entries_in, log_time_us, read_failures
@@ -42,7 +42,7 @@ class _List(NamedTuple):
 
 async def budget_bytes(access: PartitionAccess) -> int:
     """Return the budget of rule 1, or 0 if there is no limit."""
-    return (policy_in(await access.links.ask(access.log, dict, MessageType.STATUS)).keep_bytes + 1) // 2
+    return (policy_in(await access.links.ask(access.log, dict, wire.Status())).keep_bytes + 1) // 2
 
 
 def even_share(sizes: Sequence[int], room: int) -> int:

@@ -3,10 +3,10 @@
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
+from trilogue import wire
 from trilogue.actors.protocol.delivery.named_limits import LimitStatus, LimitWait
 from trilogue.actors.protocol.delivery.permits import HOST_PARTITION
 from trilogue.actors.protocol.errors import Forbidden
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.globs import matches
 from trilogue.client.commits.commits import HandlerCommit
 from trilogue.client.commits.partition_io import PartitionAccess
@@ -33,9 +33,8 @@ async def read_limits(
         limits, waits = response
         return limits, {session: LimitWait(*wait) for session, wait in waits.items()}
 
-    log, request = access.layout.logs[HOST_PARTITION], MessageType.LIMITS
     try:
-        return await access.links.ask(log, read, request, group, sessions)
+        return await access.links.ask(access.layout.logs[HOST_PARTITION], read, wire.Limits(group, sessions))
     except Forbidden:
         return [], {}
 

@@ -6,11 +6,10 @@ import decimal
 import secrets
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import kind_and_method
@@ -68,20 +67,21 @@ class ReadOnlyServer:
         self._ticker = Timer(self._tick)
         access.links.link(access.log).on_withdrawn = self._withdrawn
 
-    def asked(self, connection: Connection, ticket: int, session: str, number: int, call: list[Any]) -> None:
+    def asked(self, connection: Connection, call: wire.Asked) -> None:
         """Start a read-only call that arrived in an ASKED message. The SessionActor limits how many such calls are pending."""
-        body, *caller = call
-        party = Party._make(caller)
+        ticket, session, party = call.ticket, call.session, Party(call.sender, call.is_restricted)
+        body = call.body
         step = unpack_step(body) if body[:1] == STEP else None
         if step is not None:
             self._ticker.after(TICK_S)
             if step.action != RUN:
-                connection.send([MessageType.ANSWER, ticket, self._held.respond(session, step, party.is_restricted)])
+                connection.send(wire.Answer(ticket, self._held.respond(session, step, party.is_restricted)))
                 return
-            if (body := self._held.begin_call(session, step.token)) is None:
-                connection.send([MessageType.ANSWER, ticket, LOST])
+            if (held := self._held.begin_call(session, step.token)) is None:
+                connection.send(wire.Answer(ticket, LOST))
                 return
-        answering = self._answer(connection, ticket, session, number, body, party)
+            body = held
+        answering = self._answer(connection, ticket, session, call.number, body, party)
         task = self._waiting[connection, ticket] = self._tasks.spawn(answering, f"{CALL_TASK}{session}")
         if step is not None:
             task.add_done_callback(lambda _: self._held.end_call(session, step.token))
@@ -113,7 +113,7 @@ class ReadOnlyServer:
             await self._take_turn()
             del self._waiting[connection, ticket]
             if self._held.values and self._held.is_crowded_by(method, caller.is_restricted):
-                connection.send([MessageType.ANSWER, ticket, BUSY])
+                connection.send(wire.Answer(ticket, BUSY))
             elif not connection.closed:
                 work = self._outcome(handler, session, number, body, caller)
                 if (spans := tracer.spans) is not None and handler is not None:
@@ -121,7 +121,7 @@ class ReadOnlyServer:
                 if len(outcome := await work) > self._access.limits.commit_bytes_max:
                     outcome = self._held.hold(session, secrets.token_bytes(TOKEN_BYTES), method, outcome, caller.is_restricted)
                     self._ticker.after(TICK_S)
-                connection.send([MessageType.ANSWER, ticket, outcome])
+                connection.send(wire.Answer(ticket, outcome))
 
     async def _outcome(self, handler: Handler | None, session: str, number: int, body: bytes, caller: Party) -> bytes:
         if handler is None or handler.runner is None:

@@ -20,15 +20,10 @@ from dataclasses import dataclass
 from itertools import count
 from typing import Final
 
-from trilogue.actors.protocol.delivery.named_limits import (
-    RENEWAL,
-    WAITING_USES_MAX,
-    LimitSettings,
-    UsesDeclaration,
-    UsesGrant,
-    WantedUse,
-)
+from trilogue import wire
+from trilogue.actors.protocol.delivery.named_limits import RENEWAL, WAITING_USES_MAX, WantedUse
 from trilogue.durable.handlers.limit_host import RenewedCost, ReturningCost
+from trilogue.wire import LimitSettings
 
 DELAY_S_MAX: Final = 1.0
 LEAD_TURNS: Final = 16
@@ -176,7 +171,7 @@ class LimitUses:
         self._received = 0
         self._passed_on = self._spent_by if self._loop.time() < self._heard_s + self._per_s else {}
 
-    def declarations(self, worker: bytes) -> Iterator[UsesDeclaration]:
+    def declarations(self, worker: bytes) -> Iterator[wire.Uses]:
         """Yield the messages that bring the table up to date."""
         self._check_silence()
         while True:
@@ -187,11 +182,11 @@ class LimitUses:
             withdrawn, self._withdrawn = self._withdrawn, []
             spent_by, self._passed_on = self._passed_on, {}
             self._declared_s = self._loop.time()
-            yield UsesDeclaration(self.settings, worker, self._held, self._spent, self._received, wanted, withdrawn, spent_by)
+            yield wire.Uses(self.settings, worker, self._held, self._spent, self._received, wanted, withdrawn, spent_by)
             if room < DECLARED_USES_MAX:
                 return
 
-    def granted(self, grant: UsesGrant) -> None:
+    def granted(self, grant: wire.UsesGranted) -> None:
         """Begin the granted uses."""
         self._check_silence()
         self._spent_by, self._heard_s = grant.spent_by, self._loop.time()

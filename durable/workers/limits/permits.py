@@ -13,13 +13,12 @@ import contextlib
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import chain, islice, takewhile
-from typing import Any, Final
+from typing import Final
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection
-from trilogue.actors.protocol.delivery.named_limits import LimitSettings, UsesGrant
-from trilogue.actors.protocol.delivery.permits import HOST_PARTITION, Declaration
+from trilogue.actors.protocol.delivery.permits import HOST_PARTITION
 from trilogue.actors.protocol.errors import ClientClosed, Unavailable, UsageError
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.calls.call_messages import unpack_call
@@ -32,6 +31,7 @@ from trilogue.durable.workers.rules.effects import CallHandlerEffect
 from trilogue.durable.workers.rules.pending_events import runs_up_to
 from trilogue.durable.workers.rules.scheduling.parties import NO_PATH, PartyLoad, TurnPath
 from trilogue.durable.workers.rules.scheduling.pools import PlacePool, PlaceTicket, TicketState
+from trilogue.wire import LimitSettings
 
 PLAIN_EVENTS_MAX: Final = 256  # The most non-async method calls in one handler call, if the class has a concurrency cap.
 NAMED_LIMITS_MAX: Final = 10_000
@@ -208,18 +208,15 @@ class Permits:
             for uses in self._named.values():
                 uses.reconnected()
         for one in changed:
-            declaration = Declaration(one.name, self._token, one.cap, one.pool.held, one.pool.queued, one.received)
-            connection.send([MessageType.PERMITS, *declaration])
+            connection.send(wire.Permits(one.name, self._token, one.cap, one.pool.held, one.pool.queued, one.received))
         for name in names:
             for declared in self._named[name].declarations(self._token):
-                connection.send([MessageType.USES, *declared])
+                connection.send(declared)
 
-    def _on_granted(self, connection: Connection, message: list[Any]) -> None:
-        message_type, *items = message
-        if message_type == MessageType.GRANTED:
-            self._granted(*items)
+    def _on_granted(self, connection: Connection, grant: wire.Granted | wire.UsesGranted) -> None:
+        if isinstance(grant, wire.Granted):
+            self._granted(grant.name, grant.permits)
         elif connection is self._connection:
-            grant = UsesGrant(*items)
             self._named[grant.name].granted(grant)
 
     def _granted(self, name: str, permits: int) -> None:
@@ -257,7 +254,7 @@ class Permits:
                     if uses.is_active:
                         self._note_use(name)
                 # The link detects a moved partition quickly only while it waits for a response, so send a ping.
-                await link.ask(connection, lambda _: None, MessageType.PING)
+                await link.ask(connection, lambda _: None, wire.Ping())
                 is_limited = any(uses.is_active for uses in self._named.values())
                 if not is_limited and not any(one.pool.held or one.pool.queued for one in self._by_name.values()):
                     self._is_wanted.clear()

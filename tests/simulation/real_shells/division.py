@@ -19,9 +19,9 @@ from real_shells.growth import WORKERS, GrowthRun, GrowthSystem
 from real_shells.seeded_run import PATIENCE_S, Outcome, Plan, Step, play
 from real_shells.system import PORT, TOKEN, Deployment
 from real_shells.world import BEGIN_S, Process
+from trilogue import wire
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import TrilogueError
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.session import inheritance
 from trilogue.actors.session.actor import SessionActor
@@ -169,7 +169,7 @@ class DivisionRun(GrowthRun):
                 await self._insist(wanted)
                 await asyncio.sleep(rng.uniform(0, 0.4))
                 with contextlib.suppress(TrilogueError, Refused):
-                    is_abandoned = bool(await self._request(MessageType.CHANGE, {"partitions": present}))
+                    is_abandoned = bool(await self._request(wire.Change({"partitions": present})))
                     self.world.covered["abandoned"] += is_abandoned
             while (layouts := self.system.record.layouts).serving.partitions != wanted or layouts.beside is not None:
                 await self._insist(wanted)
@@ -179,7 +179,7 @@ class DivisionRun(GrowthRun):
     async def _insist(self, partitions: int) -> None:
         while True:
             with contextlib.suppress(TrilogueError, Refused):
-                await self._request(MessageType.CHANGE, {"partitions": partitions})
+                await self._request(wire.Change({"partitions": partitions}))
                 return
             await asyncio.sleep(0.2)
 

@@ -16,10 +16,10 @@ from real_shells.gateways import WithoutPrograms
 from real_shells.seeded_run import FAULTS_END_S, PATIENCE_S, SystemRun
 from real_shells.system import PORT, TOKEN, Deployment
 from real_shells.world import BEGIN_S, Process, World
+from trilogue import wire
 from trilogue.actors.config import SessionConfig
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.net.dialling import connect
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import KIB, Limits, tuned
 from trilogue.actors.session import followers
 from trilogue.client import Client, RetentionRule, Unavailable
@@ -96,10 +96,10 @@ class FeaturesRun(SystemRun):
             ]
             record.policies.append(Policy(rules, keep_s := rng.choice((0, 2, 3_600)), now()))
             change = {"keep_rules": rules, "keep_s": keep_s}
-            while await _ask(SUPERVISOR, MessageType.CHANGE, change) is None:  # noqa: ASYNC110
+            while await _ask(SUPERVISOR, wire.Change(change)) is None:  # noqa: ASYNC110
                 await asyncio.sleep(0.1)
             for name in self.system.sessions:
-                while (await _ask(name, MessageType.STATUS) or {}).get("keep_rules") != rules:  # noqa: ASYNC110
+                while (await _ask(name, wire.Status()) or {}).get("keep_rules") != rules:  # noqa: ASYNC110
                     await asyncio.sleep(0.1)
             record.policies[-2].ended = now()
             self.world.covered["changes of the rules"] += 1

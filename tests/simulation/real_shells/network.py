@@ -18,7 +18,7 @@ from typing import Any
 import msgpack
 
 from real_shells.world import Process, World
-from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue import wire
 
 FULL_BYTES = 256 * 1024
 PIECES = 0.03
@@ -118,11 +118,14 @@ def _settle(made: asyncio.Future[Transport], ours: Transport | None, error: OSEr
         made.set_result(ours)
 
 
+_LABELS = {kind.__struct_config__.tag: kind.label() for kind in wire.declared()}
+
+
 def _describe(data: bytes) -> str:
     """Format the first message in `data` for the trace."""
     try:
         message = msgpack.unpackb(data[PREFIX_BYTES : PREFIX_BYTES + int.from_bytes(data[4:8], "little")], strict_map_key=False)
-        return f"{MessageType(message[0]).name} {str(message[1:])[:150]}"
+        return f"{_LABELS[message[0]]} {str(message[1:])[:150]}"
     except ValueError, TypeError, LookupError:  # The data is a partial frame or a handshake.
         return f"{len(data)} bytes" if data else "the end"
 

@@ -17,9 +17,9 @@ from real_shells.division import STORES, ChangingDeployment
 from real_shells.seeded_run import CLIENTS, COPIES, FAULTS_END_S, Outcome, Plan, Step, SystemRun, play
 from real_shells.system import PORT, TOKEN, Disk, System
 from real_shells.world import Process
+from trilogue import wire
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import KIB, tuned
 from trilogue.actors.store.acceptor import Acceptor
 from trilogue.cluster.config.settings import changed
@@ -123,7 +123,7 @@ class OneCopyRun(SystemRun):
             world.covered["grown while running"] += 1
         while system.record.copies == 1:
             with contextlib.suppress(TrilogueError, Refused):
-                await ask(f"{SUPERVISOR}:{PORT}", TOKEN, MessageType.CHANGE, request)
+                await ask(f"{SUPERVISOR}:{PORT}", TOKEN, wire.Change(request))
             await asyncio.sleep(0.1)
         while system.record.is_adding_copies:  # noqa: ASYNC110
             await asyncio.sleep(0.01)

@@ -15,6 +15,7 @@ from simulated.shells.client import ClientProcess
 from simulated.shells.serving import Serving
 from simulated.shells.session import SessionProcess
 from simulated.shells.store import StoreProcess
+from trilogue import wire
 from trilogue.actors.index import recent
 from trilogue.actors.index.disk_index import Segment
 from trilogue.actors.index.disk_writer import DiskIndexWriter
@@ -25,7 +26,7 @@ from trilogue.actors.protocol.delivery.fan_out import Deliver, PartitionSubscrip
 from trilogue.actors.protocol.format import compacted_frame as compaction
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, decode_frame, encode_frame
 from trilogue.actors.protocol.format.records import ALIAS, GONE, pack_records
-from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.replication import log_writer as log
 from trilogue.actors.protocol.replication import partition_writer as writer
 from trilogue.actors.protocol.replication import takeover
@@ -288,8 +289,8 @@ def _fence_overtakes(self: Any, event: Any, fence: Any = StoreState._fence) -> l
     effects: list[Any] = fence(self, event)
     if durable is None:
         return effects
-    early = [MessageType.REPLY, event.request_id, 0, list(durable)]
-    return [RespondEffect(e.source, early, False) if isinstance(e, RespondEffect) and e.after_sync else e for e in effects]
+    early = wire.Reply(event.id, 0, list(durable))
+    return [RespondEffect(early, False) if isinstance(e, RespondEffect) and e.after_sync else e for e in effects]
 
 
 def _fence_volatile(self: Any, event: Any, fence: Any = StoreState._fence) -> list[Any]:

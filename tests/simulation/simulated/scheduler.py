@@ -13,6 +13,9 @@ from collections.abc import Callable
 from typing import Any
 
 import msgpack
+from msgspec import structs
+
+from trilogue import wire
 
 WALL_MS = 100_000_000
 """The wall clock time at the start of a run."""
@@ -27,7 +30,7 @@ class Process:
         self.held: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
         self.links: list[Link] = []
 
-    def on_message(self, link: Link, message: list[Any]) -> None:
+    def on_message(self, link: Link, message: wire.Message) -> None:
         raise NotImplementedError
 
     def on_closed(self, link: Link) -> None:
@@ -137,24 +140,24 @@ class Link:
         """Return whether `process` knows that the link is closed."""
         return self.closed[self._side(process)]
 
-    def send(self, sender: Process, message: list[Any]) -> None:
+    def send(self, sender: Process, message: wire.Message) -> None:
         """Send a message. It is serialised in transit, so the two ends share no objects."""
         side = self._side(sender)
         if self.closed[side]:
             return
-        packed = msgpack.packb(message)
+        packed = wire.encoder.encode(message)
         due = max(self._last[side], self.world.now + self.world.delay())
         self._last[side] = due
         self.world.at(due - self.world.now, self.ends[1 - side], self._deliver, 1 - side, packed)
 
-    def request(self, sender: Process, message_type: int, *items: Any, then: Callable[[Any], None]) -> None:
+    def request(self, sender: Process, request: wire.Request[Any], then: Callable[[Any], None]) -> None:
         """Send a request. `then` is called with [code, value], or with None if the link is lost first."""
         if self.is_closed(sender):
             self.world.at(0, sender, then, None)
             return
         self._ids += 1
         self.replies[self._ids] = then
-        self.send(sender, [message_type, self._ids, *items])
+        self.send(sender, structs.replace(request, id=self._ids))
 
     def _deliver(self, side: int, packed: bytes, was_late: bool = False) -> None:
         self._delayed[side] -= was_late
@@ -166,11 +169,11 @@ class Link:
         dead_from = self._dead_from[side]
         if self.closed[side] or (dead_from is not None and self.world.now >= dead_from):
             return
-        message = msgpack.unpackb(packed, strict_map_key=False)
-        if message[0] == 1 and side == 0:
-            then = self.replies.pop(message[1], None)
+        message = wire.message_decoder()(packed)
+        if isinstance(message, wire.Reply) and side == 0:
+            then = self.replies.pop(message.id, None)
             if then is not None:
-                then(message[2:])
+                then([message.code, msgpack.unpackb(message.value, strict_map_key=False)])
             return
         self.ends[side].on_message(self, message)
 

@@ -19,10 +19,10 @@ from typing import Any
 
 from local_system.ports import Reservation
 from local_system.waiting import eventually
+from trilogue import wire
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.net.dialling import connect
 from trilogue.actors.protocol.errors import TrilogueError
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.client import Ack, Client
 from trilogue.cluster.files import ClusterRecord
@@ -114,9 +114,7 @@ class BareSystem:
 
     def take(self, session: str, partition: int = 0, epoch: int = 0) -> None:
         """Order the SessionActor, as soon as it responds, to take over the partition from the writer of `epoch`."""
-        eventually(
-            lambda: self.ask(session, MessageType.TAKE, partition, epoch) != "", PATIENCE_S, f"{session} accepts the order"
-        )
+        eventually(lambda: self.ask(session, wire.Take(partition, epoch)) != "", PATIENCE_S, f"{session} accepts the order")
 
     def until(self, session: str, **wanted: Any) -> dict[str, Any]:
         """Wait until the SessionActor's status matches `wanted` (values or predicates), and return the status."""
@@ -130,15 +128,15 @@ class BareSystem:
 
     def status(self, name: str) -> dict[str, Any]:
         """Return the actor's status, or an empty dict if it does not respond."""
-        return self.ask(name, MessageType.STATUS) or {}
+        return self.ask(name, wire.Status()) or {}
 
-    def ask(self, name: str, message_type: MessageType, *items: Any) -> Any:
+    def ask(self, name: str, request: wire.Request[Any]) -> Any:
         """Send a request to an actor. Return the response, or an empty string if there is none."""
 
         async def asked() -> Any:
             connection = await connect(self._addresses[name], TOKEN, on_message=_nothing, on_closed=_nothing)
             try:
-                return await connection.request(message_type, *items)
+                return await connection.request(request)
             finally:
                 connection.close()
 
@@ -160,11 +158,11 @@ class BareSystem:
         found: dict[tuple[str, str, int], tuple[int, bool]] = {}
         opened, done = asyncio.Event(), asyncio.Event()
 
-        def heard(_: Any, message: list[Any]) -> None:
-            if message[0] == MessageType.OPEN:
+        def heard(_: Any, message: wire.Message) -> None:
+            if isinstance(message, wire.Open):
                 opened.set()
-            elif message[0] == MessageType.ACKED:
-                for session, sender_id, first_n, messages, first_seq, duplicate in message[3]:
+            elif isinstance(message, wire.Acked):
+                for session, sender_id, first_n, messages, first_seq, duplicate in message.runs:
                     found.update({(session, sender_id, first_n + k): (first_seq + k, duplicate) for k in range(messages)})
                 if len(found) == len(runs):
                     done.set()
@@ -173,7 +171,7 @@ class BareSystem:
             connection = await connect(self.address_of(owner), TOKEN, on_message=heard, on_closed=_nothing)
             await opened.wait()
             for run in runs:
-                connection.send([MessageType.SUBMIT, [run]])
+                connection.send(wire.Submit([run]))
             await done.wait()
             connection.close()
         return found

@@ -16,8 +16,8 @@ import psutil
 
 from local_system.campaign import ACTOR_BOUND_S, SPARE_BOUND_S, Campaign
 from local_system.waiting import eventually
+from trilogue import wire
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.cluster.running.locate import ask
 
 PILED_UP = 60
@@ -177,7 +177,7 @@ class Rival:
     def status(self) -> dict[str, Any]:
         """Return the rival's status, or an empty dict if it does not respond."""
         try:
-            return dict(asyncio.run(ask(self.address, self._system.token, MessageType.STATUS)))
+            return dict(asyncio.run(ask(self.address, self._system.token, wire.Status())))
         except Unavailable:
             return {}
 

@@ -14,9 +14,10 @@ from typing import Any, NamedTuple
 from local_system.bare import NEW, PATIENCE_S, TOKEN, BareSystem
 from local_system.trimming import SMALL
 from local_system.waiting import eventually
+from trilogue import wire
 from trilogue.actors.net.dialling import connect
 from trilogue.actors.protocol.errors import TrilogueError
-from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import tuned
 from trilogue.client import SyncClient
 from trilogue.cluster.files import ClusterRecord, write_record
@@ -46,11 +47,11 @@ class Numbered(NamedTuple):
     key: str | None = None
 
     @property
-    def on_the_wire(self) -> list[Any]:
+    def on_the_wire(self) -> wire.Message:
         if not self.body:
-            return [MessageType.GIVE_UP, [[self.session, self.sender_id, self.n]]]
+            return wire.GiveUp([[self.session, self.sender_id, self.n]])
         keys = [[self.key]] if self.key else []
-        return [MessageType.SUBMIT, [[self.session, self.sender_id, self.n, [0], [self.body], *keys]]]
+        return wire.Submit([[self.session, self.sender_id, self.n, [0], [self.body], *keys]])
 
 
 class Ledger:
@@ -132,22 +133,22 @@ class Ledger:
 
     async def _attempt(self, address: str, waiting: dict[tuple[Any, ...], Numbered], seqs: dict[Numbered, int]) -> None:
         """Use one connection, until all messages are acked, one is refused temporarily, or the connection closes."""
-        heard: asyncio.Queue[list[Any] | None] = asyncio.Queue()
+        heard: asyncio.Queue[wire.Message | None] = asyncio.Queue()
         connection = await connect(
             address, self._token, on_message=lambda _, one: heard.put_nowait(one), on_closed=lambda *_: heard.put_nowait(None)
         )
         with contextlib.closing(connection):
             while waiting and (message := await asyncio.wait_for(heard.get(), 10)):
-                if message[0] == MessageType.OPEN:
+                if isinstance(message, wire.Open):
                     for one in waiting.values():
                         connection.send(one.on_the_wire)
-                elif message[0] == MessageType.ACKED:
-                    for session, sender_id, first_n, count, first_seq, _ in message[3]:
+                elif isinstance(message, wire.Acked):
+                    for session, sender_id, first_n, count, first_seq, _ in message.runs:
                         for k in range(count):
                             if one := waiting.pop((session, sender_id, first_n + k), None):
                                 seqs[one] = first_seq and first_seq + k
-                elif message[0] == MessageType.REFUSED:
-                    *_, code, _, _ = message[2][0]
+                elif isinstance(message, wire.Refused):
+                    *_, code, _, _ = message.runs[0]
                     assert code == Code.UNAVAILABLE, message
                     return
 

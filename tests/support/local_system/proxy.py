@@ -17,7 +17,8 @@ from zlib import crc32
 
 import msgpack
 
-from trilogue.actors.protocol.format.wire_messages import ACKED, REPLY
+from raw_messages import raw
+from trilogue import wire
 
 PREFIX = struct.Struct("<HBBII")
 CHUNK = 65_536
@@ -129,10 +130,15 @@ class BadNetwork:
             magic, version, zero, length, _ = PREFIX.unpack(prefix)
             payload = await reader.readexactly(length)
             message = msgpack.unpackb(payload, raw=False, strict_map_key=False)
-            if message[0] == ACKED and self.swallow_acks:
+            if message[:1] == raw(wire.Acked) and self.swallow_acks:
                 self.acks_swallowed += 1
                 continue
-            if self._rewrites and message[0] == REPLY and isinstance(message[-1], dict) and "addresses" in message[-1]:
+            if (
+                self._rewrites
+                and message[:1] == raw(wire.Reply)
+                and isinstance(message[-1], dict)
+                and "addresses" in message[-1]
+            ):
                 await self._rewrite(message[-1])
                 payload = msgpack.packb(message)
                 prefix = PREFIX.pack(magic, version, zero, len(payload), crc32(payload))

@@ -10,10 +10,10 @@ import json
 import sys
 from pathlib import Path
 
+from trilogue import wire
 from trilogue.actors.config import SessionConfig
 from trilogue.actors.net.dialling import connect
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.session.actor import SessionActor
 
 NAME = "session-rival"
@@ -56,7 +56,7 @@ async def main(data: Path, partition: int, detours: dict[str, str]) -> None:
     print(address, flush=True)
     while (await actor.status())["state"] != "open":
         if (await actor.status())["partition"] is None:
-            await connection.request(MessageType.TAKE, partition, 0)
+            await connection.request(wire.Take(partition, 0))
         await asyncio.sleep(AGAIN_S)
     await asyncio.Event().wait()
 

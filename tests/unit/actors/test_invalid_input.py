@@ -7,10 +7,11 @@ from typing import Any
 
 import pytest
 
+from raw_messages import raw
+from trilogue import wire
 from trilogue.actors.config import SessionConfig, StoreConfig
 from trilogue.actors.net.dialling import connect
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.runtime import process
 from trilogue.actors.session import actor as session_actor
 from trilogue.actors.session.actor import SessionActor
@@ -21,35 +22,29 @@ DEADLINE_S = 600
 HUGE = 2**63
 
 MALFORMED: list[list[Any]] = [
-    [MessageType.SUBMIT], [MessageType.SUBMIT, 5], [MessageType.SUBMIT, None], [MessageType.SUBMIT, [5]],
-    [MessageType.SUBMIT, {}], [MessageType.SUBMIT, [], 1], [MessageType.SUBMIT, [["s", "a", 1, [1], ["text"]]]],
-    [MessageType.GIVE_UP], [MessageType.GIVE_UP, 5], [MessageType.GIVE_UP, [5]], [MessageType.GIVE_UP, [["s", "a", 0]]],
-    [MessageType.CREDIT], [MessageType.CREDIT, 1, 0], [MessageType.CREDIT, 1, HUGE, 1], [MessageType.CREDIT, "1", 1, 1],
-    [MessageType.CREDIT, 1, 1, -1], [MessageType.CREDIT, 1, 1, HUGE], [MessageType.SUBSCRIBE, 1, 1, [5], 1, 1],
-    [MessageType.SUBSCRIBE, 1, 1, [["s"]], 1, 1], [999], [999, 1], [MessageType.DELIVER, [1], []],
-    [MessageType.STORED, 0, 1, 1, 1], [-1, -1], [MessageType.UNSUBSCRIBE], [MessageType.HISTORY], [MessageType.HISTORY, "x"],
-    [MessageType.APPEND], [MessageType.APPEND, 0, 1, "w", []], [MessageType.APPEND, 0, 1, "w", [5]],
-    [MessageType.APPEND, "0", 1, "w", [b""]], [MessageType.FENCE, 1, 0, 0, "w", "a"], [MessageType.FENCE, 1, -1, 1, "w", "a"],
-    [MessageType.FENCE, 1, 99, 1, "w", "a"], [MessageType.FENCE, 1], [MessageType.FRAMES, 1, "0", 1, 1],
-    [MessageType.RUNS, 1, 0], [MessageType.RECALL, 1, 0, 0, "s", "a", 1], [MessageType.INSPECT, 1],
-    [MessageType.STATES, 1, 0, 0], [MessageType.STATES, 1, 0, 0, [5]], [MessageType.STATES, 1, 0, 0, [["s", [], 1]]],
-    [MessageType.STATES, 1, 0, 0, [["s", [1], []]]], [MessageType.OPEN, 0, 1, 3, 5], [MessageType.WAITING, 0, "x"],
-    [MessageType.TAKE], [MessageType.TAKE, 1], [MessageType.TAKE, 1, 0], [MessageType.TAKE, 1, 1, 0],
-    [MessageType.TAKE, 1, -1, 0], [MessageType.TAKE, 1, "0", 0], [MessageType.TAKE, 1, 0, None],
-    [MessageType.TAKE, 1, 0, 0, 0], [MessageType.JOIN], [MessageType.JOIN, 1, 0, 1, "w"],
-    [MessageType.JOIN, 1, 0, 1, "w", "a", 1, 2, -1, []], [MessageType.JOIN, 1, 0, 1, "w", "a", 1, 2, 0, [5]],
-    [MessageType.FILL, 1, 0, 1, "w"], [MessageType.FILL, 1, 0, 1, "w", [5]], [MessageType.HEARD, 1],
-    [MessageType.HEARD, 1, "0"], [MessageType.HEARD, 1, 99], [MessageType.PREPARE, 1], [MessageType.ACCEPT, 1],
-    [MessageType.PREPARE, 1, 1, 5, 1, "p"], [MessageType.PREPARE, 1, "1", "k", 1, "p"],
-    [MessageType.ACCEPT, 1, 1, "k", 1, "p", 5], [MessageType.ACCEPT, 1, 1, "k", HUGE, "p", [1, b"", False]],
-    [MessageType.FOUND, 1], [MessageType.FOUND, 1, 1, 5], [MessageType.FOUND, 1, 1, {"s": 5}], [MessageType.VOTER_SET, 1, 1],
-    [MessageType.LACKS, 1], [MessageType.LACKS, 1, "0"], [MessageType.OUTLINE, 1, 0, 5], [MessageType.HEARTBEAT],
-    [MessageType.HEARTBEAT, 0, 1, "w", 1], [MessageType.HEARTBEAT, -1, 1, "w", True], [MessageType.WRITE, 1],
-    [MessageType.WRITE, 1, []], [MessageType.WRITE, 1, [5]], [MessageType.WRITE, 1, [["s", "a", 1, [1], [b""]]] * 2],
-    [MessageType.FEED, 1], [MessageType.FEED, 1, 0, "g", "w", 0, 0], [MessageType.FEED, 1, "0", "g", "w", 0, 1],
-    [MessageType.DISMISS, 1, 5], [MessageType.RECALLS, 1, 0, 0, [5]], [MessageType.RECALLS, 1, 0, 0, [["s", "a", 1, "1"]]],
-    [MessageType.FEED, 1, 0, "g", "w", 0, 1, ["*"]], [MessageType.FEED, 1, 0, "g", "w", 0, 1, b"*"],
-    [MessageType.WITHDRAW], [MessageType.WITHDRAW, "1"],
+    raw(wire.Submit), raw(wire.Submit, 5), raw(wire.Submit, None), raw(wire.Submit, [5]), raw(wire.Submit, {}),
+    raw(wire.Submit, [], 1), raw(wire.Submit, [["s", "a", 1, [1], ["text"]]]), raw(wire.GiveUp), raw(wire.GiveUp, 5),
+    raw(wire.GiveUp, [5]), raw(wire.GiveUp, [["s", "a", 0]]), raw(wire.Credit), raw(wire.Credit, 1, 0),
+    raw(wire.Credit, 1, HUGE, 1), raw(wire.Credit, "1", 1, 1), raw(wire.Credit, 1, 1, -1), raw(wire.Credit, 1, 1, HUGE),
+    raw(wire.Subscribe, 1, [5], 1, 1), raw(wire.Subscribe, 1, [["s"]], 1, 1), [999], [999, 1], raw(wire.Deliver, [1], []),
+    raw(wire.Stored, 0, 1, 1, 1), [-1, -1], raw(wire.Unsubscribe), raw(wire.History), raw(wire.Append),
+    raw(wire.Append, 0, 1, "w", []), raw(wire.Append, 0, 1, "w", [5]), raw(wire.Append, "0", 1, "w", [b""]),
+    raw(wire.Fence, 0, 0, "w", "a"), raw(wire.Fence, -1, 1, "w", "a"), raw(wire.Fence, 99, 1, "w", "a"), raw(wire.Fence),
+    raw(wire.Frames, 1, 1, 1, "0"), raw(wire.Runs), raw(wire.Recall, "s", "a", 1), raw(wire.Inspect), raw(wire.States),
+    raw(wire.States, [5], 1, 0, 0), raw(wire.States, [["s", [], 1]], 1, 0, 0), raw(wire.States, [["s", [1], []]], 1, 0, 0),
+    raw(wire.Open, 0, 1, 3, 5), raw(wire.Waiting, 0, "x"), raw(wire.Take), raw(wire.Take, 0), raw(wire.Take, 1, 0),
+    raw(wire.Take, -1, 0), raw(wire.Take, "0", 0), raw(wire.Take, 0, None), raw(wire.Take, 0, 0, 1, 0), raw(wire.Join),
+    raw(wire.Join, 0, 1, "w"), raw(wire.Join, 0, 1, "w", "a", 1, 2, -1, []), raw(wire.Join, 0, 1, "w", "a", 1, 2, 0, [5]),
+    raw(wire.Fill, 0, 1, "w"), raw(wire.Fill, 0, 1, "w", [5]), raw(wire.Heard), raw(wire.Heard, "0"), raw(wire.Heard, 99),
+    raw(wire.Prepare), raw(wire.Accept), raw(wire.Prepare, 1, 5, 1, "p"), raw(wire.Prepare, "1", "k", 1, "p"),
+    raw(wire.Accept, 1, "k", 1, "p", 5), raw(wire.Accept, 1, "k", HUGE, "p", [1, b"", False]), raw(wire.Found),
+    raw(wire.Found, 1, 5), raw(wire.Found, 1, {"s": 5}), raw(wire.VoterSet, 1), raw(wire.Lacks), raw(wire.Lacks, "0"),
+    raw(wire.Outline, 5, 1, 0), raw(wire.Heartbeat), raw(wire.Heartbeat, 0, 1, "w", 1), raw(wire.Heartbeat, -1, 1, "w", True),
+    raw(wire.Write), raw(wire.Write, []), raw(wire.Write, [5]), raw(wire.Write, [["s", "a", 1, [1], [b""]]] * 2),
+    raw(wire.Feed), raw(wire.Feed, 0, "g", "w", 0, 0), raw(wire.Feed, "0", "g", "w", 0, 1), raw(wire.Dismiss, 5),
+    raw(wire.Recalls, [5], 1, 0, 0), raw(wire.Recalls, [["s", "a", 1, "1"]], 1, 0, 0),
+    raw(wire.Feed, 0, "g", "w", 0, 1, ["*"]), raw(wire.Feed, 0, "g", "w", 0, 1, b"*"), raw(wire.Withdraw),
+    raw(wire.Withdraw, "1"),
 ]  # fmt: skip
 
 
@@ -93,14 +88,14 @@ async def bombard(address: str, ends: list[str]) -> None:
             on_closed=lambda _, reason, ended=ended: ended.done() or ended.set_result(reason),
         )
         bad.send(message)
-        pings = asyncio.ensure_future(bad.request(MessageType.PING))
+        pings = asyncio.ensure_future(bad.request(wire.Ping()))
         await asyncio.wait([ended, pings], return_when=asyncio.FIRST_COMPLETED)
         assert ends == [], f"{message} terminated the process"
         bad.close()
         await asyncio.wait([pings])
         pings.exception()
         good = await connect(address, "token", on_message=lambda *_: None, on_closed=lambda *_: None)
-        assert (await good.request(MessageType.PING))[0] in ("session", "store")
+        assert (await good.request(wire.Ping()))[0] in ("session", "store")
         good.close()
 
 
@@ -120,11 +115,11 @@ def test_malformed_message_never_terminates_a_session_actor(ends: list[str], tmp
         address = await session_of("store-1", book=book).ready()
         await bombard(address, ends)
         supervisor = await connect(address, "token", on_message=lambda *_: None, on_closed=lambda *_: None)
-        await supervisor.request(MessageType.TAKE, 0, 0)
-        assert (await supervisor.request(MessageType.PING))[2] == 0, "the actor is no longer a spare"
+        await supervisor.request(wire.Take(0, 0))
+        assert (await supervisor.request(wire.Ping()))[2] == 0, "the actor is no longer a spare"
         await bombard(address, ends)
         book["store-1"] = await store_in(tmp_path).ready()
-        while (await supervisor.request(MessageType.PING))[4] != "open":  # noqa: ASYNC110
+        while (await supervisor.request(wire.Ping()))[4] != "open":  # noqa: ASYNC110
             await asyncio.sleep(0.01)
         await bombard(address, ends)
 

@@ -8,8 +8,8 @@ import pytest
 
 from in_process_system import TOKEN, System, in_system
 from retention_model import RetentionModel, first_available
+from trilogue import wire
 from trilogue.actors.config import SessionConfig
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.client import Client, Forbidden, Prefix, Rights, Unavailable, new_token
@@ -36,8 +36,8 @@ async def plan(system: System, rules: list[Any], keep_s: int = 0, keep_bytes: in
     committed = []
     for address in system.known.addresses:
         async with connection_to(address, TOKEN) as connection:
-            connection.send([MessageType.PLAN, 1, "", 0, {}, ["store-1"], [], 1, 1, keep_s, keep_bytes, rules])
-            committed.append((await connection.request(MessageType.STATUS))["committed"])
+            connection.send(wire.Plan(1, "", 0, {}, ["store-1"], [], 1, 1, keep_s, keep_bytes, rules))
+            committed.append((await connection.request(wire.Status()))["committed"])
     return committed
 
 
@@ -126,13 +126,13 @@ async def test_retention_reports_that_it_is_behind_and_catches_up_with_a_lagging
     client, ask, asked = system.client, ReplicatedLog.ask, set()
     is_stuck = True
 
-    async def lagging(log: ReplicatedLog, kind: MessageType, *items: Any) -> Any:
-        if kind == MessageType.OLD and (is_stuck or items[:2] not in asked):
-            asked.add(items[:2])
+    async def lagging(log: ReplicatedLog, read: Any, upto: int | None = None) -> Any:
+        if isinstance(read, wire.Old) and (is_stuck or (log.partition, upto) not in asked):
+            asked.add((log.partition, upto))
             await client.send("s", b"more")
             await asyncio.sleep(1)
             raise Unavailable("the index lags")
-        return await ask(log, kind, *items)
+        return await ask(log, read, upto)
 
     async def reported() -> tuple[list[str], float]:
         status = await gather(system.known)

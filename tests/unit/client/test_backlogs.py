@@ -9,8 +9,8 @@ import fake_session_actor
 from fake_session_actor import in_loop
 from in_process_system import in_system
 from source_patches import fails_without
+from trilogue import wire
 from trilogue.actors.protocol.delivery.fan_out import PartitionSubscriptions
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.store.reader import StoreReader
 from trilogue.client import Limits
 from trilogue.client.direct import grants
@@ -52,12 +52,14 @@ async def test_a_subscription_to_many_short_sessions_reads_their_pages_together(
     await system.client.post_many([(name, b"%d" % seq) for name in sessions for seq in (0, 1, 2)])
     reading = StoreReader.reading
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(StoreReader, "reading", lambda store, kind, *rest: asked.update([kind]) or reading(store, kind, *rest))
+        patch.setattr(
+            StoreReader, "reading", lambda store, read, *rest: asked.update([type(read)]) or reading(store, read, *rest)
+        )
         async with system.client.subscribe(dict.fromkeys(sessions, 1)) as reader:  # No batch serves a part of a run.
             got = [await anext(reader) for _ in range(1200)]
     assert sorted(got, key=lambda one: one.session) == sorted(got, key=lambda one: (one.session, one.seq))
     assert {(one.session, one.body) for one in got} == {(name, body) for name in sessions for body in (b"1", b"2")}
-    assert asked[MessageType.PAGES] + asked[MessageType.RUNS] < 30
+    assert asked[wire.Pages] + asked[wire.Runs] < 30
 
 
 @in_system

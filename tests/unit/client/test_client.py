@@ -10,7 +10,9 @@ import pytest
 
 import fake_session_actor
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop, until
-from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+from raw_messages import raw
+from trilogue import wire
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.client import (
     Client,
     ClientClosed,
@@ -49,7 +51,7 @@ async def test_posts_in_one_loop_iteration_form_one_submission() -> None:
         await client.send("room", b"0")
         acks = await asyncio.gather(*(client.post("room", b"%d" % k) for k in range(50)))
         assert [ack.seq for ack in acks] == list(range(2, 52))
-        assert [len(run[4]) for _, runs in actor.received(MessageType.SUBMIT) for run in runs] == [1, 50]
+        assert [len(run[4]) for message in actor.received(wire.Submit) for run in message.runs] == [1, 50]
 
 
 @in_loop
@@ -58,7 +60,7 @@ async def test_an_idle_client_sends_immediately_and_batches_the_following_sends(
         await client.send("room", b"0")
         acks = await asyncio.gather(*(client.send("room", b"%d" % k) for k in range(1, 51)))
         assert [ack.seq for ack in acks] == list(range(2, 52))
-        assert [len(run[4]) for _, runs in actor.received(MessageType.SUBMIT) for run in runs] == [1, 1, 49]
+        assert [len(run[4]) for message in actor.received(wire.Submit) for run in message.runs] == [1, 1, 49]
         assert actor.cluster.bodies("room") == [b"%d" % k for k in range(51)]
 
 
@@ -105,7 +107,7 @@ async def test_a_full_outbox_raises_overloaded_and_drain_waits_for_room() -> Non
         with pytest.raises(Overloaded, match="drain"):
             client.post("room", b"4")
         drained = asyncio.create_task(client.drain())
-        await until(lambda: actor.received(MessageType.SUBMIT), "a submission")
+        await until(lambda: actor.received(wire.Submit), "a submission")
         assert not drained.done()
         actor.release()
         await drained
@@ -119,7 +121,7 @@ async def test_cancelling_a_send_only_stops_the_waiting() -> None:
     async with system() as (client, actor):
         actor.holding = True
         sending = asyncio.create_task(client.send("room", b"1"))
-        await until(lambda: actor.received(MessageType.SUBMIT), "a submission")
+        await until(lambda: actor.received(wire.Submit), "a submission")
         sending.cancel()
         await asyncio.gather(sending, return_exceptions=True)
         later = client.post("room", b"2")
@@ -135,7 +137,7 @@ async def test_the_client_reconnects_without_losing_or_duplicating_messages() ->
         await client.send("room", b"0")
         actor.holding = True
         futures = [client.post("room", b"%d" % k) for k in range(1, 6)]
-        await until(lambda: len(actor.received(MessageType.SUBMIT)) == 2, "a submission")
+        await until(lambda: len(actor.received(wire.Submit)) == 2, "a submission")
         actor.holding = False
         actor.hang_up()
         futures += [client.post("room", b"%d" % k) for k in range(6, 9)]
@@ -177,7 +179,7 @@ async def test_the_client_submits_nothing_until_the_partition_is_open() -> None:
         actor.waiting_text = "store-2 is missing"
         future = client.post("room", b"1")
         await until(lambda: "store-2 is missing" in client.trouble, "the reason")
-        assert not actor.received(MessageType.SUBMIT)
+        assert not actor.received(wire.Submit)
         actor.open()
         assert (await future).seq == 1
         assert client.trouble == ""
@@ -338,10 +340,10 @@ async def test_a_malformed_response_closes_only_that_connection() -> None:
     async with system() as (client, actor):
         await client.send("room", b"0")
         for nonsense in (
-            [MessageType.ACKED, 1],
-            [MessageType.ACKED, 1, 3, [["room"]]],
-            [MessageType.REFUSED, "x", 5],
-            [MessageType.OPEN, 0, None, 3, 1],
+            raw(wire.Acked, 1),
+            wire.Acked(1, 3, [["room"]], 1),
+            wire.Refused("x", 5),
+            wire.Open(0, None, 3, 1),
         ):
             connection = actor.submitter
             assert connection is not None

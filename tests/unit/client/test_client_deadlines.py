@@ -10,7 +10,7 @@ import pytest
 
 import fake_session_actor
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop, until
-from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue import wire
 from trilogue.client import Ack, Client, GivenUp, InvalidRange, SyncClient, TrilogueError, Unsent
 
 SOON_S = 0.02
@@ -56,7 +56,7 @@ async def test_a_message_stored_before_its_deadline_can_be_acked_after_the_deadl
     async with system() as (client, actor):
         actor.holding = True
         future = client.post("room", b"1", deadline_s=SOON_S)
-        await until(lambda: actor.received(MessageType.GIVE_UP), "the question what became of it")
+        await until(lambda: actor.received(wire.GiveUp), "the question what became of it")
         actor.release()
         ack = await future
         assert (ack.seq, ack.n) == (1, 1)
@@ -87,7 +87,7 @@ async def test_a_message_lost_in_transit_is_reported_as_not_stored_after_its_dea
         await client.send("room", b"0")
         actor.silent = True
         future = client.post("room", b"1", deadline_s=SOON_S)
-        await until(lambda: actor.received(MessageType.GIVE_UP), "the question, into the silence")
+        await until(lambda: actor.received(wire.GiveUp), "the question, into the silence")
         actor.silent = False
         actor.hang_up()
         assert not (await fails(future)).may_be_stored
@@ -101,7 +101,7 @@ async def test_the_deadline_of_an_acked_message_has_no_effect() -> None:
         acks = await asyncio.gather(*(client.send("room", b"%d" % k, deadline_s=SOON_S) for k in range(20)))
         assert [ack.seq for ack in acks] == list(range(1, 21))
         await asyncio.sleep(2 * SOON_S)
-        assert not actor.received(MessageType.GIVE_UP)
+        assert not actor.received(wire.GiveUp)
 
 
 @in_loop
@@ -145,7 +145,7 @@ async def test_hundreds_of_expired_messages_do_not_reorder_the_others() -> None:
             assert not (await fails(future)).may_be_stored
         actor.open()
         assert [ack.seq for ack in await asyncio.gather(*kept, last)] == [2, 3, 4, 5]
-        assert len(actor.received(MessageType.GIVE_UP)) <= 10, "consecutive numbers are given up together"
+        assert len(actor.received(wire.GiveUp)) <= 10, "consecutive numbers are given up together"
 
 
 @pytest.mark.parametrize("deadline_s", [0, -1.0, float("nan"), float("inf")])
@@ -172,7 +172,7 @@ async def test_cancel_withdraws_only_messages_that_were_not_sent() -> None:
         assert not client.cancel(acked)
         actor.holding = True
         sent = client.post("room", b"1")
-        await until(lambda: len(actor.received(MessageType.SUBMIT)) == 2, "its submission")
+        await until(lambda: len(actor.received(wire.Submit)) == 2, "its submission")
         assert not client.cancel(sent)
         actor.wait("a store is missing")
         await until(lambda: client.trouble, "the reason")

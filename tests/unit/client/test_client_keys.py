@@ -10,7 +10,7 @@ import pytest
 
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop, opened, threaded_actor, until
 from outbox_harness import Caller, OutboxHarness, file_outbox
-from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue import wire
 from trilogue.actors.protocol.limits import OUTBOX_DISK_TRIES
 from trilogue.client import DEFAULT_LIMITS, Client, ConflictingKey, InvalidKey, Limits, OutboxDiskFull, Overloaded, SyncClient
 from trilogue.client.outbox.durable import OutboxContents
@@ -57,7 +57,7 @@ async def test_a_retry_after_a_lost_ack_is_not_reported_as_a_duplicate() -> None
             client.post("room", b"pay", key="order-7"),
             client.post("room", b"1"),
         ]
-        await until(lambda: len(actor.received(MessageType.SUBMIT)) == 2, "the submission")
+        await until(lambda: len(actor.received(wire.Submit)) == 2, "the submission")
         actor.holding = False
         actor.hang_up()
         assert [(ack.seq, ack.duplicate) for ack in await asyncio.gather(*futures)] == [(2, False), (2, True), (3, False)]
@@ -102,7 +102,7 @@ async def test_only_runs_with_idempotency_keys_have_a_key_field() -> None:
         futures = [client.post("room", b"%d" % k, key=f"k{k}" if k % 2 else None) for k in range(400)]
         await asyncio.gather(*futures)
         await client.send("room", b"plain again")
-    runs: list[Any] = [run for message in actor.received(MessageType.SUBMIT) for run in message[1]]
+    runs: list[Any] = [run for message in actor.received(wire.Submit) for run in message.runs]
     assert [len(runs[0]), len(runs[-1])] == [5, 5]
     assert all(len(run[4]) <= DEFAULT_LIMITS.keyed_run_messages_max for run in runs)
     assert all(len(run[5]) == len(run[4]) for run in runs[1:-1])

@@ -12,7 +12,7 @@ import pytest
 
 import trilogue.client
 from fake_session_actor import TOKEN, FakeSessionActor, opened, threaded_actor
-from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue import wire
 from trilogue.client import (
     Client,
     ClientClosed,
@@ -152,7 +152,7 @@ def test_the_sync_client_supports_an_outbox_file(actor: FakeSessionActor, tmp_pa
 def report_change(actor: FakeSessionActor, session: str) -> None:
     for (number, subscribed), (connection, _) in [*actor.subscriptions.items()]:
         if subscribed == session:
-            actor.in_its_thread(partial(connection.send, [MessageType.CHANGED, number, session]))
+            actor.in_its_thread(partial(connection.send, wire.Changed(number, session)))
 
 
 @pytest.mark.parametrize("error", [KeyError, SystemExit])

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from fake_session_actor import TOKEN, FakeSessionActor, in_loop, opened, system, threaded_actor, until
-from trilogue.actors.protocol.format.wire_messages import Code
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.client import Client, GivenUp, SessionClosed, Unsent
 
 

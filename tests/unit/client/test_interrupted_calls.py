@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from fake_session_actor import TOKEN, FakeSessionActor, in_loop, opened, threaded_actor
-from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue import wire
 from trilogue.client import Client, ClientClosed, Message, SyncClient, Unsent
 
 SIGNALS_COME_AFTER = {"CALL", "CALL_FUNCTION_EX", "CALL_KW", "JUMP_BACKWARD", "RESUME"}
@@ -116,7 +116,7 @@ def test_a_message_that_arrives_during_an_interrupt_is_returned_by_the_next_call
             writer.send("room", b"first")
             reader.history("room")  # After this round trip, the delivery has reached the client's thread.
 
-        with Interrupter(lambda: actor.received(MessageType.SUBSCRIBE), arrives), pytest.raises(Interrupt):
+        with Interrupter(lambda: actor.received(wire.Subscribe), arrives), pytest.raises(Interrupt):
             next(messages)
         writer.send("room", b"second")
         assert [next(messages).body, next(messages).body] == [b"first", b"second"]
@@ -377,7 +377,7 @@ def test_a_signal_handler_can_post_during_another_post(actor: FakeSessionActor) 
                 client.post(f"room-{k % 1000}", b"x")
 
         with (
-            Interrupter(lambda: actor.received(MessageType.SUBMIT), lambda: client.post("room", b"last")),
+            Interrupter(lambda: actor.received(wire.Submit), lambda: client.post("room", b"last")),
             pytest.raises(Interrupt),
         ):
             post_for_ever()
@@ -424,9 +424,9 @@ def test_closing_again_after_an_interrupted_close_raises_unsent_error(actor: Fak
 def test_an_interrupted_open_releases_the_outbox_file(actor: FakeSessionActor, tmp_path: Path) -> None:
     answer, interrupter, thread = actor.answer, Interrupter(lambda: False), threading.get_ident()
 
-    def interrupt(connection: Any, message_type: int, items: list[Any]) -> Any:
+    def interrupt(connection: Any, asked: Any) -> Any:
         signal.pthread_kill(thread, signal.SIGUSR1)
-        return answer(connection, message_type, items)
+        return answer(connection, asked)
 
     actor.answer = interrupt  # type: ignore[method-assign]
     with interrupter, pytest.raises(Interrupt):

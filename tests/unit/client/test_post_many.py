@@ -14,7 +14,8 @@ import pytest
 
 from fake_session_actor import TOKEN, in_loop, opened, system, systems, threaded_actor, until
 from outbox_harness import Caller, OutboxHarness, file_outbox
-from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+from trilogue import wire
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import OUTBOX_DISK_TRIES
 from trilogue.client import (
     Client,
@@ -140,7 +141,10 @@ async def test_keys_and_headers_apply_by_position_and_a_refusal_spares_the_other
     async with system() as (client, actor):
         await client.post_many([GOOD, GOOD], keys=["a", "b"], headers=[None, {"x": "1"}])
         await client.post_many([GOOD], headers={"y": "2"})
-        assert [run[6] for _, [run] in actor.received(MessageType.SUBMIT)] == [[b"", b"\x81\xa1x\xa11"], [b"\x81\xa1y\xa12"]]
+        assert [run[6] for message in actor.received(wire.Submit) for [run] in [message.runs]] == [
+            [b"", b"\x81\xa1x\xa11"],
+            [b"\x81\xa1y\xa12"],
+        ]
         failure = await failure_of(client.post_many([GOOD, ("red", b"other"), ("red", b"new")], keys=["a", "b", None]))
         assert kinds(failure) == [1, ConflictingKey, 4]
         assert [ack and ack.duplicate for ack in failure.acks] == [True, None, False]
@@ -235,7 +239,7 @@ async def test_after_a_full_outbox_drain_waits_until_the_call_fits() -> None:
             client.post_many([GOOD] * 7)
         assert client.waiting == 2
         draining = asyncio.create_task(client.drain())
-        await until(lambda: actor.received(MessageType.SUBMIT), "the submission")
+        await until(lambda: actor.received(wire.Submit), "the submission")
         assert not draining.done()
         actor.release()
         await draining
@@ -259,7 +263,7 @@ async def test_evicting_idle_queues_in_the_middle_of_a_call_loses_nothing() -> N
 async def test_a_deadline_says_of_each_message_whether_it_may_be_stored() -> None:
     async with systems({}, limits=Limits(settle_ms=10), close_timeout_s=0) as (client, actors):
         acks = await client.post_many([(f"room-{k}", b"") for k in range(8)])
-        silent, waiting = (actor.received(MessageType.SUBMIT)[0][1][0][0] for actor in actors)
+        silent, waiting = (actor.received(wire.Submit)[0].runs[0][0] for actor in actors)
         actors[0].holding = True
         actors[1].wait("for a test")
         await until(lambda: client.trouble, "the partition's closing")
@@ -284,7 +288,7 @@ async def test_cancel_gives_up_all_messages_or_none_and_cancelling_the_future_no
     async with system(limits=Limits(in_flight_messages_max=1)) as (client, actor):
         actor.holding = True
         partly_sent = client.post_many([GOOD, ("blue", b"2")])
-        await until(lambda: actor.received(MessageType.SUBMIT), "the first submission")
+        await until(lambda: actor.received(wire.Submit), "the first submission")
         assert not client.cancel(partly_sent)
         actor.release()
         assert len(await partly_sent) == 2

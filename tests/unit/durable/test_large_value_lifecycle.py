@@ -7,8 +7,8 @@ from dataclasses import dataclass
 import pytest
 
 from in_process_system import TOKEN, in_system
+from trilogue import wire
 from trilogue.actors.protocol.format.handler_sessions import VALUES
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.client import Unavailable
 from trilogue.client.calls.call_messages import CALL, CallMessage, unpack_call
 from trilogue.client.calls.large_values import detach_call, detach_outcome, large_value
@@ -216,7 +216,7 @@ async def test_removing_a_call_needs_no_worker_and_takes_its_arguments_off_the_d
     assert await stored(system) == 1
     access, _ = await partition_for(parts_of(system.client), "boxes", "Box/b")
     while is_on_disk():
-        await ask(system.store_address, TOKEN, MessageType.ERASE_NOW, access.log, await access.committed(), None)
+        await ask(system.store_address, TOKEN, wire.EraseNow(None).at(access.log, await access.committed()))
         await asyncio.sleep(2)
 
 

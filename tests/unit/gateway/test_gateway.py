@@ -26,8 +26,9 @@ from hypothesis import strategies as st
 from asgi import AsgiRequest, as_owner, producer
 from in_process_system import TOKEN, System, in_system
 from local_system.gateway import KEY_FILE, SECRET, token_of
+from trilogue import wire
 from trilogue.actors.protocol.format.records import Properties
-from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import MIB
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.mutations import MutationResult
@@ -67,7 +68,7 @@ async def test_reading_the_retention_settings_needs_the_watch_right(system: Syst
 
 
 async def subscriptions(system: System) -> int:
-    return sum([(await locate.ask(address, TOKEN, MessageType.STATUS))["subscriptions"] for address in system.known.addresses])
+    return sum([(await locate.ask(address, TOKEN, wire.Status()))["subscriptions"] for address in system.known.addresses])
 
 
 def read_back(bodies: list[bytes], view: str) -> Any:
@@ -167,7 +168,7 @@ async def test_native_write_under_the_sender_id_of_an_http_producer_is_refused(s
         await http("POST", "stream/s", 1, **producer(0, epoch=3))
     [message] = await system.client.history("s")
     run = ["s", message.sender_id, 5, [1], [b"x"]]
-    codes = {(await locate.ask(address, TOKEN, MessageType.WRITE, [run]))[3][0][0] for address in system.known.addresses}
+    codes = {(await locate.ask(address, TOKEN, wire.Write([run])))[3][0][0] for address in system.known.addresses}
     assert codes == {Code.INVALID_SENDER, Code.NOT_HERE}
 
 

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from history_checker import Holding, Kind, read_register, read_store, truth_of
+from trilogue import wire
 from trilogue.actors.index.partition import PartitionIndex
 from trilogue.actors.journal.control_records import (
     SEGMENT_FORMAT,
@@ -23,7 +24,6 @@ from trilogue.actors.journal.media.files import FilesMedium
 from trilogue.actors.protocol.format.compacted_frame import compact_frame, encode_at_location
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, encode_frame
 from trilogue.actors.protocol.format.records import TRIM, pack_records
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import KIB, tuned
 from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Range, Replica, encode_record
 from trilogue.actors.store.acceptor import Acceptor
@@ -346,11 +346,11 @@ def found(tmp_path: Path, votes: dict[int, list[tuple[int, str, int, PartitionRe
         acceptor = Acceptor.open(directory, cluster="c" * 32, fresh_acceptor=f"acceptor {k}", limits=LIMITS)
 
         async def vote(acceptor: Acceptor = acceptor, accepted: Any = accepted) -> None:
-            await acceptor.answer(MessageType.FOUND, [1, ACCEPTORS])
+            await acceptor.answer(wire.Found(1, ACCEPTORS))
             for n, key, version, record in accepted:
                 data = encode_record(record) if record is not None else b""
-                await acceptor.answer(MessageType.PREPARE, [1, key, n, "p"])
-                await acceptor.answer(MessageType.ACCEPT, [1, key, n, "p", [version, data, False]])
+                await acceptor.answer(wire.Prepare(1, key, n, "p"))
+                await acceptor.answer(wire.Accept(1, key, n, "p", [version, data, False]))
 
         asyncio.run(vote())
         acceptor.close()

@@ -12,9 +12,9 @@ from typing import Any
 from fake_session_actor import single_runs
 from simulated.scheduler import Link, Process
 from simulated.shells.file import OutboxFile
+from trilogue import wire
 from trilogue.actors.protocol.errors import ConflictingKey, GivenUp, MessageTooLarge, ProofOfLoss, TrilogueError
 from trilogue.actors.protocol.format.records import Run
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import sender_id_of
 from trilogue.actors.protocol.limits import KIB, tuned
 from trilogue.actors.protocol.messages import Message
@@ -214,7 +214,7 @@ class ClientProcess(Process):
         if self.flow.is_open and self.link is not None and self.old:
             session, sender_id, n, body = rng.choice(self.old)
             self.world.count("client: an old retry")
-            self.link.send(self, [MessageType.SUBMIT, [[session, sender_id, n, [self.world.now], [body]]]])
+            self.link.send(self, wire.Submit([[session, sender_id, n, [self.world.now], [body]]]))
 
     def skip_ahead(self, rng: Random) -> None:
         """Send the last saved message first. It must be refused."""
@@ -303,7 +303,7 @@ class ClientProcess(Process):
                 self._submit(link, runs)
             if given_up:
                 self.world.count("client: a number given up")
-                link.send(self, [MessageType.GIVE_UP, given_up])
+                link.send(self, wire.GiveUp(given_up))
 
     def _submit(self, link: Link, runs: list[Any]) -> None:
         for session, sender_id, first_n, _, bodies, *_keys in single_runs(runs):
@@ -311,37 +311,37 @@ class ClientProcess(Process):
                 self.world.history.append(("submitted", self.world.now, sender_id, session, n))
         for session, (sender_ids, ns, *_), *_ in (run for run in runs if len(run) == 4):
             self.mixed[session, sender_ids[0], ns[0], len(ns)] = [*zip(sender_ids, ns, strict=True)]
-        link.send(self, [MessageType.SUBMIT, runs])
+        link.send(self, wire.Submit(runs))
 
     # ------------------------------------------------------------------ responses
 
-    def on_message(self, link: Link, message: list[Any]) -> None:
+    def on_message(self, link: Link, message: wire.Message) -> None:
         if link is not self.link:
             return
         self._heard_at = self.world.now
         self.world.client_network.answered(self)
         match message:
-            case [MessageType.OPEN, 0, epoch, _, _]:
+            case wire.Open(0, epoch):
                 if not self.flow.opened(self.world.now / SCALE, epoch):
                     self.world.count("client: an old epoch is left")
                     link.close(self)
                     return
                 self._subscribe_all()
-            case [MessageType.WAITING, partition, _, readable]:
+            case wire.Waiting(partition, _, readable):
                 if partition != 0:
                     link.close(self)
                 elif readable:
                     self.flow.paused()
                 else:
                     self.flow.closed()
-            case [MessageType.ACKED, epoch, copies, runs, machines]:
+            case wire.Acked(epoch, copies, runs, machines):
                 self._note_acks(runs)
                 self.flow.acked(self.world.now / SCALE, epoch, copies, runs, machines)
-            case [MessageType.REFUSED, epoch, refusals]:
+            case wire.Refused(epoch, refusals):
                 self.world.note(self.name, "refused", [[*refusal[:5], refusal[6]] for refusal in refusals])
                 if self.flow.refused(self.world.now / SCALE, epoch, refusals):
                     link.close(self)
-            case [MessageType.DELIVER, numbers, raw]:
+            case wire.Deliver(numbers, raw):
                 for group in [group for group in self.groups if group.number in numbers]:
                     reader = group.readers[raw[0][1]]
                     runs = runs_of(reader.session, raw)
@@ -351,7 +351,7 @@ class ClientProcess(Process):
                     group.outstanding -= sum(len(run.bodies) for run in runs)
                     self._arrived(reader, runs)
                 self.world.count("client: a delivery for several readers" if len(numbers) > 1 else "client: a delivery")
-            case [MessageType.ENDED, number, _, _, session, first_available]:
+            case wire.Ended(number, _, _, (session, first_available)):
                 for group in [group for group in self.groups if group.number == number]:
                     group.number = 0
                     self._trimmed(group.readers[session], first_available)
@@ -369,7 +369,7 @@ class ClientProcess(Process):
         reader.inbox = Inbox(first_available - 1, CREDIT)
         self.world.at(self.world.rng.randrange(0, 4), self, partial(self._move_cursor, reader, first_available - 1))
         if reader.group.number and self.link is not None:
-            self.link.send(self, [MessageType.UNSUBSCRIBE, reader.group.number])
+            self.link.send(self, wire.Unsubscribe(reader.group.number))
         reader.group.number = 0
         self._subscribe_all()
 
@@ -418,7 +418,7 @@ class ClientProcess(Process):
             places.append([reader.session, reader.inbox.at])
             fact = (reader.name, number, reader.session, reader.inbox.at)
             self.world.history.append(("subscribed", self.world.now, *fact))
-        link.request(self, MessageType.SUBSCRIBE, number, places, group.outstanding, BYTES, then=then)
+        link.request(self, wire.Subscribe(number, places, group.outstanding, BYTES), then=then)
 
     def _arrived(self, reader: Reader, runs: list[Run]) -> None:
         reader.buffer.extend(reader.inbox.add(runs))
@@ -445,7 +445,7 @@ class ClientProcess(Process):
             else:
                 self._arrived(reader, runs_of(reader.session, answer[1][0]))
 
-        link.request(self, MessageType.HISTORY, reader.session, after, limit, then=then)
+        link.request(self, wire.History(reader.session, after, limit), then=then)
 
     def request_a_page(self, rng: Random) -> None:
         """Read a page alongside the subscription. The page may overlap it or be ahead of it."""
@@ -475,7 +475,7 @@ class ClientProcess(Process):
         room = group.room
         if room > 0 and group.number and self.link is not None:
             group.outstanding += room
-            self.link.send(self, [MessageType.CREDIT, group.number, room, BYTES])
+            self.link.send(self, wire.Credit(group.number, room, BYTES))
 
     def read_history(self, rng: Random) -> None:
         """Read a page of history, independently of any subscription."""
@@ -497,7 +497,7 @@ class ClientProcess(Process):
                         ("read", self.world.now, self.name, name, first_seq + k, sender_id, first_n + k, body)
                     )
 
-        link.request(self, MessageType.HISTORY, session, after, rng.randrange(1, 8), then=then)
+        link.request(self, wire.History(session, after, rng.randrange(1, 8)), then=then)
 
     def trim_one(self, rng: Random) -> None:
         """Trim old messages of a session."""
@@ -513,7 +513,7 @@ class ClientProcess(Process):
                 self.world.count("client: a trim was answered")
                 self.world.history.append(("trim_done", self.world.now, session, before))
 
-        link.request(self, MessageType.TRIM, session, before, then=then)
+        link.request(self, wire.Trim(session, before), then=then)
 
     def query_first_seq(self, session: str) -> None:
         """Query a session's first available seq at the end of the run."""
@@ -527,7 +527,7 @@ class ClientProcess(Process):
                 first = page if isinstance(page, int) else page[0][4] if page else head + 1
                 self.world.history.append(("begins", self.world.now, session, first))
 
-        link.request(self, MessageType.HISTORY, session, 0, 1, then=then)
+        link.request(self, wire.History(session, 0, 1), then=then)
 
     def request_heads(self, rng: Random) -> None:
         """Query the heads of the client's sessions, and of some sessions that do not exist."""
@@ -544,7 +544,7 @@ class ClientProcess(Process):
                     fact = (self.name, session, acked.get(session, 0), head)
                     self.world.history.append(("heads", self.world.now, *fact))
 
-        link.request(self, MessageType.HEADS, sessions, then=then)
+        link.request(self, wire.Heads(sessions), then=then)
 
     def settle(self) -> None:
         """After the faults, consume all messages and retry failed subscriptions."""

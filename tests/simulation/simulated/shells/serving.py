@@ -10,6 +10,7 @@ from typing import Any
 
 from simulated.scheduler import Link, Process
 from simulated.shells.store import PARTITION
+from trilogue import wire
 from trilogue.actors.protocol.delivery import fan_out as subscriptions
 from trilogue.actors.protocol.delivery.fan_out import (
     CreditEvent,
@@ -21,7 +22,7 @@ from trilogue.actors.protocol.delivery.fan_out import (
 )
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey
 from trilogue.actors.protocol.format.records import TRIM, Run, TrimRecord, Unnumbered, run_of, unpack_record
-from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.replication.writer_events import FramesRefusedEvent, FramesStoredEvent
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
@@ -84,7 +85,7 @@ class Serving(Process):
     def _end(self, why: str) -> None:
         raise NotImplementedError
 
-    def _ask(self, then: Any, message_type: int, *items: Any) -> None:
+    def _ask(self, then: Any, read: wire.LogRead[Any]) -> None:
         """Query the stores one at a time. Call `then` with the first value returned, or with None."""
         names = [key for key in (self.log.whole if self.log is not None else []) if key in self.connections]
 
@@ -96,7 +97,7 @@ class Serving(Process):
             else:
                 name = names.pop(0)
                 if name in self.connections:
-                    self.connections[name].request(self, message_type, *items, then=ask_next)
+                    self.connections[name].request(self, read, then=ask_next)
                 else:
                     ask_next()
 
@@ -113,64 +114,64 @@ class Serving(Process):
     def _greet(self, link: Link) -> None:
         if self.open and not self._waiting_text:
             assert self.log is not None
-            link.send(self, [MessageType.OPEN, PARTITION, self.log.epoch, self.log.copies, self.limits.body_bytes_max])
+            link.send(self, wire.Open(PARTITION, self.log.epoch, self.log.copies, self.limits.body_bytes_max))
         else:
-            link.send(self, [MessageType.WAITING, PARTITION if self.machine is not None else -1, self._waiting_text, self.open])
+            link.send(self, wire.Waiting(PARTITION if self.machine is not None else -1, self._waiting_text, self.open))
 
-    def on_message(self, link: Link, message: list[Any]) -> None:
+    def on_message(self, link: Link, message: wire.Message) -> None:
         match message:
-            case [MessageType.STORED, _, epoch, index, crc]:
+            case wire.Stored(_, epoch, index, crc):
                 self._feed(FramesStoredEvent(link.info.key, epoch, index, crc))
-            case [MessageType.NOT_STORED, _, epoch, code, text]:
+            case wire.NotStored(_, epoch, code, text):
                 self._feed(FramesRefusedEvent(link.info.key, epoch, Code(code), text))
-            case [MessageType.SUBMIT, runs]:
+            case wire.Submit(runs):
                 check_runs(runs, self.limits)
                 if self.open:
                     self._decide(SubmittedEvent(link, runs, self.log_time_us()))
                     self._plan_cut()
                 else:
                     link.close(self)
-            case [MessageType.GIVE_UP, numbers]:
+            case wire.GiveUp(numbers):
                 if self.open:
-                    self._decide(NumbersAbandonedEvent(link, numbers, self.log_time_us()))
+                    self._decide(NumbersAbandonedEvent(link, [*map(list, numbers)], self.log_time_us()))
                     self._plan_cut()
                 else:
                     link.close(self)
-            case [MessageType.CREDIT, number, messages, size]:
+            case wire.Credit(number, messages, size):
                 self._send_effects(self.subscriptions.handle(CreditEvent(link, number, messages, size)))
-            case [MessageType.UNSUBSCRIBE, number]:
+            case wire.Unsubscribe(number):
                 self.subscriptions.forget(link, number)
-            case [message_type, request, *arguments]:
-                self._on_request(link, message_type, request, arguments)
+            case wire.Request():
+                self._on_request(link, message)
 
     def log_time_us(self) -> int:
         return self.time.now_us(self.world.boot_us())
 
-    def _on_request(self, link: Link, message_type: int, request: int, arguments: list[Any]) -> None:
+    def _on_request(self, link: Link, request: wire.Request[Any]) -> None:
         def reply(value: Any, code: int = 0) -> None:
-            link.send(self, [MessageType.REPLY, request, code, value])
+            link.send(self, wire.Reply(request.id, code, value))
 
-        match message_type, arguments:
-            case MessageType.PING, _:
+        match request:
+            case wire.Ping():
                 machine = self.machine
                 waiting = self._waiting_text or ("" if self.open else "opening")
                 state = "spare" if machine is None else f"waiting: {waiting}" if waiting else "open"
                 log = self.log
                 reply(["session", self.session, PARTITION if machine is not None else -1, log.epoch if log else 0, state])
-            case MessageType.TAKE, _:
+            case wire.Take():
                 self.take()
                 reply(None)
             case _ if not self.open:
                 reply("not open", Code.UNAVAILABLE)
-            case MessageType.HISTORY, [session, after, limit]:
+            case wire.History(session, after, limit):
                 self._want([session], lambda heads: self._history(reply, session, after, limit, heads))
-            case MessageType.TRIM, [session, before]:
+            case wire.Trim(session, before):
                 self._want([session], lambda heads: self._trim(reply, session, before, heads))
-            case MessageType.HEADS, [sessions]:
+            case wire.Heads(sessions):
                 self._want(
                     sessions, lambda heads: reply(heads, 0) if heads is not None else reply("no store", Code.UNAVAILABLE)
                 )
-            case MessageType.SUBSCRIBE, [number, sessions, messages, size]:
+            case wire.Subscribe(number, sessions, messages, size):
                 self._send_effects(self.subscriptions.handle(SubscribedEvent(link, number, [], messages, size)))
                 self._want(
                     [session for session, _ in sessions],
@@ -192,7 +193,7 @@ class Serving(Process):
         def then(page: Any) -> None:
             reply(*(([page, head],) if page is not None else ("no store answers", Code.UNAVAILABLE)))
 
-        self._ask(then, MessageType.RUNS, PARTITION, self.readable_upto(), session, after, min(limit, head - after))
+        self._ask(then, wire.Runs(session, after, min(limit, head - after)).at(PARTITION, self.readable_upto()))
 
     def _trim(self, reply: Callable[..., None], session: str, before: int, heads: list[int] | None) -> None:
         if heads is None:
@@ -221,11 +222,11 @@ class Serving(Process):
             if isinstance(effect, EndSubscriptionEffect):
                 self.world.count("serving: a subscription ended at a trim")
                 over: Any = effect.source
-                ended = effect.subscription, Code.TRIMMED, "it was trimmed", effect.session, effect.first_available
-                over.send(self, [MessageType.ENDED, *ended])
+                ended = effect.subscription, Code.TRIMMED, "it was trimmed", (effect.session, effect.first_available)
+                over.send(self, wire.Ended(*ended))
             elif isinstance(effect, Deliver):
                 link: Any = effect.source
-                link.send(self, [MessageType.DELIVER, effect.subscriptions, effect.runs])
+                link.send(self, wire.Deliver(effect.subscriptions, effect.runs))
                 if self.world.rng.random() < FULL_SOCKETS:
                     self.subscriptions.handle(subscriptions.SourceBlockedEvent(link))
                     self.world.at(self.world.rng.randrange(1, 50), self, self._free, link)
@@ -261,7 +262,7 @@ class Serving(Process):
             else:
                 self._send_effects(self.subscriptions.handle(subscriptions.PageReadEvent(session, after, runs, heads[0])))
 
-        self._ask(then, MessageType.RUNS, PARTITION, self.readable_upto(), session, after, order.messages, order.size_bytes)
+        self._ask(then, wire.Runs(session, after, order.messages, order.size_bytes).at(PARTITION, self.readable_upto()))
 
     def readable_upto(self) -> int:
         """The last frame that may be read from stores on behalf of a reader."""
@@ -293,7 +294,7 @@ class Serving(Process):
             else:
                 self._on_states(order, answer)
 
-        self._ask(then, MessageType.STATES, PARTITION, order.upto, order.asked)
+        self._ask(then, wire.States(order.asked).at(PARTITION, order.upto))
 
     def _on_states(self, order: LookupEffect, answer: Any) -> None:
         _, covered, states, _ = answer
@@ -317,7 +318,7 @@ class Serving(Process):
         for effect in effects:
             match effect:
                 case AckedEffect(source, acks):
-                    self._answer(source, [MessageType.ACKED, self.log.epoch, self.log.copies, acks, 1])
+                    self._answer(source, wire.Acked(self.log.epoch, self.log.copies, acks, 1))
                 case ReadableEffect(runs):
                     followed: dict[str, list[Run]] = {}
                     for run in runs:
@@ -326,7 +327,7 @@ class Serving(Process):
                     for of_session in followed.values():
                         self._send_effects(self.subscriptions.handle(subscriptions.RunsCommittedEvent(of_session)))
                 case RefusedEffect(source, refusals):
-                    self._answer(source, [MessageType.REFUSED, self.log.epoch, refusals])
+                    self._answer(source, wire.Refused(self.log.epoch, refusals))
                 case RecallEffect(retry):
                     self._recall(retry)
                 case LookupEffect():
@@ -336,7 +337,7 @@ class Serving(Process):
                 case RecordCommittedEffect(waiter):
                     waiter()
 
-    def _answer(self, source: Any, message: list[Any]) -> None:
+    def _answer(self, source: Any, message: wire.Message) -> None:
         source.send(self, message)
 
     def _recall(self, retry: Retry) -> None:
@@ -347,5 +348,5 @@ class Serving(Process):
             self._decide(RecalledEvent(retry, records))
 
         self._ask(
-            then, MessageType.RECALL, PARTITION, self.log.committed, retry.session, retry.sender_id, retry.first_n, retry.last_n
+            then, wire.Recall(retry.session, retry.sender_id, retry.first_n, retry.last_n).at(PARTITION, self.log.committed)
         )

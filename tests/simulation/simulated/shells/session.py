@@ -10,8 +10,9 @@ from simulated.scheduler import Link
 from simulated.shells.serving import AGAIN_MS, Serving
 from simulated.shells.store import LOG_ID, PARTITION, StoreProcess
 from simulated.witness import crc_of
+from trilogue import wire
 from trilogue.actors.protocol.format.records import FLOOR, LowWatermark, pack_records
-from trilogue.actors.protocol.format.wire_messages import Code, FenceResponse, MessageType, StoreView, TailEntry
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
 from trilogue.actors.protocol.replication.partition_record import Replica
@@ -48,6 +49,7 @@ from trilogue.actors.protocol.replication.writer_events import (
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.sequencer_events import FrameCommittedEvent
 from trilogue.actors.protocol.timing.log_clock import ClockReading, LogClock, median_reading
+from trilogue.wire import FenceResponse, StoreView, TailEntry
 
 RECONNECT_MS = 20
 HURRY_MS = 5
@@ -159,7 +161,7 @@ class SessionProcess(Serving):
             if self._resting or self.world.now >= self._heartbeat_ms:
                 self._heartbeat_ms = self.world.now + self.limits.writer_ping_ms
                 for link in list(self.connections.values()):
-                    link.send(self, [MessageType.HEARTBEAT, PARTITION, machine.epoch, self.writer, False])
+                    link.send(self, wire.Heartbeat(PARTITION, machine.epoch, self.writer, False))
         self._ticks += 1
         self.world.at(wait_ms, self, self._tick, machine, self._ticks)
 
@@ -267,16 +269,16 @@ class SessionProcess(Serving):
 
         match effect:
             case Inspect():
-                link.request(self, MessageType.INSPECT, PARTITION, then=then)
+                link.request(self, wire.Inspect(PARTITION), then=then)
             case QueryHeartbeatEffect():
-                link.request(self, MessageType.HEARD, PARTITION, then=then)
+                link.request(self, wire.Heard(PARTITION), then=then)
             case SendFenceEffect(_, epoch):
-                link.request(self, MessageType.FENCE, PARTITION, epoch, self.writer, self.name, then=then)
+                link.request(self, wire.Fence(PARTITION, epoch, self.writer, self.name), then=then)
             case SendJoinEffect(_, number, first, prev_crc, intervals):
                 asked = (PARTITION, machine.epoch, self.writer, self.name, number, first, prev_crc, intervals)
-                link.request(self, MessageType.JOIN, *asked, then=then)
+                link.request(self, wire.Join(*asked), then=then)
             case Fetch(_, first, last):
-                link.request(self, MessageType.FRAMES, PARTITION, first, last, then=then)
+                link.request(self, wire.Frames(first, last).at(PARTITION), then=then)
             case _:
                 raise AssertionError(effect)
 
@@ -284,7 +286,7 @@ class SessionProcess(Serving):
         """Send the store its missing frames one at a time, until it has all of them or a step fails."""
         link = self.connections.get(order.store)
         if link is not None:
-            link.request(self, MessageType.LACKS, PARTITION, then=partial(self._fill_next, machine, order, None))
+            link.request(self, wire.Lacks(PARTITION), then=partial(self._fill_next, machine, order, None))
         else:
             self._fill_next(machine, order, None, None)
 
@@ -306,9 +308,9 @@ class SessionProcess(Serving):
             link = self.connections.get(order.store)
             if found and machine is self.machine and link is not None:
                 asked = PARTITION, machine.epoch, self.writer, found
-                link.request(self, MessageType.FILL, *asked, then=partial(self._fill_next, machine, order, lacks))
+                link.request(self, wire.Fill(*asked), then=partial(self._fill_next, machine, order, lacks))
             elif sources:
-                sources.pop().request(self, MessageType.FRAMES, PARTITION, index, index, then=fetched)
+                sources.pop().request(self, wire.Frames(index, index).at(PARTITION), then=fetched)
             else:
                 self._fill_next(machine, order, lacks, [0, lacks])
 
@@ -341,7 +343,7 @@ class SessionProcess(Serving):
             self._open(machine, Sequencer(PARTITION, 1, self.limits, upto, last_stored_at_us, jumps))
             self._poll_clocks()
 
-        self._ask(then, MessageType.STATES, PARTITION, upto, [])
+        self._ask(then, wire.States([]).at(PARTITION, upto))
 
     def _read_clocks(self) -> ClockReading | None:
         """Return the stores' majority clock reading. This takes no simulated time, which would change every run for no gain."""
@@ -367,7 +369,7 @@ class SessionProcess(Serving):
                 self.note(LowWatermark(FLOOR, upto, self.log_time_us()))
 
         before_us = self.time.ago(1000 * KEEP_MS, self.world.boot_us())
-        self._ask(then, MessageType.OLD, PARTITION, self.log.committed, before_us)
+        self._ask(then, wire.Old(before_us, 0, []).at(PARTITION, self.log.committed))
 
     def _open(self, machine: PartitionWriter, sequencer: Sequencer) -> None:
         assert machine.log is not None
@@ -382,7 +384,7 @@ class SessionProcess(Serving):
         for frame in frames:
             for key in stores:
                 if key in self.connections:
-                    self.connections[key].send(self, [MessageType.APPEND, PARTITION, epoch, self.writer, [frame]])
+                    self.connections[key].send(self, wire.Append(PARTITION, epoch, self.writer, [frame]))
 
     def _plan_cut(self) -> None:
         if not self._cut_is_due and self.open:

@@ -8,21 +8,17 @@ from typing import Any, NamedTuple
 from zlib import crc32
 
 from simulated.scheduler import Link, Process
+from trilogue import wire
 from trilogue.actors.index.disk_index import DiskIndex
 from trilogue.actors.index.entries import RecordLocation, sender_crc
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.protocol.format import compacted_frame as compaction
 from trilogue.actors.protocol.format.compacted_frame import find_record, header_of
-from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
 from trilogue.actors.protocol.storage.partition_state import Fence, Interval
 from trilogue.actors.protocol.storage.store_state import (
-    AppendRequestEvent,
-    BackfillRequestEvent,
     Event,
-    FenceRequestEvent,
-    JoinRequestEvent,
     RespondEffect,
     StoreState,
     WriteFence,
@@ -32,6 +28,7 @@ from trilogue.actors.protocol.storage.store_state import (
 )
 from trilogue.actors.protocol.timing.failure_detector import FailureDetector
 from trilogue.actors.protocol.timing.log_clock import ClockReading, SteadyClock, ago
+from trilogue.wire import SessionStateQuery
 
 PARTITION = 0
 LOG_ID = 7
@@ -114,7 +111,7 @@ class ResponseTarget:
     def __init__(self, store: StoreProcess, link: Link) -> None:
         self.store, self.link = store, link
 
-    def send(self, message: list[Any]) -> None:
+    def send(self, message: wire.Message) -> None:
         self.link.send(self.store, message)
 
     def close(self) -> None:
@@ -139,7 +136,7 @@ class StoreProcess(Process):
         self.full = self.fills_up = self.sync_fails = False
         self.unsynced: list[Entry] = []
         self._last_written = 0
-        self._tells: list[RespondEffect] = []
+        self._tells: list[tuple[ResponseTarget, wire.Message]] = []
         self._placings: list[Any] = []
         self._heard: tuple[Link, FailureDetector] | None = None
         self._flush_is_due = False
@@ -194,8 +191,9 @@ class StoreProcess(Process):
     # ------------------------------------------------------------------ the queue to the disk
 
     def _decide(self, link: Link, event: Event) -> None:
+        source = ResponseTarget(self, link)
         if self.full:
-            self._refuse(event)
+            self._refuse(source, event)
             return
         for effect in self.state.handle(event):
             match effect:
@@ -217,11 +215,11 @@ class StoreProcess(Process):
                         self._last_written = first - 1
                 case WriteFence(_, fence):
                     self._write(fence)
-                case RespondEffect(source, message, after_sync):
-                    if not after_sync and message[0] == MessageType.NOT_STORED:
-                        self.world.count(f"store refuses: {Code(message[3]).name.lower()}")
+                case RespondEffect(message, after_sync):
+                    if not after_sync and isinstance(message, wire.NotStored):
+                        self.world.count(f"store refuses: {Code(message.code).name.lower()}")
                     if after_sync:
-                        self._tells.append(effect)
+                        self._tells.append((source, message))
                         self._note_heard(link)
                     else:
                         source.send(message)
@@ -234,13 +232,13 @@ class StoreProcess(Process):
         if placing:
             self._placings.append(placing)
 
-    def _refuse(self, event: Event) -> None:
+    def _refuse(self, source: ResponseTarget, event: Event) -> None:
         self.world.count("store refuses: full")
-        if isinstance(event, AppendRequestEvent):
-            message = [MessageType.NOT_STORED, event.partition, event.epoch, int(Code.FULL), "its disk is full"]
+        if isinstance(event, wire.Append):
+            message = wire.NotStored(event.partition, event.epoch, int(Code.FULL), "its disk is full")
         else:
-            message = [MessageType.REPLY, event.request_id, int(Code.FULL), "its disk is full"]
-        event.source.send(message)
+            message = wire.Reply(event.id, int(Code.FULL), "its disk is full")
+        source.send(message)
 
     def _flush(self) -> None:
         if self.full or not self.alive:
@@ -251,7 +249,7 @@ class StoreProcess(Process):
             return
         if self.fills_up and self.unsynced:
             self.full = True
-            for source, _, _ in self._tells:
+            for source, _ in self._tells:
                 source.close()
             self.world.note(self.name, "is full")
             return
@@ -260,48 +258,39 @@ class StoreProcess(Process):
         self.disk.entries += entries
         for place, *arguments in placings:
             place(*arguments)
-        for source, message, _ in tells:
+        for source, message in tells:
             source.send(message)
 
     # ------------------------------------------------------------------ messages
 
-    def on_message(self, link: Link, message: list[Any]) -> None:
+    def on_message(self, link: Link, message: wire.Message) -> None:
         source = ResponseTarget(self, link)
         match message:
-            case [MessageType.APPEND, partition, epoch, writer, frames]:
-                self._decide(link, AppendRequestEvent(source, partition, epoch, writer, frames))
-            case [MessageType.FENCE, request, partition, epoch, writer, address]:
-                self._decide(link, FenceRequestEvent(source, request, partition, epoch, writer, address))
-            case [MessageType.JOIN, request, partition, epoch, writer, address, number, first, prev_crc, intervals]:
-                pairs = [(start, end) for start, end in intervals]
-                self._decide(
-                    link, JoinRequestEvent(source, request, partition, epoch, writer, address, number, first, prev_crc, pairs)
-                )
-            case [MessageType.FILL, request, partition, epoch, writer, frames]:
-                self._decide(link, BackfillRequestEvent(source, request, partition, epoch, writer, frames))
-            case [MessageType.HEARTBEAT, partition, epoch, writer, _]:
+            case wire.Append() | wire.Fence() | wire.Join() | wire.Fill():
+                self._decide(link, message)
+            case wire.Heartbeat(partition, epoch, writer):
                 state = self.state.partition(partition)
                 if state.obeys(epoch, writer):
                     self._note_heard(link)
                 elif state.highest_epoch > epoch:
-                    source.send([MessageType.NOT_STORED, partition, epoch, int(Code.DEPOSED), "another writer has come"])
-            case [MessageType.INSPECT, request, partition]:
-                source.send([MessageType.REPLY, request, 0, list(self.state.view(partition))])
-            case [MessageType.LACKS, request, partition]:
-                source.send([MessageType.REPLY, request, 0, self.state.lacks(partition)])
-            case [MessageType.HEARD, request, partition]:
-                source.send([MessageType.REPLY, request, 0, [self.state.partition(partition).fence.epoch, *self._silence()]])
-            case [MessageType.WHERE, request]:
+                    source.send(wire.NotStored(partition, epoch, int(Code.DEPOSED), "another writer has come"))
+            case wire.Inspect(partition, id=request):
+                source.send(wire.Reply(request, 0, list(self.state.view(partition))))
+            case wire.Lacks(partition, id=request):
+                source.send(wire.Reply(request, 0, self.state.lacks(partition)))
+            case wire.Heard(partition, id=request):
+                source.send(wire.Reply(request, 0, [self.state.partition(partition).fence.epoch, *self._silence()]))
+            case wire.Where(id=request):
                 writers = {partition: [fence.epoch, fence.address] for partition, fence in self.state.fences()}
-                source.send([MessageType.REPLY, request, 0, writers])
-            case [MessageType.FRAMES, request, _, first, last]:
-                source.send([MessageType.REPLY, request, 0, self.frames.between(first, last, 3)])
-            case [message_type, request, _, upto, *rest]:
+                source.send(wire.Reply(request, 0, writers))
+            case wire.Frames(first, last, id=request):
+                source.send(wire.Reply(request, 0, self.frames.between(first, last, 3)))
+            case wire.LogRead(id=request, upto=upto):
                 if not self.is_whole(upto):
-                    source.send([MessageType.REPLY, request, int(Code.UNAVAILABLE), "not here yet"])
+                    source.send(wire.Reply(request, int(Code.UNAVAILABLE), "not here yet"))
                     return
                 self.indexes.advance(PARTITION, upto, self._frame, FOR_EVER)
-                source.send([MessageType.REPLY, request, 0, self._read(message_type, upto, rest)])
+                source.send(wire.Reply(request, 0, self._read(message, upto)))
                 self.indexes.tidy(next(self._steps) + INDEX_STEPS, rest=True)
 
     def is_whole(self, upto: int) -> bool:
@@ -321,20 +310,20 @@ class StoreProcess(Process):
             return -1, 0
         return self._heard[1].ms(self.world.now), self._heard[1].patience_ms
 
-    def _read(self, message_type: int, upto: int, rest: list[Any]) -> Any:
+    def _read(self, read: wire.LogRead[Any], upto: int) -> Any:
         index = self.indexes.of(PARTITION)
-        match message_type, rest:
-            case MessageType.STATES, [asked]:
-                return self._states(upto, [SessionStateQuery(*one) for one in asked])
-            case MessageType.OLD, [before_us]:
+        match read:
+            case wire.States(asked):
+                return self._states(upto, asked)
+            case wire.Old(before_us):
                 frames = ((at, self.frames.by_index[at]) for at in range(upto, 0, -1))
                 with_messages = ((at, frame) for at, frame in frames if not compaction.holds_only_watermarks(frame))
                 return next((at for at, frame in with_messages if (compaction.last_stored(frame) or 0) < before_us), 0)
-            case MessageType.RUNS, [session, after, limit, *_]:
+            case wire.Runs(session, after, limit):
                 return index.runs(session, after, limit, 200, self._record)
-            case MessageType.RECALL, [session, sender_id, first_n, last_n]:
+            case wire.Recall(session, sender_id, first_n, last_n):
                 return index.recall(session, sender_id, first_n, last_n, self._record)
-        raise AssertionError(f"a read {message_type} of unknown shape")
+        raise AssertionError(f"an unexpected {read}")
 
     def _states(self, upto: int, asked: list[SessionStateQuery]) -> Any:
         """Look up session states. Sometimes cover only the requested frames or senders, as any store may."""

@@ -7,7 +7,7 @@ from typing import Any
 
 from simulated.scheduler import Link, Process
 from simulated.shells.store import PARTITION
-from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue import wire
 from trilogue.actors.protocol.limits import Limits
 from trilogue.cluster.control.assignment import (
     ActorDisconnectedEvent,
@@ -67,7 +67,7 @@ class SupervisorProcess(Process):
                 self._handle(ActorDisconnectedEvent(name, self.world.now))
         self.world.at(self.world.rng.randrange(1, RECONNECT_MS), self, self._connect, name)
 
-    def on_message(self, link: Link, message: list[Any]) -> None:
+    def on_message(self, link: Link, message: wire.Message) -> None:
         """The Supervisor receives no unsolicited messages."""
 
     # ------------------------------------------------------------------ polling
@@ -82,7 +82,7 @@ class SupervisorProcess(Process):
                 self._handle(ActorReportedEvent(link.info, partition, epoch, state, self.world.now))
                 self.world.at(self.limits.supervisor_ping_ms, self, self._ping, link)
 
-        link.request(self, MessageType.PING, then=then)
+        link.request(self, wire.Ping(), then=then)
 
     def _ask_store(self, link: Link, retry: bool = False) -> None:
         def then(answer: Any) -> None:
@@ -92,7 +92,7 @@ class SupervisorProcess(Process):
             elif retry and not link.is_closed(self):
                 self.world.at(self.limits.supervisor_ping_ms, self, self._ask_store, link, True)
 
-        link.request(self, MessageType.WHERE, then=then)
+        link.request(self, wire.Where(), then=then)
 
     def _tick(self) -> None:
         self.world.at(self.limits.supervisor_ping_ms // 2, self, self._tick)
@@ -135,5 +135,5 @@ class SupervisorProcess(Process):
         if link is None:
             self.world.at(0, self, then, None)
         else:
-            link.request(self, MessageType.TAKE, partition, epoch, then=then)
+            link.request(self, wire.Take(partition, epoch), then=then)
             self.world.at(self.limits.supervisor_take_ms, self, overdue)

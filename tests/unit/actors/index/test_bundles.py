@@ -18,7 +18,7 @@ from trilogue.actors.index.entries import FoldEntry
 from trilogue.actors.index.folds import CountedFold
 from trilogue.actors.protocol.format.folds import SenderRange
 from trilogue.actors.protocol.format.records import RUN, Run
-from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
+from trilogue.wire import SessionStateQuery
 
 LOTS = 1 << 30
 NAMES = ("a", "aa", "ab", "b", "ba", "c", "d", "e", "f", "z", "ü", "\uffff", "🎈")

@@ -14,7 +14,7 @@ from trilogue.actors.index.disk_index import FILE, DiskIndex, DiskIndexDamaged, 
 from trilogue.actors.index.disk_writer import DiskIndexWriter
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.protocol.format.records import RUN, Run, messages_of
-from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
+from trilogue.wire import SessionStateQuery
 
 STEPS = [(k % 3, k % 2, 1 + k % 3) for k in range(40)]
 LOTS = 1 << 30

@@ -10,7 +10,7 @@ from indexed_log import FOR_EVER, SENDERS, SMALL, Log
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.protocol.format.records import RUN, Run
 from trilogue.actors.protocol.limits import tuned
-from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
+from trilogue.wire import SessionStateQuery
 
 NAMES = [f"s-{k}" for k in range(12)]
 

@@ -12,11 +12,10 @@ from trilogue.actors.index import session_keys
 from trilogue.actors.index.disk_index import DiskIndexDamaged
 from trilogue.actors.index.partition import PartitionIndex
 from trilogue.actors.protocol.format.records import FLOOR, RUN, TRIM, LowWatermark, Run, TrimRecord, messages_of
-from trilogue.actors.protocol.format.wire_messages import HistoryRange
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.messages import Message
-from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
 from trilogue.client.reading.bulk import parse_records_page
+from trilogue.wire import HistoryRange, SessionStateQuery
 
 LOTS = 1 << 30
 LOGS = st.lists(st.tuples(st.integers(0, 2), st.integers(0, 1), st.integers(0, 5)), max_size=25).map(Log)

@@ -23,7 +23,7 @@ from trilogue.actors.index.rows import crc_of
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError
 from trilogue.actors.protocol.format.records import KEYED, RUN, SKIP, TRIM
 from trilogue.actors.protocol.invariants import InvariantBroken
-from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
+from trilogue.wire import SessionStateQuery
 
 LOTS = 1 << 30
 NOW_US = 4_000_000_000_000_000

@@ -8,10 +8,10 @@ import pytest
 
 from journal_backends import segment_name
 from journal_harness import Store, fence, with_bytes, without_s
+from trilogue import wire
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.format.compacted_frame import compact_frame, is_compacted, items_of
 from trilogue.actors.protocol.format.records import GONE
-from trilogue.actors.protocol.storage.store_state import BackfillRequestEvent, JoinRequestEvent
 
 ON_FILES = pytest.mark.parametrize("kind", ["files"], indirect=True)
 
@@ -99,10 +99,10 @@ def test_replay_restores_a_compacted_frame_received_by_backfill(make_store: Call
     store.open()
     run = [1, "s", "ann/" + "0" * 32, 1, 1, 5, [1], [bytes(200)]]
     log = [store.frame(committed=k, record=run) for k in range(12)]
-    store.ask(JoinRequestEvent(None, 1, 0, 1, "w", "", 1, 7, store.chains[0][5], []))
+    store.ask(wire.Join(0, 1, "w", "", 1, 7, store.chains[0][5], []))
     left = [without_s(0, 0, store.opened.append([fence(1, 1 + k)])[0], frame) for k, frame in enumerate(log[:6])]
     for frame in reversed(left):
-        store.ask(BackfillRequestEvent(None, 1, 0, 1, "w", [frame]))
+        store.ask(wire.Fill(0, 1, "w", [frame]))
     for number in store.opened.closed_segments() if summaries else ():
         deque(store.opened.summarise(number))
     store.open(summaries=summaries)

@@ -10,20 +10,14 @@ from hypothesis import strategies as st
 
 from journal_backends import CLUSTER, Place
 from sizes import examples
+from trilogue import wire
 from trilogue.actors.journal.control_records import IncarnationRaised
 from trilogue.actors.journal.identity import open_identity
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.protocol.format.frames import Header, decode_frame, encode_frame
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.storage.partition_state import PartitionState
-from trilogue.actors.protocol.storage.store_state import (
-    AppendRequestEvent,
-    BackfillRequestEvent,
-    FenceRequestEvent,
-    JoinRequestEvent,
-    RespondEffect,
-    WriteFrame,
-)
+from trilogue.actors.protocol.storage.store_state import RespondEffect, WriteFrame
 from trilogue.actors.store.contents import StoreContents
 from trilogue.actors.store.frame_positions import FramePositions
 from trilogue.actors.store.write_queue import record_of
@@ -119,20 +113,16 @@ class Opened:
         who = (partition, epochs[partition], f"w{epochs[partition]}")
         if kind == "take over":
             epochs[partition] += 1
-            self.decide(FenceRequestEvent(None, 1, partition, epochs[partition], f"w{epochs[partition]}", "a"))
+            self.decide(wire.Fence(partition, epochs[partition], f"w{epochs[partition]}", "a"))
             self.step(("append", partition, branch, state.last_index - max(state.committed_upto, 3), 3), epochs)
         elif kind == "join":
             first, intervals = rest
-            self.decide(JoinRequestEvent(None, 1, *who, "a", state.joins + 1, first, crc_before(frames, first), intervals))
+            self.decide(wire.Join(*who, "a", state.joins + 1, first, crc_before(frames, first), intervals))
         else:
             for index in self._indexes(state, kind, rest):
                 if 1 <= index <= LENGTH and (kind != "append" or self._is_legal(state, decode_frame(frames[index - 1], 1000))):
                     asked = [frames[index - 1]]
-                    self.decide(
-                        AppendRequestEvent(None, *who, asked)
-                        if kind == "append"
-                        else BackfillRequestEvent(None, 1, *who, asked)
-                    )
+                    self.decide(wire.Append(*who, asked) if kind == "append" else wire.Fill(*who, asked))
 
     @staticmethod
     def _indexes(state: PartitionState, kind: str, rest: list[int]) -> list[int]:
@@ -166,7 +156,7 @@ def play(place: Place, steps: list[tuple[Any, ...]]) -> None:
     opened = Opened(place)
     epochs = [10] * PARTITIONS
     for partition in range(PARTITIONS):
-        opened.decide(FenceRequestEvent(None, 1, partition, 10, "w10", "a"))
+        opened.decide(wire.Fence(partition, 10, "w10", "a"))
     for step in [*steps, ("reopen",)]:
         if step[0] != "reopen":
             opened.step(step, epochs)

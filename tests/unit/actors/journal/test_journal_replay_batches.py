@@ -6,19 +6,13 @@ from typing import Any
 
 import pytest
 
+from trilogue import wire
 from trilogue.actors.journal.identity import open_identity
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.journal.media.files import FilesMedium
 from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.protocol.storage.store_state import (
-    AppendRequestEvent,
-    BackfillRequestEvent,
-    FenceRequestEvent,
-    JoinRequestEvent,
-    RespondEffect,
-    WriteFrame,
-)
+from trilogue.actors.protocol.storage.store_state import RespondEffect, WriteFrame
 from trilogue.actors.store.contents import StoreContents
 from trilogue.actors.store.write_queue import record_of
 
@@ -50,13 +44,13 @@ def test_backfilled_store_is_replayed_in_a_few_batches(tmp_path: Path, summarise
         crcs.append(crc)
     journal, held, _ = opened(tmp_path, summaries=False)
     for event in (
-        FenceRequestEvent(None, 1, *WRITER, ""),
-        AppendRequestEvent(None, *WRITER, frames[:200]),
-        JoinRequestEvent(None, 1, *WRITER, "", 1, 401, crcs[400], []),
-        AppendRequestEvent(None, *WRITER, frames[400:500]),
-        BackfillRequestEvent(None, 1, *WRITER, frames[300:400]),
-        AppendRequestEvent(None, *WRITER, frames[500:]),
-        BackfillRequestEvent(None, 1, *WRITER, frames[:300]),
+        wire.Fence(*WRITER, ""),
+        wire.Append(*WRITER, frames[:200]),
+        wire.Join(*WRITER, "", 1, 401, crcs[400], []),
+        wire.Append(*WRITER, frames[400:500]),
+        wire.Fill(*WRITER, frames[300:400]),
+        wire.Append(*WRITER, frames[500:]),
+        wire.Fill(*WRITER, frames[:300]),
     ):
         writes = [effect for effect in held.state.handle(event) if not isinstance(effect, RespondEffect)]
         held.stored(writes, journal.append([one.frame if isinstance(one, WriteFrame) else record_of(one) for one in writes]))

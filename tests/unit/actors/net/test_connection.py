@@ -18,6 +18,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raw_messages import raw
+from trilogue import wire
 from trilogue.actors.net.addresses import join_address, split_address
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.dialling import connect
@@ -26,7 +28,7 @@ from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.net.server import Server, respond_later
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.frames import encode_frame
-from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB, Limits, tuned
 
 TOKEN = "the token"
@@ -42,6 +44,10 @@ IMPATIENT = Limits(handshake_timeout_ms=30, request_timeout_ms=30)
 
 def raw_frame(payload: bytes, magic: int = MAGIC, framing: int = FRAMING, zero: int = 0, crc: int | None = None) -> bytes:
     return struct.pack("<HBBII", magic, framing, zero, len(payload), crc32(payload) if crc is None else crc) + payload
+
+
+def carrying(body: bytes, number: int = 0) -> wire.Query:
+    return wire.Query("", "", body, "", False, id=number)
 
 
 def run(work: Coroutine[Any, Any, None]) -> None:
@@ -106,7 +112,7 @@ class End:
         limits: Limits = SMALL,
         on_message: Callable[[Connection], None] = lambda _: None,
     ) -> None:
-        def hear(connection: Connection, message: list[Any]) -> None:
+        def hear(connection: Connection, message: wire.Message) -> None:
             self.heard.append(message)
             on_message(connection)
 
@@ -161,12 +167,12 @@ def test_handshake_and_messages_survive_any_split_of_the_bytes(piece: int) -> No
         acceptor, connector = pair(piece)
         assert connector.connection.peer_info == {"name": "store-1"}
         assert connector.connection.version == acceptor.connection.version == VERSION
-        connector.connection.send([MessageType.PING, 1])
-        connector.connection.send([MessageType.SUBMIT, [["s", b"x" * 300]]])
-        acceptor.connection.send([MessageType.OPEN, 0, 1])
+        connector.connection.send(wire.Ping(id=1))
+        connector.connection.send(wire.Submit([["s", b"x" * 300]]))
+        acceptor.connection.send(wire.Open(0, 1, 3, 5))
         flow(acceptor, connector, piece)
-        assert acceptor.heard == [[MessageType.PING, 1], [MessageType.SUBMIT, [["s", b"x" * 300]]]]
-        assert connector.heard == [[MessageType.OPEN, 0, 1]]
+        assert acceptor.heard == [wire.Ping(id=1), wire.Submit([["s", b"x" * 300]])]
+        assert connector.heard == [wire.Open(0, 1, 3, 5)]
         assert acceptor.reason is None
 
     check()
@@ -175,12 +181,12 @@ def test_handshake_and_messages_survive_any_split_of_the_bytes(piece: int) -> No
 def test_wire_frames_split_at_any_byte_arrive_intact() -> None:
     @in_loop
     def check() -> None:
-        data = pack([MessageType.PING, 1]) + pack([MessageType.WAITING, 0, "why"]) + pack([MessageType.PING, 2])
+        data = pack(wire.Ping(id=1)) + pack(wire.Waiting(0, "why", False)) + pack(wire.Ping(id=2))
         for at in range(len(data) + 1):
             acceptor, _ = pair()
             acceptor.feed(data[:at])
             acceptor.feed(data[at:])
-            assert acceptor.heard == [[MessageType.PING, 1], [MessageType.WAITING, 0, "why"], [MessageType.PING, 2]]
+            assert acceptor.heard == [wire.Ping(id=1), wire.Waiting(0, "why", False), wire.Ping(id=2)]
 
     check()
 
@@ -194,8 +200,8 @@ def test_buffered_wire_frames_are_handled_in_bounded_batches(
     async def check() -> None:
         acceptor, _ = pair()
         heard, pipe = acceptor.heard, acceptor.pipe
-        sent = [[MessageType.PING, number, b"x" * size] for number in range(300)]
-        acceptor.feed(b"".join(map(pack, sent)) + pack([MessageType.PING, 300])[:-1])
+        sent = [carrying(b"x" * size, number) for number in range(300)]
+        acceptor.feed(b"".join(map(pack, sent)) + pack(wire.Ping(id=300))[:-1])
         turns = [len(heard)]
         while len(heard) < len(sent):
             assert not pipe.reading
@@ -206,8 +212,8 @@ def test_buffered_wire_frames_are_handled_in_bounded_batches(
         assert heard == sent
         await asyncio.sleep(0)
         assert pipe.reading
-        acceptor.feed(pack([MessageType.PING, 300])[-1:])
-        assert heard[-1] == [MessageType.PING, 300]
+        acceptor.feed(pack(wire.Ping(id=300))[-1:])
+        assert heard[-1] == wire.Ping(id=300)
 
     run(check())
 
@@ -219,7 +225,7 @@ def test_long_and_short_wire_frames_arrive_in_order_however_they_are_split(seed:
         acceptor = End({}, on_message=lambda connection: connection.yield_to_loop() if rng.random() < 0.3 else None)
         connector = End(None)
         flow(acceptor, connector)
-        sent = [[MessageType.PING, n, rng.randbytes(rng.choice([0, 50, 32_760, 33_000, 70_000, 150_000]))] for n in range(40)]
+        sent = [carrying(rng.randbytes(rng.choice([0, 50, 32_760, 33_000, 70_000, 150_000])), n) for n in range(40)]
         for message in sent:
             connector.connection.send(message)
         data, at = bytes(connector.pipe.written), 0
@@ -239,7 +245,7 @@ def test_a_damaged_long_wire_frame_ends_the_connection() -> None:
     @in_loop
     def check() -> None:
         acceptor, _ = pair()
-        acceptor.feed(pack([MessageType.PING, 1, bytes(100_000)])[:-1] + b"x" + pack([MessageType.PING, 2]), piece=30_000)
+        acceptor.feed(pack(carrying(bytes(100_000), 1))[:-1] + b"x" + pack(wire.Ping(id=2)), piece=30_000)
         assert acceptor.heard == []
         assert "fails its CRC" in acceptor.reason
 
@@ -250,19 +256,19 @@ def test_a_damaged_long_wire_frame_ends_the_connection() -> None:
 def test_an_append_has_the_same_bytes_as_any_message(size: int) -> None:
     payload = random.Random(size).randbytes(size)
     frame, _ = encode_frame(log_id=1, partition=3, epoch=7, index=1, prev_crc=0, count=1, committed_upto=0, payload=payload)
-    assert pack_append(3, 7, "writer", frame) == pack([MessageType.APPEND, 3, 7, "writer", [frame]])
+    assert pack_append(3, 7, "writer", frame) == pack(wire.Append(3, 7, "writer", [frame]))
 
 
 def test_yielding_to_the_event_loop_pauses_reading_even_if_a_wire_frame_is_incomplete() -> None:
     async def check() -> None:
         acceptor, connector = End({"name": "session-0"}, on_message=Connection.yield_to_loop), End(None)
         flow(acceptor, connector)
-        acceptor.feed(pack([MessageType.PING, 1]) + pack([MessageType.PING, 2])[:-1])
+        acceptor.feed(pack(wire.Ping(id=1)) + pack(wire.Ping(id=2))[:-1])
         assert not acceptor.pipe.reading
         await asyncio.sleep(0)
         assert acceptor.pipe.reading
-        acceptor.feed(pack([MessageType.PING, 2])[-1:])
-        assert (acceptor.heard, acceptor.pipe.reading) == ([[MessageType.PING, 1], [MessageType.PING, 2]], True)
+        acceptor.feed(pack(wire.Ping(id=2))[-1:])
+        assert (acceptor.heard, acceptor.pipe.reading) == ([wire.Ping(id=1), wire.Ping(id=2)], True)
 
     run(check())
 
@@ -271,7 +277,7 @@ def test_paused_connection_stays_paused_after_its_buffered_wire_frames_are_handl
     async def check() -> None:
         acceptor, _ = pair()
         acceptor.connection.pause_reading()
-        acceptor.feed(b"".join(pack([MessageType.PING, number]) for number in range(300)))
+        acceptor.feed(b"".join(pack(wire.Ping(id=number)) for number in range(300)))
         await until(lambda: len(acceptor.heard) == 300)
         await asyncio.sleep(0)
         assert not acceptor.pipe.reading
@@ -366,12 +372,12 @@ def test_malformed_wire_frame_closes_only_its_own_connection_with_a_reason(name:
         assert acceptor.pipe.closing
         assert acceptor.connection.closed
         assert acceptor.reason is not None
-        assert re.search(reason, acceptor.reason)
+        assert re.search("unknown type or shape" if authenticated and reason.startswith("not ") else reason, acceptor.reason)
         said = msgpack.unpackb(bytes(acceptor.pipe.written).rpartition(struct.pack("<HBB", MAGIC, FRAMING, 0))[2][8:])
-        assert said == [MessageType.GOODBYE, acceptor.reason]
-        other_side.connection.send([MessageType.PING, 3])
+        assert said == [5, acceptor.reason]
+        other_side.connection.send(wire.Ping(id=3))
         flow(other, other_side)
-        assert other.heard == [[MessageType.PING, 3]]
+        assert other.heard == [wire.Ping(id=3)]
         assert connector.heard == acceptor.heard == []
 
     check()
@@ -397,8 +403,8 @@ def test_close_reason_reaches_the_peer() -> None:
         [b"TRLG", VERSION, bytes(32), bytes(32)],
         [b"TRLG", VERSION, bytes(32)],
         [b"TRLG", VERSION, bytes(32), "proof"],
-        [MessageType.PING, 1],
-        [MessageType.REPLY, 1, 0, None],
+        wire.Ping(id=1),
+        wire.Reply(1, 0, None),
     ],
 )
 def test_no_message_is_delivered_from_an_unauthenticated_peer(answer: list[Any]) -> None:
@@ -406,7 +412,7 @@ def test_no_message_is_delivered_from_an_unauthenticated_peer(answer: list[Any])
     def check() -> None:
         acceptor = End({})
         acceptor.feed(pack(answer))
-        acceptor.feed(pack([MessageType.PING, 1]))
+        acceptor.feed(pack(wire.Ping(id=1)))
         assert acceptor.connection.closed
         assert acceptor.heard == []
 
@@ -420,10 +426,10 @@ def test_wire_frame_size_limit_is_raised_only_after_the_handshake() -> None:
         stranger.feed(struct.pack("<HBBII", MAGIC, FRAMING, 0, SMALL.handshake_bytes_max + 1, 0))
         assert stranger.reason == "a frame of 4097 bytes: 4096 at most"
         acceptor, connector = pair()
-        connector.connection.send([MessageType.WAITING, b"x" * (SMALL.wire_bytes_max - 10)])
+        connector.connection.send(wire.Answer(0, b"x" * (SMALL.wire_bytes_max - 10)))
         flow(acceptor, connector)
         assert len(acceptor.heard) == 1
-        connector.connection.send([MessageType.WAITING, b"x" * SMALL.wire_bytes_max])
+        connector.connection.send(wire.Answer(0, b"x" * SMALL.wire_bytes_max))
         flow(acceptor, connector)
         assert acceptor.reason is not None
         assert "at most" in acceptor.reason
@@ -445,7 +451,7 @@ def test_random_bytes_are_delivered_or_close_the_connection_but_never_raise(piec
 
 @pytest.mark.parametrize(
     "reply",
-    [[MessageType.REPLY], [MessageType.REPLY, 1, 0], [MessageType.REPLY, "1", 0, None], [MessageType.REPLY, 1, None, None]],
+    [raw(wire.Reply), raw(wire.Reply, 1, 0), wire.Reply("1", 0, None), wire.Reply(1, None, None)],
 )
 def test_malformed_reply_closes_the_connection(reply: list[Any]) -> None:
     @in_loop
@@ -453,7 +459,7 @@ def test_malformed_reply_closes_the_connection(reply: list[Any]) -> None:
         acceptor, connector = pair()
         acceptor.connection.send(reply)
         flow(acceptor, connector)
-        assert connector.reason == "a reply of unknown shape"
+        assert "unknown type or shape" in connector.reason
 
     check()
 
@@ -462,11 +468,25 @@ def test_a_refusal_with_an_unknown_code_fails_its_request() -> None:
     @in_loop
     def check() -> None:
         acceptor, connector = pair()
-        asked = connector.connection.start_request(MessageType.STATUS)
-        acceptor.connection.send([MessageType.REPLY, 1, 9_999, "from a later release"])
+        asked = connector.connection.start_request(wire.Status())
+        acceptor.connection.send(wire.Reply(1, 9_999, "from a later release"))
         flow(acceptor, connector)
         assert connector.reason == "a refusal of unknown code 9999"
         assert type(asked.exception()).__name__ == "Unavailable"
+
+    check()
+
+
+@pytest.mark.parametrize(("code", "value"), [(0, ["1"]), (0, [True]), (0, None), (Code.UNAVAILABLE, 5)])
+def test_a_reply_of_another_type_than_its_request_declares_fails_the_request(code: int, value: Any) -> None:
+    @in_loop
+    def check() -> None:
+        acceptor, connector = pair()
+        asked = connector.connection.start_request(wire.Heads(["s"]))
+        acceptor.connection.send(wire.Reply(1, code, value))
+        flow(acceptor, connector)
+        assert connector.reason.startswith("the response to HEADS has an unknown shape")
+        assert isinstance(asked.exception(), Unavailable)
 
     check()
 
@@ -477,8 +497,8 @@ def test_nothing_is_sent_or_delivered_after_close() -> None:
         acceptor, connector = pair()
         acceptor.connection.close("enough")
         acceptor.connection.close("again")
-        acceptor.connection.send([MessageType.PING, 1])
-        acceptor.feed(pack([MessageType.PING, 1]))
+        acceptor.connection.send(wire.Ping(id=1))
+        acceptor.feed(pack(wire.Ping(id=1)))
         assert (acceptor.reason, acceptor.heard) == ("enough", [])
         flow(acceptor, connector)
         assert connector.heard == []
@@ -530,7 +550,7 @@ def test_refused_request_leaves_no_reference_cycle() -> None:
 
     async def check() -> None:
         (acceptor, connector), question = pair(), Question(["s"])
-        asking = asyncio.ensure_future(connector.connection.request(MessageType.HEADS, question))
+        asking = asyncio.ensure_future(connector.connection.request(wire.Heads(question)))
         await asyncio.sleep(0)
         acceptor.connection.refuse(1, Code.UNAVAILABLE, "ask again")
         flow(acceptor, connector)
@@ -551,13 +571,13 @@ def test_first_request_is_written_at_once_and_concurrent_later_requests_are_batc
     """Their responses are batched too."""
 
     async def check() -> None:
-        acceptor = End({}, on_message=lambda one: one.reply_packed(number := acceptor.heard[-1][1], msgpack.packb([number])))
+        acceptor = End({}, on_message=lambda one: one.reply_packed(number := acceptor.heard[-1].id, msgpack.packb([number])))
         connector = End(None)
         flow(acceptor, connector)
         acceptor.pipe.writes = connector.pipe.writes = 0
-        asked = [asyncio.ensure_future(connector.connection.request(MessageType.PING)) for _ in range(10)]
+        asked = [asyncio.ensure_future(connector.connection.request(wire.Ping())) for _ in range(10)]
         await asyncio.sleep(0)
-        assert connector.pipe.written == pack([MessageType.PING, 1])
+        assert connector.pipe.written == pack(wire.Ping(id=1))
         await asyncio.sleep(0)
         flow(acceptor, connector)
         assert await asyncio.gather(*asked) == [[number] for number in range(1, 11)]
@@ -572,12 +592,12 @@ def test_responses_that_one_event_completes_share_a_write_and_wait_for_no_other_
         done, later = asyncio.Event(), asyncio.Event()
 
         def serve(connection):
-            _, request = acceptor.heard[-1]
+            request = acceptor.heard[-1].id
             respond_later(connection, request, (done if request <= finished else later).wait)
 
         acceptor, connector = End({}, on_message=serve), End(None)
         flow(acceptor, connector)
-        asked = [connector.connection.start_request(MessageType.PING) for _ in range(10)]
+        asked = [connector.connection.start_request(wire.Status()) for _ in range(10)]
         await asyncio.sleep(0)
         flow(acceptor, connector)
         await asyncio.sleep(0)
@@ -596,12 +616,12 @@ def test_sending_closing_or_reaching_the_size_limit_flushes_batched_requests_in_
     async def check() -> None:
         _, connector = pair()
         body = b"x" * (40 * KIB if ending == "many" else 1)
-        asked = [asyncio.ensure_future(connector.connection.request(MessageType.PING, body)) for _ in range(3)]
+        asked = [asyncio.ensure_future(connector.connection.request(carrying(body))) for _ in range(3)]
         await asyncio.sleep(0)
-        wanted = b"".join(pack([MessageType.PING, number, body]) for number in (1, 2, 3))
+        wanted = b"".join(pack(carrying(body, number)) for number in (1, 2, 3))
         if ending == "send":
-            connector.connection.send([MessageType.UNSUBSCRIBE, 1])
-            wanted += pack([MessageType.UNSUBSCRIBE, 1])
+            connector.connection.send(wire.Unsubscribe(1))
+            wanted += pack(wire.Unsubscribe(1))
         elif ending == "close":
             connector.connection.close()
         assert connector.pipe.written == wanted
@@ -614,17 +634,17 @@ def test_sending_closing_or_reaching_the_size_limit_flushes_batched_requests_in_
 def test_responses_are_matched_to_requests_in_any_order() -> None:
     async def check() -> None:
         acceptor, connector = pair()
-        first = asyncio.ensure_future(connector.connection.request(MessageType.HEADS, ["s"]))
-        second = asyncio.ensure_future(connector.connection.request(MessageType.PING))
+        first = asyncio.ensure_future(connector.connection.request(wire.Heads(["s"])))
+        second = asyncio.ensure_future(connector.connection.request(wire.Ping()))
         await asyncio.sleep(0)
         await asyncio.sleep(0)  # the second request is sent at the end of the loop iteration
         flow(acceptor, connector)
-        assert acceptor.heard == [[MessageType.HEADS, 1, ["s"]], [MessageType.PING, 2]]
-        acceptor.connection.reply(2, "pong")
+        assert acceptor.heard == [wire.Heads(["s"], id=1), wire.Ping(id=2)]
+        acceptor.connection.reply(2, ["pong"])
         acceptor.connection.refuse(1, Code.NOT_HERE, "ask WHERE")
         acceptor.connection.reply(77, "nobody asked")
         flow(acceptor, connector)
-        assert await second == "pong"
+        assert await second == ["pong"]
         with pytest.raises(Refused) as refused:
             await first
         assert (refused.value.code, refused.value.text) == (Code.NOT_HERE, "ask WHERE")
@@ -637,13 +657,13 @@ def test_responses_are_matched_to_requests_in_any_order() -> None:
 def test_lost_connection_fails_its_requests() -> None:
     async def check() -> None:
         _, connector = pair()
-        waiting = asyncio.ensure_future(connector.connection.request(MessageType.PING))
+        waiting = asyncio.ensure_future(connector.connection.request(wire.Ping()))
         await asyncio.sleep(0)
         connector.connection.connection_lost(OSError("reset"))
         with pytest.raises(Unavailable, match="lost: reset"):
             await waiting
         with pytest.raises(Unavailable, match="is closed"):
-            await connector.connection.request(MessageType.PING)
+            await connector.connection.request(wire.Ping())
 
     run(check())
 
@@ -654,7 +674,7 @@ def test_request_without_a_response_times_out_and_a_late_response_is_ignored() -
         acceptor, connector = End({}, limits=IMPATIENT), End(None, limits=IMPATIENT)
         flow(acceptor, connector)
         with pytest.raises(Unavailable, match="did not answer PING in time"):
-            await connector.connection.request(MessageType.PING)
+            await connector.connection.request(wire.Ping())
         flow(acceptor, connector)
         acceptor.connection.reply(1, "late")
         flow(acceptor, connector)
@@ -694,9 +714,9 @@ def test_client_and_server_connect_over_a_socket() -> None:
             connection = await dial(one.address)
             assert connection.peer_info == {"name": "x"}
             assert connection.peer == one.address
-            connection.send([MessageType.PING, 5])
+            connection.send(wire.Ping(id=5))
             await until(lambda: heard)
-            assert heard[0][1] == [MessageType.PING, 5]
+            assert heard[0][1] == wire.Ping(id=5)
             assert heard[0][0] in one.connections
             connection.close("bye")
             await until(lambda: ended)
@@ -762,11 +782,11 @@ def test_peer_that_stops_reading_applies_back_pressure_to_the_sending_side() -> 
     async def check() -> None:
         async with server() as (one, heard, _):
             connection = await dial(one.address)
-            connection.send([MessageType.PING, 0])
+            connection.send(wire.Ping(id=0))
             await until(lambda: heard)
             peer = heard[0][0]
             peer.pause_reading()
-            block = pack([MessageType.WAITING, 0, b"x" * (1 << 20)])
+            block = pack(wire.Answer(0, b"x" * (1 << 20)))
             sent = 0
             while connection.writable:
                 connection.send_packed(block)
@@ -790,7 +810,7 @@ def test_malformed_wire_frame_over_a_socket_closes_only_that_connection() -> Non
             await until(lambda: lost)
             assert "fails its CRC" in lost[0]
             assert ended == ["a frame fails its CRC"]
-            good.send([MessageType.PING, 1])
+            good.send(wire.Ping(id=1))
             await until(lambda: heard)
             good.close()
 

@@ -9,7 +9,7 @@ import pytest
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.net.request_strategies import Ask, first_response, responses_within
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import Code
+from trilogue.actors.protocol.format.refusals import Code
 
 FOR_EVER_S = 3600.0
 

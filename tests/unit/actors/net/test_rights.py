@@ -1,24 +1,22 @@
 """Authorization and rate limits of restricted tokens, tested on the ports of real actors."""
 
 import asyncio
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-import msgpack
 import pytest
 
 from in_process_system import PARTITIONS, TOKEN, System, in_system
+from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.dialling import connect
 from trilogue.actors.net.tokens import token_with_patterns
-from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import KIB, MIB
 from trilogue.client import Client, Forbidden, InvalidRange, NotAuthorized, Rights, Unavailable, UsageError
 from trilogue.cluster.running.locate import ask
-
-READS = {"PING", "WHERE", "HISTORY", "NEWEST", "HEADS", "SUBSCRIBE", "CREDIT", "UNSUBSCRIBE", "HOLDERS", "RECORDS", "SESSIONS"}
-READS |= {"FOLLOW", "SCAN", "ORIGIN", "MARK", "DELETED", "HEADS_AT", "BULK", "WITHDRAW"}
 
 
 def token_of(**rights: Any) -> str:
@@ -76,30 +74,29 @@ async def test_a_client_that_skips_its_own_checks_is_refused_by_the_partition(
     await system.client.heads([session])
     heard, run = list[Any](), [session, f"{sender}/{'0' * 32}", 1, [5], [b"forged"]]
     connection = await dial(writer_of(system, session), token_of(write=["*room", "$trilogue/*"]), heard)
-    connection.send([MessageType.SUBMIT, [run]])
-    connection.send([MessageType.GIVE_UP, [run[:3]]])
+    connection.send(wire.Submit([run]))
+    connection.send(wire.GiveUp([run[:3]]))
     with pytest.raises(Forbidden):
-        await connection.request(MessageType.WRITE, [run])
-    assert [message[2][0][4] for message in heard if message[0] == MessageType.REFUSED] == [Code.FORBIDDEN] * 2
+        await connection.request(wire.Write([run]))
+    assert [message.runs[0][4] for message in heard if isinstance(message, wire.Refused)] == [Code.FORBIDDEN] * 2
     assert await system.bodies(session) == []
 
 
 @in_system
 async def test_read_only_token_permits_only_reads_on_every_port(system: System) -> None:
-    others = [
-        message_type
-        for message_type in MessageType
-        if message_type.name not in {*READS, "REPLY", "GOODBYE", "SUBMIT", "GIVE_UP"}
-    ]
+    """`tests/unit/wire` checks the right of each type of message."""
     for address in (system.store_address, *system.known.addresses):
         connection = await dial(address, token_of(read=["*"]))
         for request in (
-            *([message_type] for message_type in others), [MessageType.WHERE, {"store-1": "evil:1"}],
-            [MessageType.TRIM, "room", 1], [MessageType.HISTORY, "$trilogue/commits/a", 0, 1],
-            [MessageType.RECORDS, 0, 1, [["$trilogue/commits/a", 0, 1, True]]],
+            wire.Status(), wire.Take(0, 0), wire.Fence(0, 9, "eve", ""), wire.Frames(1, 1).at(0),
+            wire.Where({"store-1": "evil:1"}), wire.Trim("room", 1), wire.History("$trilogue/commits/a", 0, 1),
+            wire.Records([wire.HistoryRange("$trilogue/commits/a", 0, 1, True)]).at(0, 1),
         ):  # fmt: skip
             with pytest.raises(Forbidden):
-                await connection.request(*request)
+                await connection.request(request)
+        connection.send(wire.Heartbeat(0, 1, "eve", True))
+        with pytest.raises(Unavailable, match="the token of eve may not do this"):
+            await connection.request(wire.Ping())
 
 
 @in_system
@@ -107,21 +104,21 @@ async def test_read_only_token_permits_only_reads_on_every_port(system: System) 
 async def test_a_reader_cannot_make_a_store_treat_frames_as_committed(system: System) -> None:
     await system.client.send("room", b"a")
     partition = partition_of("room", PARTITIONS)
-    held = (await ask(system.store_address, TOKEN, MessageType.STATUS))["partitions"][partition]
+    held = (await ask(system.store_address, TOKEN, wire.Status()))["partitions"][partition]
     assert held["committed_upto"] < held["last_index"], "the store has not heard of the commit yet"
-    asked = partition, held["last_index"], [["room", 0, 1, True]]
+    asked = wire.Records([wire.HistoryRange("room", 0, 1, True)]).at(partition, held["last_index"])
     with pytest.raises(Unavailable, match="has not heard yet"):
-        await ask(system.store_address, token_of(read=["*"]), MessageType.RECORDS, *asked)
+        await ask(system.store_address, token_of(read=["*"]), asked)
     await asyncio.sleep(5)
     async with client_of(system, read=["*"]) as eve:
         assert len(await eve.table("room")) == 1
 
 
 @pytest.mark.parametrize(
-    "message", [[MessageType.GIVE_UP, [["room", f"eve/{'0' * 32}", True]]], [MessageType.PING, 1, {msgpack.Timestamp(1): 1}]]
+    "message", [wire.GiveUp([["room", f"eve/{'0' * 32}", True]]), wire.Submit([{datetime.fromtimestamp(1, UTC): 1}])]
 )
 @in_system
-async def test_a_dangerously_malformed_message_closes_the_connection(system: System, message: list[Any]) -> None:
+async def test_a_dangerously_malformed_message_closes_the_connection(system: System, message: wire.Message) -> None:
     """Such a message could corrupt the log or hang the parser."""
     await system.client.heads(["room"])
     connection = await dial(writer_of(system, "room"), token_of(write=["*"]))
@@ -136,7 +133,7 @@ async def test_a_retry_with_empty_bodies_conflicts_with_the_ten_large_bodies_alr
     for n in range(1, 11):
         ack = await system.client.write("room", bytes(MIB), n=n, sender="eve")
     retry = ["room", ack.sender_id, 1, [5] * 10, [b""] * 10]
-    *_, [[code, _, _]] = await ask(writer_of(system, "room"), token_of(write=["*"]), MessageType.WRITE, [retry])
+    *_, [[code, _, _]] = await ask(writer_of(system, "room"), token_of(write=["*"]), wire.Write([retry]))
     assert code == Code.CONFLICTING_RETRY
 
 
@@ -173,7 +170,7 @@ async def test_rate_limits_delay_only_their_principal_and_persist_across_connect
     async def seconds_for_fifty_reads(token: str) -> float:
         began_s = clock()
         for _ in range(50):
-            await ask(writer_of(system, "room"), token, MessageType.HISTORY, "room", 0, 1)
+            await ask(writer_of(system, "room"), token, wire.History("room", 0, 1))
         return clock() - began_s
 
     slow_s, other_s = await asyncio.gather(*map(seconds_for_fifty_reads, (token_of(read=["*"], **bound), TOKEN)))
@@ -203,8 +200,8 @@ async def test_client_that_pauses_reading_receives_all_responses_when_it_resumes
     address = writer_of(system, "room")
     deaf = await dial(address, token_of(read=["*"], bytes_per_s=1 << 40))
     deaf.pause_reading()
-    answers = asyncio.gather(*(deaf.request(MessageType.HISTORY, "room", 0, 1, timeout_ms=60_000) for _ in range(100)))
+    answers = asyncio.gather(*(deaf.request(wire.History("room", 0, 1), timeout_ms=60_000) for _ in range(100)))
     await asyncio.sleep(5)
-    assert (await ask(address, TOKEN, MessageType.STATUS))["counts"]["bytes_out"] < 8 * MIB
+    assert (await ask(address, TOKEN, wire.Status()))["counts"]["bytes_out"] < 8 * MIB
     deaf.resume_reading()
     assert len(await answers) == 100

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from trilogue import wire
 from trilogue.actors.net import handshake
 from trilogue.actors.net.addresses import split_address
 from trilogue.actors.net.connection import Connection
@@ -18,7 +19,6 @@ from trilogue.actors.net.dialling import connect
 from trilogue.actors.net.server import Server
 from trilogue.actors.net.tls import Tls, check_actors_files
 from trilogue.actors.net.tokens import Trust, token_with_patterns
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB, Limits, tuned
 from trilogue.cli import main as cli
 from trilogue.cli.operations.certs import issue
@@ -36,7 +36,9 @@ def in_loop(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
 
 
 async def echo(trust: Trust | str, limits: Limits = DEFAULT_LIMITS) -> Server:
-    server = Server(trust, {}, lambda peer, said: peer.reply(said[1], said[2:]), lambda _: None, lambda *_: None, limits)
+    server = Server(
+        trust, {}, lambda peer, said: peer.reply(said.id, getattr(said, "body", [])), lambda _: None, lambda *_: None, limits
+    )
     await server.listen("127.0.0.1:0")
     return server
 
@@ -62,7 +64,7 @@ def certs(tmp_path: Path) -> dict[str, str]:
 async def test_messages_of_any_size_pass_through_tls(certs: dict[str, str], mutual: bool, client: str) -> None:
     connection = await dial(await echo(Trust("t", tls=certs["system"], mutual=mutual)), Trust("t", tls=certs[client]))
     bodies = [bytes([size % 251]) * size for size in (0, 1, 16_384, 3 * MIB, 5)]
-    assert await asyncio.gather(*(connection.request(MessageType.PING, body) for body in bodies)) == [[body] for body in bodies]
+    assert await asyncio.gather(*(connection.request(wire.Query("", "", body, "", False)) for body in bodies)) == bodies
 
 
 def test_tls_hides_data_and_detects_tampering(certs: dict[str, str]) -> None:
@@ -140,7 +142,7 @@ async def test_renewed_certificate_applies_as_soon_as_both_of_its_files_are_repl
     for name, believer in (("tls.key", "client"), ("tls.crt", "foreign")):
         Path(shutil.copy(Path(certs["foreign"], name), certs["empty"])).replace(Path(certs["system"], name))
         await dial(server, Trust("t", tls=certs[believer]))
-    assert await before.request(MessageType.PING) == []
+    assert await before.request(wire.Ping()) == []
 
 
 @in_loop
@@ -182,7 +184,7 @@ async def test_connection_survives_token_expiry_only_if_renewed_with_the_same_ri
 async def test_idle_unauthenticated_connections_do_not_block_authenticated_peers() -> None:
     server = await echo("t", tuned(strangers_max=4, connections_max=2))
     strangers = [await asyncio.open_connection(*split_address(server.address)) for _ in range(20)]
-    assert await (await dial(server, "t")).request(MessageType.PING) == []
+    assert await (await dial(server, "t")).request(wire.Ping()) == []
     assert (server.status()["strangers"], server.counts.turned_away) == (3, 17)
     for _, writer in strangers:
         writer.close()
@@ -206,7 +208,7 @@ async def test_a_burst_of_tls_handshakes_from_a_new_host_runs_mostly_outside_the
 
     monkeypatch.setattr(ssl.SSLObject, "do_handshake", recorded)
     peers = await asyncio.gather(*(dial(server, trust) for _ in range(60)))
-    assert [await peer.request(MessageType.PING) for peer in peers] == [[]] * 60
+    assert [await peer.request(wire.Ping()) for peer in peers] == [[]] * 60
     assert len(first_threads) == 60
     assert [*first_threads.values()].count(loop_thread) <= 8
 

@@ -5,7 +5,9 @@ from typing import Any
 import msgpack
 import pytest
 
-from trilogue.actors.net.framing import unpack_message
+from raw_messages import raw
+from trilogue import wire
+from trilogue.actors.net.framing import unpack_array
 from trilogue.actors.protocol.errors import ProtocolError
 
 
@@ -29,12 +31,12 @@ def chain_of_arrays() -> list[Any]:
     ids=["arrays", "maps", "numbers", "keys", "nesting"],
 )
 def test_a_message_with_too_many_items_is_refused_unless_the_peer_has_all_rights(item: Any) -> None:
-    payload = memoryview(msgpack.packb([1, item]))
+    payload = memoryview(msgpack.packb(raw(wire.Submit, [item])))
     with pytest.raises(ProtocolError):
-        unpack_message(payload, False)
-    assert unpack_message(payload, True) == [1, item]
+        unpack_array(payload)
+    assert wire.message_decoder()(payload) == wire.Submit([item])
 
 
 def test_the_most_runs_and_messages_that_a_submission_may_have_are_accepted() -> None:
     message = [1, [["session", "ann", 1, [0, 0], [b"", b""], ["k", "l"], [b"", b""]]] * 10_000]
-    assert unpack_message(memoryview(msgpack.packb(message)), False) == message
+    assert unpack_array(memoryview(msgpack.packb(message))) == message

@@ -7,10 +7,10 @@ import re
 
 import pytest
 
-from trilogue.actors.net import connection as wire
+from trilogue.actors.net import connection
 from trilogue.actors.protocol import errors, invariants
 from trilogue.actors.protocol.errors import GivenUp, HistoryTrimmed, NumberTooHigh, TrilogueError, Unsent
-from trilogue.actors.protocol.format.wire_messages import Code
+from trilogue.actors.protocol.format.refusals import Code
 
 pytestmark = pytest.mark.quick
 
@@ -58,7 +58,7 @@ def test_history_trimmed_error_keeps_its_sessions_when_pickled() -> None:
 
 
 def test_request_refusal_and_broken_invariant_survive_pickling() -> None:
-    refused = pickle.loads(pickle.dumps(wire.Refused(Code.NOT_HERE, "ask WHERE")))  # noqa: S301
+    refused = pickle.loads(pickle.dumps(connection.Refused(Code.NOT_HERE, "ask WHERE")))  # noqa: S301
     assert (refused.code, refused.text, str(refused)) == (Code.NOT_HERE, "ask WHERE", "ask WHERE")
     assert str(pickle.loads(pickle.dumps(invariants.InvariantBroken("x")))) == "x"  # noqa: S301
 

@@ -2,10 +2,13 @@
 
 from typing import Any
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raw_messages import raw, received
+from trilogue import wire
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.register.proposal import (
@@ -52,7 +55,6 @@ from trilogue.actors.protocol.register.votes import (
     check_key,
     prepare,
     value_from,
-    vote_from_accept,
     vote_from_prepare,
 )
 
@@ -126,11 +128,17 @@ def test_generated_ballots_are_unique_and_above_all_ballots_seen() -> None:
 
 # ---------------------------------------------------------------------- message formats
 
+MALFORMED = ProtocolError, msgspec.ValidationError
 
-@pytest.mark.parametrize("fields", [None, [], [1], [1, b"p"], [-1, "p"], [0, "p"], [1, ""], [True, "p"], [2**63, "p"]])
+
+def vote_in(fields: Any) -> Vote:
+    return vote_from_prepare(wire.value_decoder(wire.Prepare)(wire.encoder.encode(fields)), 9)
+
+
+@pytest.mark.parametrize("fields", [[], [1], [1, b"p"], [-1, "p"], [0, "p"], [1, ""], [True, "p"], [2**63, "p"]])
 def test_malformed_ballot_is_refused(fields: Any) -> None:
-    with pytest.raises(ProtocolError):
-        ballot_from(fields)
+    with pytest.raises(MALFORMED):
+        ballot_from(*msgspec.structs.astuple(received(raw(wire.Prepare, 1, "k", *fields)))[2:4])
 
 
 @pytest.mark.parametrize(
@@ -147,25 +155,22 @@ def test_malformed_ballot_is_refused(fields: Any) -> None:
     ],
 )
 def test_malformed_value_is_refused(fields: Any) -> None:
-    with pytest.raises(ProtocolError):
-        value_from(fields, 4)
+    with pytest.raises(MALFORMED):
+        value_from(received(raw(wire.Accept, 1, "k", 1, "p", fields)).value, 4)
 
 
 def test_votes_round_trip() -> None:
     told = [True, [2, "q"], [1, "p"], [1, b"x", False]]
-    assert vote_from_prepare(told, 9) == Vote(True, TWO, ONE, X1)
-    assert vote_from_prepare([False, [0, ""], [0, ""], None], 9) == Vote(False, NO_BALLOT, NO_BALLOT, None)
-    assert vote_from_accept([True, [2, "q"]]).ok
+    assert vote_in(told) == Vote(True, TWO, ONE, X1)
+    assert vote_in([False, [0, ""], [0, ""], None]) == Vote(False, NO_BALLOT, NO_BALLOT, None)
 
 
 @pytest.mark.parametrize(
     "fields", [None, [True], [True, [1, "p"], [0, ""], [1, b"x", False]], [True, [1, "p"], [1, "p"], None]]
 )
 def test_malformed_vote_is_refused(fields: Any) -> None:
-    with pytest.raises(ProtocolError):
-        vote_from_prepare(fields, 9)
-    with pytest.raises(ProtocolError):
-        vote_from_accept(fields)
+    with pytest.raises(MALFORMED):
+        vote_in(fields)
 
 
 @pytest.mark.parametrize("key", ["", "k" * 256, "é" * 128, b"k", None])

@@ -11,19 +11,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from trilogue import wire
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import Corrupt, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import header_of, items_of, lost_frame
 from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.format.records import GONE, pack_records
-from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Range, Replica
-from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
-from trilogue.actors.protocol.storage.store_state import JoinRequestEvent
 from trilogue.actors.replication.store_requests import StoreRequests, WriterIdentity
 from trilogue.actors.store.reader import StoreReader
 from trilogue.actors.store.write_queue import record_of
+from trilogue.wire import SessionStateQuery
 from trimmed_store import ANN, FILLER, LOG_ID, SMALL, Store, filled, run, seqs
 
 FRAMES = 60
@@ -39,13 +39,13 @@ class Peer:
         self.store = store
         self._reader = StoreReader(store.journal, store.held, store.indexes, store.found_bad, SMALL)
 
-    async def request(self, message_type: MessageType, *items: Any) -> Any:
-        if message_type == MessageType.LACKS:
+    async def request(self, asked: Any) -> Any:
+        if isinstance(asked, wire.Lacks):
             return self.store.held.state.lacks(0)
-        if message_type == MessageType.FILL:
-            return self.store.fill(*items[3])
+        if isinstance(asked, wire.Fill):
+            return self.store.fill(*asked.frames)
         try:
-            return self._reader.reading(message_type, list(items))()
+            return self._reader.reading(asked)()
         except (Corrupt, Unavailable) as error:
             raise Refused(Code.UNAVAILABLE, str(error)) from None
 
@@ -152,12 +152,12 @@ def test_backfill_slows_down_while_frames_are_being_committed_unless_reads_wait_
     stores.start("abc")
     stores.log.whole, fills_s, request = whole, [], stores.peers["a"].request
 
-    async def slow_request(message_type: MessageType, *items: Any) -> Any:
-        if message_type == MessageType.FILL:
+    async def slow_request(asked: Any) -> Any:
+        if isinstance(asked, wire.Fill):
             fills_s.append(asyncio.get_running_loop().time())  # the loop's time is virtual
             await asyncio.sleep(step_s)
             stores.log.committed += commits
-        return await request(message_type, *items)
+        return await request(asked)
 
     monkeypatch.setattr(stores.peers["a"], "request", slow_request)
     assert stores.refill("a") == 1
@@ -172,7 +172,7 @@ def test_small_frames_are_copied_in_large_batches_even_after_large_frames(tmp_pa
     for _ in range(272):
         source.append()
     frames = [source.frame(index) for index in range(1, 313)]
-    join = JoinRequestEvent(None, 1, 0, *FILLER, "", 1, 313, source.held.crc_at(0, 312), [])
+    join = wire.Join(0, *FILLER, "", 1, 313, source.held.crc_at(0, 312), [])
     write, _ = target.held.state.handle(join)
     target.held.stored([write], target.journal.append([record_of(write)]))
     writes, fill = [], target.fill

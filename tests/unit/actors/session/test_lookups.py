@@ -7,17 +7,13 @@ import pytest
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.limits import tuned
-from trilogue.actors.protocol.sequencing.sequencer_events import (
-    LookupEffect,
-    LookupResultEvent,
-    SessionStateQuery,
-    StoredSessionState,
-)
+from trilogue.actors.protocol.sequencing.sequencer_events import LookupEffect, LookupResultEvent, StoredSessionState
 from trilogue.actors.protocol.sequencing.uncached_names import UncachedNames
 from trilogue.actors.protocol.timing.log_clock import Times
 from trilogue.actors.replication.replicated_log import ReplicatedLog, StoresBehind
 from trilogue.actors.session import lookups
 from trilogue.actors.session.lookups import Lookups
+from trilogue.wire import SessionStateQuery
 
 ALICE = "alice/" + "0" * 32
 LIMITS = tuned(turn_states_max=2)

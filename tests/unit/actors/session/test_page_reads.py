@@ -6,10 +6,9 @@ from collections import Counter
 import pytest
 
 from in_process_system import PARTITIONS, in_system
-from trilogue import HistoryTrimmed, TrilogueError
+from trilogue import HistoryTrimmed, TrilogueError, wire
 from trilogue.actors.index.partition import PartitionIndex
 from trilogue.actors.protocol.errors import Corrupt, Unavailable
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.store.reader import StoreReader
 from trilogue.client.client import parts_of
 
@@ -20,7 +19,9 @@ ROOMS = [f"room-{k}" for k in range(40)]
 def asked(monkeypatch):
     """Counts the reads that the store gets, by their types."""
     counts, reading = Counter(), StoreReader.reading
-    monkeypatch.setattr(StoreReader, "reading", lambda store, kind, *rest: counts.update([kind]) or reading(store, kind, *rest))
+    monkeypatch.setattr(
+        StoreReader, "reading", lambda store, read, *rest: counts.update([type(read)]) or reading(store, read, *rest)
+    )
     return counts
 
 
@@ -41,15 +42,15 @@ async def check_all(client):
 async def test_short_pages_share_one_request(system, asked):
     await fill(system.client)
     await check_all(system.client)
-    assert asked[MessageType.PAGES] > 0
-    assert asked[MessageType.PAGES] + asked[MessageType.RUNS] <= 2 * PARTITIONS
+    assert asked[wire.Pages] > 0
+    assert asked[wire.Pages] + asked[wire.Runs] <= 2 * PARTITIONS
 
 
 @in_system
 async def test_pages_that_do_not_fit_into_one_response_are_requested_again(system, asked):
     await fill(system.client, b"." * 200_000)
     await check_all(system.client)
-    assert asked[MessageType.PAGES] > len(ROOMS) // 3
+    assert asked[wire.Pages] > len(ROOMS) // 3
 
 
 @in_system
@@ -74,5 +75,5 @@ async def test_a_trimmed_or_damaged_session_fails_only_its_own_read(system):
 async def test_a_size_that_is_no_integer_is_refused_before_it_reaches_a_store(system, asked):
     await system.client.send("room", b"hello")
     with pytest.raises(TrilogueError):
-        await parts_of(system.client).links.link_of("room").connection.request(MessageType.HISTORY, "room", 0, 1, True)
-    assert asked[MessageType.PAGES] + asked[MessageType.RUNS] == 0
+        await parts_of(system.client).links.link_of("room").connection.request(wire.History("room", 0, 1, True))
+    assert asked[wire.Pages] + asked[wire.Runs] == 0

@@ -8,16 +8,17 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
+from msgspec import structs
 
 from fake_session_actor import until
 from in_process_system import PARTITIONS, TOKEN, in_system
 from source_patches import fails_without
-from trilogue import App, Client, read_only
+from trilogue import App, Client, read_only, wire
 from trilogue.actors.config import SessionConfig, StoreConfig
 from trilogue.actors.net.dialling import connect
 from trilogue.actors.net.frame_reader import FrameReader
 from trilogue.actors.protocol.errors import Corrupt, Unavailable
-from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.uncached_names import UncachedNames
@@ -48,16 +49,17 @@ class Stores:
 
     def __init__(self, patch):
         self.asked = Counter()
-        self.items = Counter()  # The total length of the lists that end the requests.
+        self.items = Counter()  # The total length of the lists in the requests.
         self.reads = Counter()  # Only those that were performed.
         self.delay_s = lambda store: 0.0
         reading, respond_later = StoreReader.reading, store_actor.respond_later
         turns = self.turns = defaultdict(asyncio.Lock)
 
-        def counted(store, kind, arguments, *rest):
+        def counted(store, request, *rest):
+            kind = type(request)
             self.asked[kind] += 1
-            self.items[kind] += len(arguments[-1]) if isinstance(arguments[-1], list) else 0
-            read = reading(store, kind, arguments, *rest)
+            self.items[kind] += sum(len(one) for one in structs.astuple(request) if isinstance(one, list))
+            read = reading(store, request, *rest)
             return lambda: self.reads.update([kind]) or read()
 
         def delayed(connection, request, work):
@@ -73,7 +75,7 @@ class Stores:
 
     @property
     def recalls(self):
-        return self.reads[MessageType.RECALL] + self.reads[MessageType.RECALLS]
+        return self.reads[wire.Recall] + self.reads[wire.Recalls]
 
 
 @pytest.fixture
@@ -92,16 +94,16 @@ class Sender:
         return self
 
     def _heard(self, _connection, message):
-        self.messages[message[0]].append(message)
+        self.messages[type(message)].append(message)
 
     async def submit(self, *submissions):
         """Return the acks and the refusals that arrive in a minute."""
         self.messages.clear()
         for runs in submissions:
-            self.connection.send([MessageType.SUBMIT, runs])
+            self.connection.send(wire.Submit(runs))
         await asyncio.sleep(60)
-        acks = [ack for message in self.messages[MessageType.ACKED] for ack in message[3]]
-        return acks, [refusal for message in self.messages[MessageType.REFUSED] for refusal in message[2]]
+        acks = [ack for message in self.messages[wire.Acked] for ack in message.runs]
+        return acks, [refusal for message in self.messages[wire.Refused] for refusal in message.runs]
 
 
 @fails_without(OpenPartition, "originals", "len(wanted) > 1", "False")
@@ -110,7 +112,7 @@ async def test_many_retries_share_one_read_and_one_ack(system, stores):
     sender = await Sender().open(system)
     acks, _ = await sender.submit(RUNS)
     assert acks == [[session, SENDER, 1, 1, 1, True] for session in SESSIONS]
-    assert (stores.recalls, len(sender.messages[MessageType.ACKED])) == (1, 1)
+    assert (stores.recalls, len(sender.messages[wire.Acked])) == (1, 1)
 
 
 @fails_without(Recalls, "_enqueue", "key = retry.source,", "key = object(), retry.source,")
@@ -123,7 +125,7 @@ async def test_a_retry_that_already_waits_for_its_original_is_not_read_again(sys
     assert [refusal[4] for refusal in refusals] == [Code.CONFLICTING_RETRY]
 
 
-@pytest.mark.parametrize("kind", [MessageType.STATES, MessageType.RECALLS, MessageType.RECORDS], ids=lambda kind: kind.name)
+@pytest.mark.parametrize("kind", [wire.States, wire.Recalls, wire.Records], ids=lambda kind: kind.label())
 @in_system
 async def test_a_store_that_has_time_for_one_session_per_request_is_not_asked_for_all_others_each_time(system, stores, kind):
     with mock.patch("trilogue.actors.store.reader.STATES_SLICE_S", 0.0), mock.patch.object(UncachedNames, "excludes") as is_new:
@@ -152,9 +154,9 @@ async def test_large_retries_are_read_in_several_responses(system, stores):
 async def test_the_retries_of_a_closed_connection_are_dropped(system, stores):
     sender = await Sender().open(system)
     stores.delay_s = lambda _: 2.0
-    sender.connection.send([MessageType.SUBMIT, RUNS[:1]])
+    sender.connection.send(wire.Submit(RUNS[:1]))
     await asyncio.sleep(1)
-    sender.connection.send([MessageType.SUBMIT, RUNS[1:]])
+    sender.connection.send(wire.Submit(RUNS[1:]))
     sender.connection.close()
     await asyncio.sleep(60)
     assert stores.recalls == 1
@@ -203,20 +205,20 @@ async def test_a_client_keeps_its_connection_while_its_ping_waits_behind_its_sub
 async def test_a_sender_whose_messages_no_longer_wait_gets_no_ack_without_runs(system):
     sender = await Sender().open(system)
     await sender.submit(*([[session, SENDER, n, [1], [b"x"]]] for session in SESSIONS for n in (2, 3)))
-    assert [] in [runs for _, _, _, runs, _ in sender.messages[MessageType.ACKED]]
+    assert [] in [one.runs for one in sender.messages[wire.Acked]]
     await sender.submit([[SESSIONS[0], SENDER, 4, [1], [b"x"]]])
-    assert len(sender.messages[MessageType.ACKED]) == 1
+    assert len(sender.messages[wire.Acked]) == 1
 
 
 @pytest.mark.parametrize(("delay_s", "timeout_ms"), [(2.0, 1_000), (11.0, 60_000)], ids=["disconnected", "timed out"])
-@fails_without(store_actor.StoreActor, "_on_request", "read = read_if_awaited(", "read_if_awaited(")
+@fails_without(store_actor.StoreActor, "_read", "read = read_if_awaited(", "read_if_awaited(")
 @in_system
 async def test_a_store_skips_a_read_that_nobody_awaits(system, stores, delay_s, timeout_ms):
     stores.delay_s = lambda _: delay_s
     with pytest.raises(Exception, match="overloaded"):
-        await ask(system.store_address, TOKEN, MessageType.ORIGIN, 0, 0, timeout_ms=timeout_ms)
+        await ask(system.store_address, TOKEN, wire.Origin().at(0, 0), timeout_ms=timeout_ms)
     await asyncio.sleep(60)
-    assert not stores.reads[MessageType.ORIGIN]
+    assert not stores.reads[wire.Origin]
 
 
 # ---------------------------------------------------------------------- hedged reads
@@ -238,7 +240,7 @@ def reads_of_three_stores(root, stores, delay_s, waves):
         for name, store in actors.items():
             book[name] = await store.ready()
         writer = session_actor.SessionActor(SessionConfig("writer", stores=tuple(book), copies=3, min_copies=3, **shared), book)
-        await ask(await writer.ready(), TOKEN, MessageType.TAKE, 0, 0)
+        await ask(await writer.ready(), TOKEN, wire.Take(0, 0))
         async with Client("ann", address=await writer.ready(), token=TOKEN) as client:
             await asyncio.gather(*(client.send(session, b"x") for session in SESSIONS))
             stores.turns.clear()  # The store that is asked first gets the number 0.
@@ -252,7 +254,7 @@ def reads_of_three_stores(root, stores, delay_s, waves):
         for module in (session_actor, store_actor):
             patch.setattr(module, "settle_process", lambda: None)
         asyncio.run(read())
-    return stores.asked[MessageType.RUNS] / len(SESSIONS)
+    return stores.asked[wire.Runs] / len(SESSIONS)
 
 
 @pytest.mark.parametrize("is_bounded", [True, False])
@@ -325,7 +327,7 @@ async def test_a_refused_read_of_many_results_is_not_followed_by_a_read_for_each
         patch.setattr(StoreReader, "_ask", behind)
         results = asyncio.gather(*(handle.result() for handle in handles))
         await asyncio.sleep(1)
-    assert stores.reads[MessageType.RECORDS] == PARTITIONS
-    reads = stores.reads[MessageType.RUNS] + stores.reads[MessageType.PAGES]
+    assert stores.reads[wire.Records] == PARTITIONS
+    reads = stores.reads[wire.Runs] + stores.reads[wire.Pages]
     assert await results == [None] * 20
     assert not reads

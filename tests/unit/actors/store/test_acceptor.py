@@ -7,11 +7,14 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
+from raw_messages import raw, received
+from trilogue import wire
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable, NewerFormat, ProtocolError, WrongCluster
-from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.register.voter_set import ERA
 from trilogue.actors.runtime.sqlite import open_sqlite
@@ -47,16 +50,15 @@ class Opened:
 
     def ask(self, *asked: Any) -> Any:
         """Send the requests concurrently and return their responses, or the bare response if there is only one."""
-        many = list(asked) if isinstance(asked[0], tuple) else [asked]
         acceptor = self.acceptor
         assert acceptor is not None
 
         async def all_of_them() -> list[Any]:
-            answers = (acceptor.answer(message_type, list(arguments)) for message_type, *arguments in many)
+            answers = (acceptor.answer(received(one)) for one in asked)
             return await asyncio.gather(*answers, return_exceptions=True)
 
         answers = asyncio.run(all_of_them())
-        if len(many) > 1:
+        if len(asked) > 1:
             return answers
         if isinstance(answers[0], Exception):
             raise answers[0]
@@ -88,31 +90,31 @@ def one(tmp_path: Path) -> Iterator[Opened]:
 @pytest.fixture
 def founded(one: Opened) -> Opened:
     one.open()
-    one.ask(MessageType.FOUND, 1, VOTER_SET)
+    one.ask(wire.Found(1, VOTER_SET))
     return one
 
 
 def test_new_acceptor_reports_its_id_and_no_voter_set(one: Opened) -> None:
     assert one.open().id == "me"
-    assert one.ask(MessageType.VOTER_SET) == ["me", 0, {}]
-    assert one.ask(MessageType.VOTER_SET, 3) == ["me", 0, {}]
+    assert one.ask(wire.VoterSet()) == ["me", 0, {}]
+    assert one.ask(wire.VoterSet(3)) == ["me", 0, {}]
 
 
 @pytest.mark.guarantee("G11")
 def test_promise_survives_a_crash_between_prepare_and_accept(founded: Opened) -> None:
-    assert founded.ask(MessageType.PREPARE, 1, "k", 5, "p") == [True, [5, "p"], [0, ""], None]
+    assert founded.ask(wire.Prepare(1, "k", 5, "p")) == [True, [5, "p"], [0, ""], None]
     founded.crash()
     assert founded.open("another").id == "me"
-    assert founded.ask(MessageType.ACCEPT, 1, "k", 4, "q", VALUE) == [False, [5, "p"]]
-    assert founded.ask(MessageType.ACCEPT, 1, "k", 5, "p", VALUE) == [True, [5, "p"]]
+    assert founded.ask(wire.Accept(1, "k", 4, "q", VALUE)) == [False, [5, "p"]]
+    assert founded.ask(wire.Accept(1, "k", 5, "p", VALUE)) == [True, [5, "p"]]
 
 
 @pytest.mark.guarantee("G2")
 def test_accepted_value_survives_a_crash(founded: Opened) -> None:
-    founded.ask(MessageType.ACCEPT, 1, "k", 5, "p", VALUE)
+    founded.ask(wire.Accept(1, "k", 5, "p", VALUE))
     founded.crash()
     founded.open()
-    assert founded.ask(MessageType.PREPARE, 1, "k", 6, "q") == [True, [6, "q"], [5, "p"], VALUE]
+    assert founded.ask(wire.Prepare(1, "k", 6, "q")) == [True, [6, "q"], [5, "p"], VALUE]
 
 
 @pytest.mark.guarantee("G8")
@@ -121,7 +123,7 @@ def test_queued_requests_are_refused_on_close(founded: Opened) -> None:
     assert acceptor is not None
 
     async def close_while_asked() -> Any:
-        asked = asyncio.create_task(acceptor.answer(MessageType.VOTER_SET, []))
+        asked = asyncio.create_task(acceptor.answer(wire.VoterSet([])))
         await asyncio.sleep(0)
         acceptor.close()
         return await asyncio.gather(asked, return_exceptions=True)
@@ -132,11 +134,11 @@ def test_queued_requests_are_refused_on_close(founded: Opened) -> None:
 
 
 def test_voter_sets_survive_a_crash(founded: Opened) -> None:
-    founded.ask(MessageType.FOUND, 2, {"store-1": "me"})
+    founded.ask(wire.Found(2, {"store-1": "me"}))
     founded.crash()
     founded.open()
-    assert founded.ask(MessageType.VOTER_SET) == ["me", 2, {"store-1": "me"}]
-    assert founded.ask(MessageType.VOTER_SET, 1) == ["me", 1, VOTER_SET]
+    assert founded.ask(wire.VoterSet()) == ["me", 2, {"store-1": "me"}]
+    assert founded.ask(wire.VoterSet(1)) == ["me", 1, VOTER_SET]
     assert founded.acceptor is not None
     assert founded.acceptor.status() == {"acceptor": "me", "charter": 2, "acceptors": ["store-1"], "member": True}
 
@@ -146,42 +148,42 @@ def test_wiped_directory_yields_a_new_acceptor_that_does_not_vote(founded: Opene
     for path in founded.directory.iterdir():
         path.unlink()
     assert founded.open("another").id == "another"
-    founded.ask(MessageType.FOUND, 1, VOTER_SET)
+    founded.ask(wire.Found(1, VOTER_SET))
     with pytest.raises(Refused) as refused:
-        founded.ask(MessageType.PREPARE, 1, "k", 1, "p")
+        founded.ask(wire.Prepare(1, "k", 1, "p"))
     assert refused.value.code == Code.CANNOT_TELL
 
 
 def test_vote_in_an_unknown_voter_set_is_refused(founded: Opened) -> None:
-    for asked in ((MessageType.PREPARE, 2, "k", 1, "p"), (MessageType.ACCEPT, 2, "k", 1, "p", VALUE)):
+    for asked in (wire.Prepare(2, "k", 1, "p"), wire.Accept(2, "k", 1, "p", VALUE)):
         with pytest.raises(Refused) as refused:
-            founded.ask(*asked)
+            founded.ask(asked)
         assert refused.value.code == Code.CANNOT_TELL
 
 
 def test_different_voter_set_with_a_known_number_is_refused(founded: Opened) -> None:
-    assert founded.ask(MessageType.FOUND, 1, VOTER_SET) is None
+    assert founded.ask(wire.Found(1, VOTER_SET)) is None
     with pytest.raises(Refused, match="founded by other"):
-        founded.ask(MessageType.FOUND, 1, {"store-1": "me"})
-    assert founded.ask(MessageType.VOTER_SET) == ["me", 1, VOTER_SET]
+        founded.ask(wire.Found(1, {"store-1": "me"}))
+    assert founded.ask(wire.VoterSet()) == ["me", 1, VOTER_SET]
 
 
 @pytest.mark.guarantee("G9")
 def test_voter_sets_from_before_a_rescue_are_read_only(
     founded: Opened,
 ) -> None:
-    founded.ask(MessageType.ACCEPT, 1, "k", 5, "p", VALUE)
-    answers = founded.ask((MessageType.FOUND, ERA, {"store-1": "me"}), (MessageType.PREPARE, 1, "k", 6, "p"))
+    founded.ask(wire.Accept(1, "k", 5, "p", VALUE))
+    answers = founded.ask(wire.Found(ERA, {"store-1": "me"}), wire.Prepare(1, "k", 6, "p"))
     assert answers[0] is None
     assert isinstance(answers[1], Refused)
     founded.crash()
     founded.open()
-    for asked in ((MessageType.PREPARE, 1, "k", 7, "p"), (MessageType.ACCEPT, 1, "k", 7, "p", VALUE)):
+    for asked in (wire.Prepare(1, "k", 7, "p"), wire.Accept(1, "k", 7, "p", VALUE)):
         with pytest.raises(Refused) as refused:
-            founded.ask(*asked)
+            founded.ask(asked)
         assert refused.value.code == Code.DEPOSED
-    assert founded.ask(MessageType.PREPARE, 1, "k", 0, "") == [False, [5, "p"], [5, "p"], VALUE]
-    assert founded.ask(MessageType.PREPARE, ERA, "k", 1, "p")[0]
+    assert founded.ask(wire.Prepare(1, "k", 0, "")) == [False, [5, "p"], [5, "p"], VALUE]
+    assert founded.ask(wire.Prepare(ERA, "k", 1, "p"))[0]
 
 
 def test_queued_requests_run_in_order_in_one_transaction(one: Opened, databases: list[sqlite3.Connection]) -> None:
@@ -189,9 +191,9 @@ def test_queued_requests_run_in_order_in_one_transaction(one: Opened, databases:
     begun: list[str] = []
     databases[0].set_trace_callback(lambda text: begun.append(text) if text.startswith(("BEGIN", "COMMIT")) else None)
     answers = one.ask(
-        (MessageType.FOUND, 1, VOTER_SET), (MessageType.FOUND, 1, {"a": "b"}), (MessageType.PREPARE, 1, "k", 1, "p"),
-        (MessageType.PREPARE, 1, "k", 2, "q"), (MessageType.ACCEPT, 1, "k", 1, "p", VALUE),
-        (MessageType.PREPARE, 2, "k", 1, "p"),
+        wire.Found(1, VOTER_SET), wire.Found(1, {"a": "b"}), wire.Prepare(1, "k", 1, "p"),
+        wire.Prepare(1, "k", 2, "q"), wire.Accept(1, "k", 1, "p", VALUE),
+        wire.Prepare(2, "k", 1, "p"),
     )  # fmt: skip
     assert begun == ["BEGIN IMMEDIATE", "COMMIT"]
     assert answers[0] is None
@@ -206,25 +208,25 @@ def test_acceptor_on_a_full_disk_refuses_requests_without_storing_anything(
     (pages,) = databases[0].execute("PRAGMA page_count").fetchone()
     databases[0].execute(f"PRAGMA max_page_count = {pages}")
     big = [1, bytes(DEFAULT_LIMITS.register_data_bytes_max), False]
-    answers = founded.ask((MessageType.PREPARE, 1, "k", 1, "p"), (MessageType.ACCEPT, 1, "k", 1, "p", big))
+    answers = founded.ask(wire.Prepare(1, "k", 1, "p"), wire.Accept(1, "k", 1, "p", big))
     assert [answer.code for answer in answers] == [Code.FULL, Code.FULL]
-    assert founded.ask(MessageType.PREPARE, 1, "k", 0, "") == [False, [0, ""], [0, ""], None]
+    assert founded.ask(wire.Prepare(1, "k", 0, "")) == [False, [0, ""], [0, ""], None]
 
 
 @pytest.mark.parametrize(
     ("message_type", "arguments"),
     [
-        (MessageType.PING, []), (MessageType.VOTER_SET, ["x"]), (MessageType.FOUND, [0, {"a": "b"}]),
-        (MessageType.FOUND, [1, []]), (MessageType.PREPARE, [1, "k", 1]), (MessageType.PREPARE, [1, "", 1, "p"]),
-        (MessageType.PREPARE, [1, "k", -1, "p"]), (MessageType.ACCEPT, [1, "k", 1, "p", None]),
-        (MessageType.ACCEPT, [1, "k", 1, "p", [1, bytes(DEFAULT_LIMITS.register_data_bytes_max + 1), False]]),
-        (MessageType.PREPARE, [2**64, "k", 1, "p"]), (MessageType.VOTER_SET, [2**64]),
-        (MessageType.PREPARE, [True, "k", 1, "p"]),
+        (wire.VoterSet, ["x"]), (wire.Found, [0, {"a": "b"}]),
+        (wire.Found, [1, []]), (wire.Prepare, [1, "k", 1]), (wire.Prepare, [1, "", 1, "p"]),
+        (wire.Prepare, [1, "k", -1, "p"]), (wire.Accept, [1, "k", 1, "p", None]),
+        (wire.Accept, [1, "k", 1, "p", [1, bytes(DEFAULT_LIMITS.register_data_bytes_max + 1), False]]),
+        (wire.Prepare, [2**62, "k", 1, "p"]), (wire.VoterSet, [2**62]),
+        (wire.Prepare, [True, "k", 1, "p"]),
     ],
 )  # fmt: skip
-def test_malformed_request_is_refused_immediately(founded: Opened, message_type: MessageType, arguments: list[Any]) -> None:
-    with pytest.raises(ProtocolError):
-        founded.ask(message_type, *arguments)
+def test_malformed_request_is_refused_immediately(founded: Opened, message_type: type, arguments: list[Any]) -> None:
+    with pytest.raises((ProtocolError, msgspec.ValidationError)):
+        founded.ask(raw(message_type, *arguments))
 
 
 # ---------------------------------------------------------------------- damaged and foreign files
@@ -267,7 +269,7 @@ def test_register_of_another_cluster_is_refused(founded: Opened) -> None:
     ],
 )
 def test_damaged_row_is_found_when_the_file_is_opened(founded: Opened, statement: str) -> None:
-    founded.ask(MessageType.ACCEPT, 1, "k", 5, "p", VALUE)
+    founded.ask(wire.Accept(1, "k", 5, "p", VALUE))
     founded.close()
     alter(founded, statement)
     with pytest.raises(Corrupt, match="other voters of the metadata quorum still have its data"):
@@ -276,7 +278,7 @@ def test_damaged_row_is_found_when_the_file_is_opened(founded: Opened, statement
 
 @pytest.mark.parametrize("at", [0, 20, 100, 4096, 8192])
 def test_acceptor_with_an_overwritten_file_never_votes(founded: Opened, at: int) -> None:
-    founded.ask(MessageType.ACCEPT, 1, "k", 5, "p", VALUE)
+    founded.ask(wire.Accept(1, "k", 5, "p", VALUE))
     founded.close()
     path = founded.directory / FILE
     data = bytearray(path.read_bytes())
@@ -287,11 +289,11 @@ def test_acceptor_with_an_overwritten_file_never_votes(founded: Opened, at: int)
 
 
 def test_row_damaged_after_opening_stops_all_voting(founded: Opened) -> None:
-    founded.ask(MessageType.ACCEPT, 1, "k", 5, "p", VALUE)
+    founded.ask(wire.Accept(1, "k", 5, "p", VALUE))
     alter(founded, "UPDATE cells SET crc = crc + 1")
     for key in ("k", "other"):
         with pytest.raises(Corrupt):
-            founded.ask(MessageType.PREPARE, 1, key, 9, "p")
+            founded.ask(wire.Prepare(1, key, 9, "p"))
 
 
 def test_failure_to_create_the_file_is_reported(tmp_path: Path) -> None:

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from trilogue import wire
 from trilogue.actors.index import frame_batches
 from trilogue.actors.journal.control_records import Position
 from trilogue.actors.protocol.format.records import FLOOR
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.store import compactor as compactor_module
 from trilogue.actors.store import reader as reader_module
 from trilogue.actors.store.frame_positions import FramePositions
@@ -106,7 +106,7 @@ def test_serving_consecutive_frames_to_another_store_takes_one_disk_read(
     frames, reads, read = [store.frame(index) for index in range(1, 11)], [], store.medium.read
     monkeypatch.setattr(store.medium, "read", lambda *place: reads.append(place) or read(*place))
     reader = StoreReader(store.journal, store.held, store.indexes, store.found_bad, SMALL)
-    assert reader.reading(MessageType.FRAMES, [0, 1, 10])() == frames
+    assert reader.reading(wire.Frames(1, 10).at(0))() == frames
     assert len(reads) == 1
     store.close()
 

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
+from trilogue import wire
 from trilogue.actors.journal import compaction
 from trilogue.actors.journal.media import files
 from trilogue.actors.journal.medium import JournalBroken
 from trilogue.actors.protocol.format.compacted_frame import encode_at_location, header_of, is_compacted, items_of
 from trilogue.actors.protocol.format.records import FLOOR, KEYED, RUN, TRIM
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.store import compactor as module
 from trilogue.actors.store.reader import StoreReader
 from trimmed_store import ANN, BODY, FOR_EVER, SMALL, Store, filled, run, seqs
@@ -424,7 +424,7 @@ def test_idle_partition_does_not_keep_writing_low_watermark_records(store: Store
     reader = StoreReader(store.journal, store.held, store.indexes, lambda *_: None, SMALL)
 
     def old(before_us: int, keep_bytes: int = 1 << 40) -> int:
-        found = reader.reading(MessageType.OLD, [0, store.places.last_index, before_us, keep_bytes, []])()
+        found = reader.reading(wire.Old(before_us, keep_bytes, []).at(0, store.places.last_index))()
         assert isinstance(found, int)
         return found
 

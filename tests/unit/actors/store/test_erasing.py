@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from trilogue import wire
 from trilogue.actors.index.disk_index import FILE, remove
 from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.format.compacted_frame import header_of
@@ -23,7 +24,6 @@ from trilogue.actors.protocol.format.records import (
     messages_of,
     pack_records,
 )
-from trilogue.actors.protocol.format.wire_messages import HistoryRange
 from trilogue.actors.protocol.ids import producer_id_of
 from trilogue.actors.protocol.limits import MIB, tuned
 from trilogue.actors.protocol.provenance import form_of, shown_time_us
@@ -36,13 +36,12 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
     LookupResultEvent,
     MutationDecidedEffect,
     Retry,
-    SessionStateQuery,
     StoredSessionState,
 )
-from trilogue.actors.protocol.storage.store_state import FenceRequestEvent, JoinRequestEvent
 from trilogue.actors.store.write_queue import record_of
 from trilogue.client.reading.bulk import unpack_runs
 from trilogue.cluster.verify.log_checker import Findings, PartitionChecker
+from trilogue.wire import HistoryRange, SessionStateQuery
 from trimmed_store import ANN, FILLER, FOR_EVER, LOG_ID, Store, run
 
 BODIES = [b"one", b"secret", b"three"]
@@ -155,12 +154,12 @@ def test_the_second_copy_that_a_failover_leaves_is_erased_too(tmp_path: Path, co
         write(1, state.last_index + 1, state.last_crc, 0)
     first = write(1, state.last_index + 1, state.last_crc, 0, *in_flight)
     store.journal.close_segment(1)
-    handle(FenceRequestEvent(None, 1, 0, *FILLER, ""))
+    handle(wire.Fence(0, *FILLER, ""))
     if copy == "dropped by a join":
         second, crc = encode_frame(
             log_id=LOG_ID, partition=0, epoch=1, index=2, prev_crc=state.last_crc, count=0, committed_upto=0, payload=b"\x90"
         )
-        handle(JoinRequestEvent(None, 1, 0, *FILLER, "", 1, 3, crc, []))
+        handle(wire.Join(0, *FILLER, "", 1, 3, crc, []))
         store.fill(second, first)
     else:
         write(2, 1, 0, 0)

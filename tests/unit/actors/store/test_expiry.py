@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from trilogue import wire
 from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, TRIM
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import MIB, tuned
 from trilogue.actors.store.pattern_scan import _watermarks_at, origin_of
 from trilogue.actors.store.reader import StoreReader
@@ -108,7 +108,7 @@ def test_a_segment_that_is_trimmed_gradually_keeps_shrinking(tmp_path: Path, mon
 
 def test_nothing_has_expired_in_a_partition_without_frames(store: Store) -> None:
     reader = StoreReader(store.journal, store.held, store.indexes, store.found_bad, SMALL)
-    assert reader.reading(MessageType.OLD, [1, 0, 100, 1, [["*", 0]]])() == 0
+    assert reader.reading(wire.Old(100, 1, [["*", 0]]).at(1, 0))() == 0
 
 
 def test_an_index_of_the_previous_format_is_rebuilt(store: Store) -> None:

@@ -4,6 +4,7 @@ import pytest
 
 from folding_stores import Log, Store
 from sizes import full_size
+from trilogue import wire
 from trilogue.actors.index import authors
 from trilogue.actors.protocol.delivery.pattern_pages import RemovedMessages, unpacked_entries
 from trilogue.actors.protocol.errors import Corrupt
@@ -11,7 +12,6 @@ from trilogue.actors.protocol.format import folds
 from trilogue.actors.protocol.format.compacted_frame import header_of, payload_of_records
 from trilogue.actors.protocol.format.records import EDIT, FOLD, REVISED, Alias, Run, Skip, unpack_items
 from trilogue.actors.protocol.format.spans import ChainFollower
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.cluster.verify.log_checker import Findings, PartitionChecker
 from trimmed_store import LOG_ID, SMALL
 
@@ -56,7 +56,7 @@ def write(log, frames, *, aliases=True):
 def seqs_of_retry(store, log, session, sender_id, first_n, last_n):
     found = {}
     while first_n <= last_n:
-        for record in store.ask(MessageType.RECALL, log.last, session, sender_id, first_n, last_n):
+        for record in store.ask(wire.Recall(session, sender_id, first_n, last_n), log.last):
             if isinstance(record, Skip | Alias):
                 found[record.n] = getattr(record, "seq", 0)
             else:
@@ -70,7 +70,7 @@ def followed(store, log, position):
     """Return the (session, seq) of each message after a position, and the sessions with a gap."""
     messages, gaps = [], set()
     while position[0] < log.last:
-        entries, position = store.ask(MessageType.SCAN, log.last, [[*position], [["*"]], 4096], log.last, [])
+        entries, position = store.ask(wire.Scan([[*position], [["*"]], 4096, None, None], log.last, []), log.last)
         for *_, item in unpacked_entries(entries):
             if isinstance(item, RemovedMessages):
                 assert all(session != item.session for session, _ in messages)
@@ -82,16 +82,16 @@ def followed(store, log, position):
 
 def check(store, log):
     for session, bodies in log.bodies.items():
-        *_, [(last_seq, last_n, _, _, _, *properties)], _ = store.ask(MessageType.STATES, log.last, [[session, [], []]])
+        *_, [(last_seq, last_n, _, _, _, *properties)], _ = store.ask(wire.States([[session, [], []]]), log.last)
         assert last_seq == len(bodies)
         assert last_n == {sender: len(seqs) for (name, sender), seqs in log.seqs.items() if name == session and seqs}
         assert [one.revision for one in properties] == [log.revision[session]] * bool(log.revision[session])
         first = log.trimmed[session]
         if first > 1:
-            assert store.ask(MessageType.RUNS, log.last, session, 0, 10) == first
-            assert store.ask(MessageType.RECORDS, log.last, [[session, 0, 1, True]]) == [b"", [session, first]]
+            assert store.ask(wire.Runs(session, 0, 10), log.last) == first
+            assert store.ask(wire.Records([wire.HistoryRange(session, 0, 1, True)]), log.last) == [b"", [session, first]]
         read = []
-        while runs := store.ask(MessageType.RUNS, log.last, session, first - 1 + len(read), 1000):
+        while runs := store.ask(wire.Runs(session, first - 1 + len(read), 1000), log.last):
             read += [body for run in runs for body in run.bodies]
         assert read == bodies[first - 1 :]
     for (session, sender_id), seqs in log.seqs.items():
@@ -202,7 +202,7 @@ def test_a_store_answers_while_a_flush_has_put_its_folds_both_on_disk_and_in_mem
     write(log, 400)
     log.expire(log.last)
     assert log.fold(store)
-    store.ask(MessageType.STATES, log.last, [])
+    store.ask(wire.States([]), log.last)
     unflushed = [(name, folds[-1]) for name, folds in store.indexes.of(0).recent.folds.items()]
     assert [*store.indexes.disk_index.folds.write(0, unflushed)]
     check(store, log)
@@ -243,7 +243,7 @@ def test_a_store_finds_the_messages_of_a_sender_whether_or_not_they_are_folded(n
     for session in SESSIONS:
         found, after = [], 0
         while after is not None:
-            seqs, after = store.ask(MessageType.SENT_BY, log.last, session, "bob", after)
+            seqs, after = store.ask(wire.SentBy(session, "bob", after), log.last)
             found += seqs
         assert found == [seq for seq in log.seqs[session, SENDERS[1]].values() if seq and log.bodies[session][seq - 1]]
 
@@ -322,8 +322,8 @@ def catch_up(store, log, copy, place, pages):
     """Apply up to this many small pages of changes to `copy`, which maps (session, seq) to a body. Return the new place."""
     position, changes = place
     while position[0] < log.last and (pages := pages - 1) >= 0:
-        query = [[*position], [["*"]], 4096, [*changes]]
-        entries, position, changes = store.ask(MessageType.SCAN, log.last, query, log.last, [])
+        query = [[*position], [["*"]], 4096, [*changes], None]
+        entries, position, changes = store.ask(wire.Scan(query, log.last, []), log.last)
         for item in (getattr(item, "item", item) for *_, item in unpacked_entries(entries)):
             if isinstance(item, RemovedMessages):
                 for key in [(name, seq) for name, seq in copy if name == item.session and seq < item.first_available]:

@@ -4,13 +4,15 @@ from pathlib import Path
 
 import pytest
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.compacted_frame import header_of
 from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.format.records import RUN, pack_records
-from trilogue.actors.protocol.format.wire_messages import RELEASE_BASE, Code, MessageType
-from trilogue.actors.protocol.storage.store_state import JoinRequestEvent, WriteFrame
+from trilogue.actors.protocol.format.refusals import Code
+from trilogue.actors.protocol.storage.store_state import WriteFrame
 from trilogue.actors.store.reader import StoreReader
+from trilogue.wire import RELEASE_BASE
 from trimmed_store import ANN, FILLER, LOG_ID, SMALL, Store, filled, record_of, seqs
 
 FRAMES = 120
@@ -18,10 +20,10 @@ FRAMES = 120
 
 def join(store: Store, number: int, first: int, prev_crc: int, writer: tuple[int, str] = FILLER) -> int:
     """Return the code of the store's response."""
-    *writes, response = store.held.state.handle(JoinRequestEvent(None, 1, 0, *writer, "", number, first, prev_crc, []))
+    *writes, response = store.held.state.handle(wire.Join(0, *writer, "", number, first, prev_crc, []))
     if writes:
         sync_together(store, writes)
-    return response.message[2]
+    return response.message.code
 
 
 def compact(store: Store, segments_max: int = 99) -> int:
@@ -73,7 +75,7 @@ def accept_frame(store: Store, word: bytes) -> list:
 
 
 def accept_join(store: Store, number: int, first: int, prev_crc: int) -> list:
-    return store.held.state.handle(JoinRequestEvent(None, 1, 0, *FILLER, "", number, first, prev_crc, []))[:-1]
+    return store.held.state.handle(wire.Join(0, *FILLER, "", number, first, prev_crc, []))[:-1]
 
 
 def journal_bytes(store: Store) -> bytes:
@@ -134,5 +136,5 @@ def test_a_released_store_refuses_a_backup_that_waits_for_its_erasures(tmp_path)
     join(store, 1, *RELEASE_BASE)
     reader = StoreReader(store.journal, store.held, store.indexes, store.found_bad, SMALL)
     with pytest.raises(Unavailable, match="does not hold"):
-        reader.reading(MessageType.ERASE_NOW, [0, 3, None])()
+        reader.reading(wire.EraseNow(None).at(0, 3))()
     store.close()

@@ -9,8 +9,8 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from trilogue import wire
 from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, GONE, TRIM
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.store import frame_positions, reader, retention_search
 from trilogue.actors.store.frame_positions import _SUMMED_AT_ONCE, FramePositions
 from trilogue.actors.store.retention_search import IDLE_FRAMES_MAX, RetentionSearch
@@ -128,7 +128,7 @@ def test_a_slow_store_finds_the_expired_frames(looking: Looking, monkeypatch: py
     for module in (reader, retention_search):
         monkeypatch.setattr(module, "monotonic", lambda: next(seconds), raising=False)
     reads = reader.StoreReader(store.journal, store.held, store.indexes, store.found_bad, SMALL)
-    assert reads.reading(MessageType.OLD, [0, 171, *limits, []])() == (101 if limits[0] else 171)
+    assert reads.reading(wire.Old(*limits, []).at(0, 171))() == (101 if limits[0] else 171)
 
 
 def test_retention_search_finds_the_newest_frame_that_exceeds_the_size_limit(tmp_path: Path) -> None:

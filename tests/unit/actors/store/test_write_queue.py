@@ -6,8 +6,8 @@ import threading
 import pytest
 
 from fake_session_actor import in_loop, until
+from trilogue import wire
 from trilogue.actors.journal.medium import JournalBroken, JournalFull
-from trilogue.actors.protocol.format.wire_messages import STORED
 from trilogue.actors.protocol.storage.partition_state import Fence
 from trilogue.actors.protocol.storage.store_state import RespondEffect, WriteFence, WriteFrame
 from trilogue.actors.runtime import process
@@ -49,7 +49,7 @@ class Rig:
         self.sent.append(message)
 
     def frame(self, index):
-        self.queue.execute(self, [WriteFrame(0, index, b"%d" % index), RespondEffect(self, [STORED, 0, 1, index, 7], True)])
+        self.queue.execute(self, [WriteFrame(0, index, b"%d" % index), RespondEffect(wire.Stored(0, 1, index, 7), True)])
 
     async def warm_up(self):
         self.may_end.set()
@@ -71,7 +71,7 @@ class Rig:
 async def test_only_slow_syncs_use_a_thread_and_are_reported(monkeypatch, sync_s, report, threads):
     rig = Rig(monkeypatch, sync_s)
     await rig.warm_up()
-    assert rig.sent[-1] == [STORED, 0, 1, 10, 7, *report]
+    assert rig.sent[-1] == wire.Stored(0, 1, 10, 7, *report)
     assert len(rig.threads) == threads
 
 
@@ -80,7 +80,7 @@ async def test_only_slow_syncs_use_a_thread_and_are_reported(monkeypatch, sync_s
 async def test_frames_that_arrive_during_a_sync_share_the_next_and_none_is_confirmed_early(monkeypatch):
     rig = Rig(monkeypatch)
     await rig.hold_a_sync()
-    rig.queue.execute(rig, [RespondEffect(rig, [STORED, 0, 1, 11, 7], True)])  # The writer has sent the frame again.
+    rig.queue.execute(rig, [RespondEffect(wire.Stored(0, 1, 11, 7), True)])  # The writer has sent the frame again.
     for index in (12, 13):
         await asyncio.sleep(0)
         rig.frame(index)
@@ -155,5 +155,5 @@ async def test_only_the_small_frame_of_a_lone_writer_is_written_at_once(monkeypa
         rig.has_more_input = False
     rig.frame(12)
     assert rig.disk == ([] if company else [[b"12"]])
-    await until(lambda: rig.sent[-1] == [STORED, 0, 1, 12, 7], "the frame is confirmed")
+    await until(lambda: rig.sent[-1] == wire.Stored(0, 1, 12, 7), "the frame is confirmed")
     assert [*map(len, rig.disk)] == [2 if company else 1]

@@ -11,7 +11,7 @@ import pytest
 
 from statuses import actor_status
 from trilogue.actors.net.connection import Refused
-from trilogue.actors.protocol.format.wire_messages import Code
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.cli.operations import nodes
 from trilogue.cli.operations.nodes import machines_of
 from trilogue.client import Unavailable

@@ -9,7 +9,7 @@ import pytest
 
 from statuses import actor_status
 from trilogue.actors.net.connection import Refused
-from trilogue.actors.protocol.format.wire_messages import Code
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.cli import main as cli
 from trilogue.cli.commands import tokens as commands
 from trilogue.cli.operations import token_rotation

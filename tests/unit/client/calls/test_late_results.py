@@ -40,7 +40,7 @@ async def test_many_results_share_their_reads(system, reads, count, times, reads
 @pytest.fixture
 def reads(monkeypatch):
     counts, ask = Counter(), ReplicatedLog.ask
-    monkeypatch.setattr(ReplicatedLog, "ask", lambda log, kind, *items: counts.update([kind]) or ask(log, kind, *items))
+    monkeypatch.setattr(ReplicatedLog, "ask", lambda log, read, *rest: counts.update([type(read)]) or ask(log, read, *rest))
     return counts
 
 

@@ -6,9 +6,9 @@ import pytest
 
 from fake_session_actor import in_loop, systems, until
 from in_process_system import TOKEN, in_system
+from trilogue import wire
 from trilogue.actors.net.dialling import connect
 from trilogue.actors.net.tokens import new_token
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.rights import Rights
 from trilogue.cluster import App
@@ -18,7 +18,7 @@ ROOMS = [next(name for k in range(99) if partition_of(name := f"room-{k}", 2) ==
 
 def submitted(actor):
     """Return the number of messages in each submission."""
-    return [sum(len(run[4]) for run in runs) for _, runs in actor.received(MessageType.SUBMIT)]
+    return [sum(len(run[4]) for run in message.runs) for message in actor.received(wire.Submit)]
 
 
 async def begin_bulk_work(client, actors):
@@ -26,7 +26,7 @@ async def begin_bulk_work(client, actors):
     actors[0].holding = True
     for _ in range(300):
         client.post(ROOMS[0], b"")
-    await until(lambda: all(len(actor.received(MessageType.BULK)) > 1 for actor in actors), "bulk work is declared")
+    await until(lambda: all(len(actor.received(wire.Bulk)) > 1 for actor in actors), "bulk work is declared")
     actors[0].release()
     await client.flush()
     for actor in actors:
@@ -111,7 +111,7 @@ async def test_a_linked_partition_is_asked_often_only_while_it_has_a_light_user(
         for _ in range(300):
             client.post(ROOMS[0], b"")
         await asyncio.sleep(5)
-        assert [len(actor.received(MessageType.BULK)) for actor in actors] == [declarations, 20]
+        assert [len(actor.received(wire.Bulk)) for actor in actors] == [declarations, 20]
         actors[0].release()
 
 
@@ -121,7 +121,7 @@ async def test_a_heavy_client_yields_as_soon_as_it_is_notified_of_a_light_user()
         await begin_bulk_work(client, actors)
         actors[0].holding = True
         for connection in actors[0].server.connections:
-            connection.send([MessageType.LIGHT_USER])
+            connection.send(wire.LightUser())
         await client.heads([ROOMS[0]])  # Its response follows the notification.
         for _ in range(4000):
             client.post(ROOMS[0], b"")
@@ -142,7 +142,7 @@ async def test_long_histories_are_read_in_small_pages_only_beside_a_light_user(h
             await asyncio.sleep(0.07)
         actors[0].heard.clear()
         assert [message.seq for message in await client.history(ROOMS[0], **options)] == [*range(1, 3001)]
-        pages = len(actors[0].received(MessageType.HISTORY) + actors[0].received(MessageType.NEWEST))
+        pages = len(actors[0].received(wire.History) + actors[0].received(wire.Newest))
         assert pages > 5 if has_light_user else pages == 1
 
 
@@ -154,7 +154,7 @@ async def has_light_user(system, token=TOKEN):
     responses = []
     for actor in system.session_actors:
         connection = await connect(await actor.ready(), token, on_message=lambda *_: None, on_closed=lambda *_: None)
-        responses.append(await connection.request(MessageType.BULK))
+        responses.append(await connection.request(wire.Bulk()))
         connection.close()
     return any(responses)
 
@@ -185,12 +185,12 @@ async def test_a_client_is_a_light_user_for_some_seconds_after_a_request_unless_
 async def test_a_heavy_client_is_notified_once_when_a_light_user_appears(system):
     heard = []
     address = await system.session_actors[0].ready()
-    heavy = await connect(address, TOKEN, on_message=lambda _, message: heard.append(message[0]), on_closed=lambda *_: None)
-    assert not await heavy.request(MessageType.BULK)
+    heavy = await connect(address, TOKEN, on_message=lambda _, message: heard.append(type(message)), on_closed=lambda *_: None)
+    assert not await heavy.request(wire.Bulk())
     for room in 2 * ROOMS:
         await system.client.send(room, b"")
-    assert await heavy.request(MessageType.BULK)
-    assert heard.count(MessageType.LIGHT_USER) == 1
+    assert await heavy.request(wire.Bulk())
+    assert heard.count(wire.LightUser) == 1
     heavy.close()
 
 

@@ -7,7 +7,8 @@ from contextlib import asynccontextmanager
 import pytest
 
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop, until
-from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+from trilogue import wire
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.client import DEFAULT_LIMITS, Client
 
 
@@ -29,7 +30,7 @@ async def owner_and_spare(partitions: int = 1) -> AsyncIterator[tuple[Client, Fa
 
 def looked(actor: FakeSessionActor) -> int:
     """Return the number of WHERE requests that the actor has received."""
-    return len(actor.received(MessageType.WHERE))
+    return len(actor.received(wire.Where))
 
 
 @in_loop
@@ -38,7 +39,7 @@ async def test_after_the_writer_is_killed_the_spare_acks_every_message_once_in_o
     async with owner_and_spare() as (client, owner, spare):
         owner.holding = True  # The messages are stored, but their acks are lost with the owner.
         futures = [client.post("room", b"%d" % k) for k in range(1, 6)]
-        await until(lambda: len(owner.received(MessageType.SUBMIT)) == 2, "a submission")
+        await until(lambda: len(owner.received(wire.Submit)) == 2, "a submission")
         before = looked(spare)
         await owner.kill()
         futures += [client.post("room", b"%d" % k) for k in range(6, 11)]
@@ -62,7 +63,7 @@ async def test_the_client_follows_five_consecutive_failovers() -> None:
             assert (await client.send("room", b"%d" % k)).epoch == successor.epoch == owner.epoch + k
             last = successor
         assert owner.cluster.bodies("room") == [b"%d" % k for k in range(6)]
-        assert not witness.received(MessageType.SUBMIT)
+        assert not witness.received(wire.Submit)
         await last.server.close()
 
 
@@ -79,7 +80,7 @@ async def test_a_spare_at_the_address_of_the_dead_writer_is_not_mistaken_for_the
         before = looked(spare)
         await until(lambda: reported.add(client.trouble) or looked(spare) >= before + 2, "more look-ups")
         assert all("does not have partition 0: it is a spare" in trouble for trouble in reported), reported
-        assert not again.received(MessageType.SUBMIT)
+        assert not again.received(wire.Submit)
         spare.take_over()
         assert (await future).epoch == spare.epoch
         await again.server.close()
@@ -93,7 +94,7 @@ async def test_the_same_process_is_tried_again_when_only_the_connection_was_lost
         owner.hang_up()
         assert (await client.send("room", b"1")).epoch == owner.epoch
         assert loop.time() - lost_at >= DEFAULT_LIMITS.old_route_ms / 1000, "the client waits for a spare first"
-        assert not spare.received(MessageType.SUBMIT)
+        assert not spare.received(wire.Submit)
 
 
 @in_loop
@@ -108,10 +109,10 @@ async def test_late_acks_from_an_unresponsive_owner_are_ignored_after_a_takeover
         assert not old.closed, "the connection stays open until a takeover"
         spare.holding = True
         spare.take_over()
-        await until(lambda: spare.received(MessageType.SUBMIT), "the submission to the new owner")
-        assert not owner.received(MessageType.PING), "the client moves before the ping timeout"
-        sender_id = owner.received(MessageType.SUBMIT)[0][1][0][1]
-        old.send([MessageType.ACKED, owner.epoch, 3, [["room", sender_id, 2, 3, 902, False]], 1])
+        await until(lambda: spare.received(wire.Submit), "the submission to the new owner")
+        assert not owner.received(wire.Ping), "the client moves before the ping timeout"
+        sender_id = owner.received(wire.Submit)[0].runs[0][1]
+        old.send(wire.Acked(owner.epoch, 3, [["room", sender_id, 2, 3, 902, False]], 1))
         await until(lambda: old.closed, "the end of the old connection")
         assert not any(future.done() for future in futures)
         spare.release()
@@ -126,11 +127,11 @@ async def test_a_response_from_an_old_epoch_on_the_new_connection_is_ignored() -
         await client.send("room", b"1")
         spare.holding = True
         future = client.post("room", b"2")
-        await until(lambda: len(spare.received(MessageType.SUBMIT)) == 2, "the submission")
-        sender_id = spare.received(MessageType.SUBMIT)[0][1][0][1]
+        await until(lambda: len(spare.received(wire.Submit)) == 2, "the submission")
+        sender_id = spare.received(wire.Submit)[0].runs[0][1]
         assert spare.submitter is not None
-        spare.submitter.send([MessageType.ACKED, owner.epoch, 3, [["room", sender_id, 3, 1, 903, False]], 1])
-        spare.submitter.send([MessageType.REFUSED, owner.epoch, [["room", sender_id, 3, 1, Code.DEPOSED, "old", 0]]])
+        spare.submitter.send(wire.Acked(owner.epoch, 3, [["room", sender_id, 3, 1, 903, False]], 1))
+        spare.submitter.send(wire.Refused(owner.epoch, [["room", sender_id, 3, 1, Code.DEPOSED, "old", 0]]))
         spare.release()
         assert (await future).seq == 3
 
@@ -156,7 +157,7 @@ async def test_a_hanging_connection_attempt_is_abandoned_after_a_takeover() -> N
 
 
 @in_loop
-@pytest.mark.parametrize("greeting", [[MessageType.OPEN, 1, 9, 3, 1000], [MessageType.WAITING, 1, "it takes over", False]])
+@pytest.mark.parametrize("greeting", [wire.Open(1, 9, 3, 1000), wire.Waiting(1, "it takes over", False)])
 async def test_the_client_disconnects_from_an_actor_that_owns_another_partition(greeting: list[object]) -> None:
     async with owner_and_spare(partitions=2) as (client, owner, spare):
         spare.take_over()
@@ -174,7 +175,7 @@ async def test_the_client_stops_waiting_for_a_writer_that_is_replaced_before_it_
         assert "partition 0 does not answer yet: it waits: store-1, store-2 (unreachable)" in client.trouble
         future = client.post("room", b"1")
         before = looked(spare)
-        await until(lambda: looked(spare) >= before + 2 and len(owner.received(MessageType.PING)) >= 2, "a look with each ping")
+        await until(lambda: looked(spare) >= before + 2 and len(owner.received(wire.Ping)) >= 2, "a look with each ping")
         assert owner.submitter is not None
         assert not owner.submitter.closed
         spare.take_over()
@@ -186,7 +187,7 @@ async def test_a_subscriber_of_an_idle_session_sends_no_route_lookups() -> None:
     async with owner_and_spare() as (client, owner, spare), client.subscribe("room") as messages:
         assert (await anext(aiter(messages))).body == b"0"
         before = looked(owner) + looked(spare)
-        await until(lambda: len(owner.received(MessageType.PING)) >= 5, "pings")
+        await until(lambda: len(owner.received(wire.Ping)) >= 5, "pings")
         assert looked(owner) + looked(spare) == before
         owner.silent = True
         spare.take_over()

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop, until
-from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue import wire
 from trilogue.actors.protocol.limits import WHERE_AT_ONCE
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import DEFAULT_LIMITS, NotAuthorized, ProtocolError, Unavailable
@@ -111,7 +111,7 @@ async def test_a_late_route_lookup_response_updates_the_route_and_wakes_waiters(
         waiting = asyncio.create_task(routes.other(0, known, 60.0))
         await until(lambda: late.heard, "the question")
         [connection] = late.server.connections
-        connection.reply(late.heard[0][1], {"cluster": "test", "partitions": 1, "writers": {0: [2, "10.0.0.2:1"]}})
+        connection.reply(late.heard[0].id, {"cluster": "test", "partitions": 1, "writers": {0: [2, "10.0.0.2:1"]}})
         assert await waiting
         assert routes.writers[0] == (2, "10.0.0.2:1")
 
@@ -142,7 +142,7 @@ async def test_request_connections_are_reused_and_closed_when_idle() -> None:
         await routes.refresh()
         [first] = actor.server.connections
         await asyncio.gather(routes.refresh(), routes.refresh())
-        assert len(actor.received(MessageType.WHERE)) == 2, "concurrent look-ups share a request"
+        assert len(actor.received(wire.Where)) == 2, "concurrent look-ups share a request"
         assert actor.server.connections == {first}
         await until(lambda: not actor.server.connections, "the end of the connection")
         await routes.refresh()

@@ -7,10 +7,9 @@ import pytest
 
 from in_process_system import in_system
 from source_patches import fails_without
-from trilogue import App, CallTimeout
+from trilogue import App, CallTimeout, wire
 from trilogue.actors.net.pending_requests import PendingRequests
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.session.router import MessageRouter
 from trilogue.client.calls.caller import Caller
@@ -25,10 +24,10 @@ def heard(monkeypatch):
     types, route = [], MessageRouter.route
 
     def counted(router, connection, message):
-        types.append(message[0])
-        if message[0] in (MessageType.HEADS, MessageType.WRITE, MessageType.RELAY):
+        types.append(type(message))
+        if isinstance(message, wire.Heads | wire.Write | wire.Relay):
             asyncio.get_running_loop().call_later(25, route, router, connection, message)
-        elif message[0] == MessageType.NEWEST:  # Each read blocks its connection for a moment.
+        elif isinstance(message, wire.Newest):  # Each read blocks its connection for a moment.
             connection.answers_max = 1
             connection.owes(1)
             asyncio.get_running_loop().call_later(READ_S, connection.owes, -1)
@@ -40,12 +39,12 @@ def heard(monkeypatch):
     return types
 
 
-@pytest.mark.parametrize("message_type", [MessageType.HEADS, MessageType.RELAY])
+@pytest.mark.parametrize("message_type", [wire.Heads, wire.Relay])
 @fails_without(PartitionLink, "ask", "self._timeout_ms(deadline)", "None")
 @in_system
 async def test_a_slow_request_is_sent_once(system, heard, message_type):
     client = system.client
-    request = client.heads(["room"]) if message_type == MessageType.HEADS else client.send_batch("room", [b"x"])
+    request = client.heads(["room"]) if message_type == wire.Heads else client.send_batch("room", [b"x"])
     [outcome] = await asyncio.gather(request, return_exceptions=True)
     assert heard.count(message_type) == 1
     assert not isinstance(outcome, Exception)
@@ -56,7 +55,7 @@ async def test_a_slow_request_is_sent_once(system, heard, message_type):
 async def test_a_slow_write_is_sent_once(system, heard):
     await system.client.send("room", b"x")
     [outcome] = await asyncio.gather(system.client.write("room", b"y", n=1), return_exceptions=True)
-    assert heard.count(MessageType.WRITE) == 1
+    assert heard.count(wire.Write) == 1
     assert outcome.seq == 2
 
 
@@ -70,14 +69,14 @@ async def test_callers_that_time_out_and_repeat_their_reads_leave_a_bounded_back
     await system.client.send("room", b"x")
     await asyncio.gather(*(impatient() for _ in range(300)))
     assert len(await system.client.history("room", last=1)) == 1
-    assert heard.count(MessageType.NEWEST) < 2 * DEFAULT_LIMITS.answers_max
+    assert heard.count(wire.Newest) < 2 * DEFAULT_LIMITS.answers_max
 
 
 @fails_without(PendingRequests, "_fail_late", "SCAN_GAP_S_EACH", "0")
 def test_many_requests_time_out_in_few_scans():
     async def scans():
         requests, moments = PendingRequests(), set()
-        futures = [requests.add(k, MessageType.PING, 1 + k // 5, "peer") for k in range(2_000)]
+        futures = [requests.add(k, wire.Ping, 1 + k // 5, "peer") for k in range(2_000)]
         for future in futures:
             future.add_done_callback(lambda _: moments.add(asyncio.get_running_loop().time()))
         assert {type(error) for error in await asyncio.gather(*futures, return_exceptions=True)} == {Unavailable}

@@ -11,7 +11,7 @@ import pytest
 
 from connection_attempts import attempts_max
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop, until
-from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue import wire
 from trilogue.client import DEFAULT_LIMITS, Client, ClientState, SyncClient, Unavailable, Unsent
 from trilogue.client.connection.routes import Dialer
 from trilogue.client.connection.state import ClientStateTracker, States
@@ -109,7 +109,7 @@ def test_an_unresponsive_connection_is_detected_in_time_and_reopened(is_used: bo
             began = clock()
             await until(lambda: "silent" in client.trouble, "that it noticed")
             assert clock() - began <= bound_s + 1.1
-            assert len(actor.received(MessageType.PING)) == 1
+            assert len(actor.received(wire.Ping)) == 1
             actor.silent = False
             await until(lambda: client.state.standing == "online", "a new connection")
             assert (await client.send("room", b"2")).seq == 2
@@ -121,7 +121,7 @@ def test_an_unresponsive_connection_is_detected_in_time_and_reopened(is_used: bo
 async def test_an_idle_connection_that_responds_to_pings_stays_open() -> None:
     async with system() as (client, actor):
         await client.send("room", b"1")
-        await until(lambda: len(actor.received(MessageType.PING)) >= 5, "signs of life")
+        await until(lambda: len(actor.received(wire.Ping)) >= 5, "signs of life")
         assert client.state.standing == "online"
         assert len(actor.server.connections) == 1
 
@@ -171,7 +171,7 @@ async def test_the_state_stays_connecting_while_the_actor_waits_for_a_store() ->
     async with system() as (client, actor):
         await client.send("room", b"1")
         actor.wait("store-2 is missing")
-        await until(lambda: len(actor.received(MessageType.PING)) >= 3, "some time")
+        await until(lambda: len(actor.received(wire.Ping)) >= 3, "some time")
         assert client.state.standing == "connecting"
         assert "store-2 is missing" in client.state.trouble
 

@@ -5,9 +5,12 @@ import copy
 import itertools
 from typing import Any
 
+import msgspec
 import pytest
 
 from in_process_system import TOKEN, System, in_system
+from raw_messages import received
+from trilogue import wire
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation, mutation_of
 from trilogue.actors.replication.replicated_log import ReplicatedLog
@@ -159,10 +162,10 @@ async def test_an_invalid_batch_is_refused(system: System) -> None:
                {"batch": [[b"", b""]] * 1_001}, {"batch": [[bytes(1 << 20), b""]] * 2}],
 )  # fmt: skip
 def test_a_malformed_batch_is_a_protocol_error(change: dict[str, Any]) -> None:
-    valid = Mutation("s", APPEND, f"ann/e90c{'0' * 28}", 1, batch=[[b"a", b""]])
-    assert mutation_of([*valid], DEFAULT_LIMITS) == valid
-    with pytest.raises(ProtocolError):
-        mutation_of([*valid._replace(**change)], DEFAULT_LIMITS)
+    valid = Mutation("s", APPEND, f"ann/e90c{'0' * 28}", 1, batch=[(b"a", b"")])
+    assert mutation_of(received(wire.Relay(valid)).mutation, DEFAULT_LIMITS) == valid
+    with pytest.raises((ProtocolError, msgspec.ValidationError)):
+        mutation_of(received(wire.Relay(valid._replace(**change))).mutation, DEFAULT_LIMITS)
 
 
 @in_system

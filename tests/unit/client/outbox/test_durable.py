@@ -13,7 +13,7 @@ from trilogue.actors.protocol.errors import (
     OutboxUnusable,
     TrilogueError,
 )
-from trilogue.actors.protocol.format.wire_messages import Code
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import OUTBOX_DISK_TRIES, Limits
 from trilogue.client.outbox.deadlines import Deadlines
 from trilogue.client.outbox.durable import FileOutbox, GivenUpNumbers, OutboxCommit, OutboxContents

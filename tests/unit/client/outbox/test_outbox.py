@@ -11,7 +11,7 @@ from trilogue.actors.protocol.errors import (
     ProofOfLoss,
     ProtocolError,
 )
-from trilogue.actors.protocol.format.wire_messages import Code
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Ack
 

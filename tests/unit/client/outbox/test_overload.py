@@ -5,7 +5,7 @@ import pytest
 from outbox_harness import FIRST_ID, OutboxHarness
 from source_patches import fails_without
 from trilogue.actors.protocol.errors import InvalidSession, Overloaded
-from trilogue.actors.protocol.format.wire_messages import Code
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client.outbox.partition_flow import RESUBMITTED_BYTES_PER_S, RESUBMITTED_RUNS_PER_S, PartitionFlow
 

@@ -10,7 +10,7 @@ import pytest
 
 from fake_session_actor import in_loop, single_runs, systems, until
 from outbox_harness import Caller, OutboxHarness, file_outbox
-from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue import wire
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client import Limits
@@ -30,7 +30,7 @@ def rooms(partitions, each=8):
 
 
 def sizes(actors):
-    return [sum(len(run[4]) for run in runs) for actor in actors for _, runs in actor.received(MessageType.SUBMIT)]
+    return [sum(len(run[4]) for run in message.runs) for actor in actors for message in actor.received(wire.Submit)]
 
 
 def acks_at_once(actors):
@@ -39,7 +39,7 @@ def acks_at_once(actors):
 
         def ack(connection, runs, actor=actor):
             acks = [[session, sender_id, n, len(bodies), n, False] for session, sender_id, n, _, bodies in runs]
-            connection.send([MessageType.ACKED, actor.epoch, 3, acks, 1])
+            connection.send(wire.Acked(actor.epoch, 3, acks, 1))
 
         actor.submit = ack
 

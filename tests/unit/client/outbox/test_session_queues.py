@@ -13,7 +13,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from fake_session_actor import single_runs
 from sizes import examples
 from trilogue.actors.protocol.errors import GivenUp, MessageTooLarge, OutboxDiskFull, TrilogueError
-from trilogue.actors.protocol.format.wire_messages import Code
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Ack
 from trilogue.client.outbox.deadlines import Deadlines

@@ -11,12 +11,12 @@ from unittest import mock
 import pytest
 
 from in_process_system import TOKEN, System, in_system
+from trilogue import wire
 from trilogue.actors.net.tokens import token_with_patterns
 from trilogue.actors.protocol.delivery import feeds
 from trilogue.actors.protocol.delivery.feeds import Feeds
 from trilogue.actors.protocol.delivery.pattern_pages import LogPosition
 from trilogue.actors.protocol.format.records import EXPIRY, Expiry
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import RELAYED, sender_id_of
 from trilogue.actors.session import followers, retention
 from trilogue.client import (
@@ -237,8 +237,8 @@ async def test_a_cursor_resumes_at_the_right_message_after_an_import_skips_seqs(
     placed = [[sender_id_of("ann", "a" * 32), 0, b"x", b""]] * 2
     async with client.follow("*", "now", on_trimmed=errors.append) as messages:
         await asyncio.sleep(1)
-        placement = ["old", sender_id_of("import", RELAYED.ljust(32, "0")), 0, 8, placed]
-        await parts_of(client).links.ask("old", list, MessageType.PLACE, placement)
+        placement = ["old", sender_id_of("import", RELAYED.ljust(32, "0")), 0, 8, placed, None]
+        await parts_of(client).links.ask("old", list, wire.Place(placement))
         assert ((await anext(messages)).seq, errors[0].gone) == (8, {"old": 8})
     assert [one.seq for one in await all_of(client.follow("*", messages.cursor, live=False))] == [9]
 

@@ -6,8 +6,7 @@ import pytest
 
 from in_process_system import TOKEN, in_system
 from members import holder, keyed_gateway
-from trilogue import App, HistoryTrimmed
-from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue import App, HistoryTrimmed, wire
 from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND
 from trilogue.cli.operations.messages import PatternTail, tail
 from trilogue.client import SessionParked
@@ -29,7 +28,7 @@ async def compact(system):
     await system.client.erase("scrap", (await system.client.send("scrap", b"scrap")).seq)
     access = access_to(parts_of(system.client), "scrap")
     while any(b"payment 0" in path.read_bytes() for path in system.root.rglob("*") if path.is_file()):
-        await ask(system.store_address, TOKEN, MessageType.ERASE_NOW, access.log, await access.committed(), None)
+        await ask(system.store_address, TOKEN, wire.EraseNow(None).at(access.log, await access.committed()))
         await asyncio.sleep(2)
 
 

@@ -3,11 +3,13 @@
 import asyncio
 import gc
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 
 from fake_session_actor import in_loop, system, until
-from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+from trilogue import wire
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import WINDOW_MESSAGES
 from trilogue.client import (
     ClientClosed,
@@ -104,7 +106,7 @@ async def test_invalid_ranges_are_refused() -> None:
                 client.subscribe(session)
         with pytest.raises(UsageError, match=r"heads\(\['room'\]\)"):
             await client.heads("room")
-        assert not actor.received(MessageType.HISTORY)
+        assert not actor.received(wire.History)
 
 
 @in_loop
@@ -112,7 +114,7 @@ async def test_last_seqs_of_many_sessions_are_requested_in_chunks() -> None:
     async with system(5, limits=Limits(heads_sessions_max=2)) as (client, actor):
         await client.send("hall", b"1")
         assert await client.heads(["room", "hall", "nowhere", "room"]) == {"room": 5, "hall": 1, "nowhere": 0}
-        assert len(actor.received(MessageType.HEADS)) == 2
+        assert len(actor.received(wire.Heads)) == 2
         assert await client.heads([]) == {}
 
 
@@ -218,7 +220,7 @@ async def test_a_subscription_resumes_without_a_gap_after_a_lost_connection() ->
         actor.hang_up()
         await client.send("room", b"4")
         assert (await anext(messages)).seq == 4
-        assert actor.received(MessageType.SUBSCRIBE)[-1][3] == [["room", 3]], "it resumes after the last received seq"
+        assert actor.received(wire.Subscribe)[-1].places == [("room", 3)], "it resumes after the last received seq"
 
 
 @in_loop
@@ -230,9 +232,9 @@ async def test_a_subscription_drops_duplicates_and_fetches_missing_messages() ->
         [((number, _), (connection, _))] = actor.subscriptions.items()
         runs = {run[4]: run for run in actor.runs("room", 9, 5)}
         for seqs in ([12, 13], [13, 12], [10], [10, 14]):
-            connection.send([MessageType.DELIVER, [number], [runs[seq] for seq in seqs]])
+            connection.send(wire.Deliver([number], [runs[seq] for seq in seqs]))
         assert numbers([await anext(messages) for _ in range(5)]) == [10, 11, 12, 13, 14]
-        assert actor.received(MessageType.HISTORY)[0][3:] == [10, 1], "only the gap is requested"
+        assert actor.received(wire.History)[0] == wire.History("room", 10, 1, id=ANY), "only the gap is requested"
 
 
 @in_loop
@@ -242,10 +244,10 @@ async def test_a_subscription_ended_by_the_server_is_renewed_unless_the_error_is
         for code in (Code.OVERLOADED, Code.NOT_HERE):
             [((number, _), (connection, _))] = actor.subscriptions.items()
             actor.subscriptions.clear()
-            connection.send([MessageType.ENDED, number, code, "for now"])
+            connection.send(wire.Ended(number, code, "for now"))
             await until(lambda: actor.subscriptions, "a new subscription")
         [((number, _), (connection, _))] = actor.subscriptions.items()
-        connection.send([MessageType.ENDED, number, Code.INVALID_RANGE, "permanent"])
+        connection.send(wire.Ended(number, Code.INVALID_RANGE, "permanent"))
         with pytest.raises(InvalidRange, match="permanent"):
             await anext(messages)
 

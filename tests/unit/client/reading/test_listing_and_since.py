@@ -13,9 +13,9 @@ import pytest
 from asgi import AsgiRequest
 from in_process_system import TOKEN, System, in_system
 from local_system.gateway import KEY_FILE, token_of
+from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.tokens import token_with_patterns
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.session.log_time import LogTime
 from trilogue.actors.store import reader
 from trilogue.client import Client, Forbidden, HistoryTrimmed, InvalidRange, InvalidSession, Rights
@@ -117,9 +117,9 @@ async def test_no_response_to_a_restricted_token_names_a_session_that_it_may_not
     await fill(system, [*(f"{k}-secret" for k in range(40)), "15-ann", "9-ann"])
     responses, request = [], Connection.request
 
-    async def recording(self, message_type, *items, **options):
-        response = await request(self, message_type, *items, **options)
-        responses.extend([response] * (message_type == MessageType.LIST))
+    async def recording(self, asked, *rest, **options):
+        response = await request(self, asked, *rest, **options)
+        responses.extend([response] * isinstance(asked, wire.List))
         return response
 
     with pytest.MonkeyPatch.context() as patch:

@@ -9,13 +9,12 @@ import pytest
 
 from in_process_system import TOKEN, in_system
 from source_patches import fails_without
-from trilogue import Client, HistoryTrimmed
+from trilogue import Client, HistoryTrimmed, wire
 from trilogue.actors.index import manager
 from trilogue.actors.index.partition import PartitionIndex
 from trilogue.actors.net.tokens import token_with_patterns
 from trilogue.actors.protocol.delivery.fan_out import PartitionSubscriptions
 from trilogue.actors.protocol.errors import Corrupt
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.session import readers
 from trilogue.actors.store import catch_up
 from trilogue.actors.store import reader as store_reader
@@ -28,7 +27,9 @@ ROOMS = [f"room-{k:03}" for k in range(400)]
 @pytest.fixture
 def asked(monkeypatch):
     counts, reading = Counter(), StoreReader.reading
-    monkeypatch.setattr(StoreReader, "reading", lambda store, kind, *rest: counts.update([kind]) or reading(store, kind, *rest))
+    monkeypatch.setattr(
+        StoreReader, "reading", lambda store, read, *rest: counts.update([type(read)]) or reading(store, read, *rest)
+    )
     return counts
 
 
@@ -123,8 +124,8 @@ async def test_uncached_sessions_need_neither_a_state_nor_a_page_nor_a_search_ea
             patch.setattr(catch_up, "STEP_S", 1000)
             async with client.subscribe(dict.fromkeys(ROOMS, 0)) as reader:
                 assert await read(reader, len(ROOMS)) == {room: [(1, b"hello", {})] for room in ROOMS}
-    assert asked[MessageType.CATCH_UP] == 2
-    assert asked[MessageType.STATES] == asked[MessageType.PAGES] == asked[MessageType.RUNS] == 0
+    assert asked[wire.CatchUp] == 2
+    assert asked[wire.States] == asked[wire.Pages] == asked[wire.Runs] == 0
 
 
 @fails_without(PartitionSubscriptions, "_on_batch", "if head > position.head:", "if True:")

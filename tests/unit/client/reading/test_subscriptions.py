@@ -8,8 +8,8 @@ import pytest
 
 from fake_session_actor import TOKEN, FakeSessionActor, in_loop, systems, until
 from outbox_harness import file_outbox
+from trilogue import wire
 from trilogue.actors.protocol.errors import TrilogueError
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import WINDOW_BYTES, WINDOW_MESSAGES
 from trilogue.client import Client, InvalidRange, InvalidSession, UsageError
@@ -23,7 +23,7 @@ def names(count: int) -> list[str]:
 
 
 def subscribed(actors: list[FakeSessionActor]) -> list[list[Any]]:
-    return [message for actor in actors for message in actor.received(MessageType.SUBSCRIBE)]
+    return [message for actor in actors for message in actor.received(wire.Subscribe)]
 
 
 class Got:
@@ -71,7 +71,7 @@ async def test_ten_thousand_sessions_are_followed_with_a_handful_of_requests() -
         systems({"room-7": 3}, partitions=1) as (client, [actor]),
         client.subscribe(dict.fromkeys(rooms, 0)) as messages,
     ):
-        assert len(actor.received(MessageType.SUBSCRIBE)) == 5
+        assert len(actor.received(wire.Subscribe)) == 5
         assert len(actor.subscriptions) == 10_000
         await client.send("room-9999", b"1")
         seen = [(await anext(messages)).unique_key for _ in range(4)]
@@ -79,7 +79,7 @@ async def test_ten_thousand_sessions_are_followed_with_a_handful_of_requests() -
         actor.hang_up()
         await client.send("room-9998", b"1")
         assert (await anext(messages)).unique_key == "room-9998_1"
-        assert len(actor.received(MessageType.SUBSCRIBE)) == 10
+        assert len(actor.received(wire.Subscribe)) == 10
 
 
 @in_loop
@@ -112,7 +112,7 @@ async def test_a_slow_reader_misses_nothing_when_credit_is_limited_in_bytes() ->
         assert at * size <= WINDOW_BYTES + 2 * size, "the window, and one message"
         seen = [first.seq, *[(await anext(messages)).seq for _ in range(199)]]
         assert seen == list(range(1, 201))
-        assert len(actor.received(MessageType.CREDIT)) < 100, "credit is granted in batches"
+        assert len(actor.received(wire.Credit)) < 100, "credit is granted in batches"
 
 
 @in_loop
@@ -152,7 +152,7 @@ async def test_client_sync_yields_only_the_missed_messages_that_were_stored_befo
                 await client.send("room-1", b"5")  # This message is newer than the `sync` call.
         assert got.count == 4 + 1 + 2
         assert cursors == kept, "sync must not modify the caller's mapping"
-        followed = [session for message in subscribed(actors) for session, _ in message[3]]
+        followed = [session for message in subscribed(actors) for session, _ in message.places]
         assert sorted(followed) == ["room-1", "room-1999", "room-5"], "only sessions with new messages are read"
         assert [message.unique_key async for message in client.sync(got.at)] == ["room-1_5"]
         assert [message async for message in client.sync(dict.fromkeys(rooms, 9))] == []

@@ -8,15 +8,17 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any
 
+import msgspec
 import pyarrow as pa
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from fake_session_actor import TOKEN, FakeSessionActor, NotYet, in_loop, system, until
+from trilogue import wire
 from trilogue.actors.protocol.errors import HistoryTrimmed, ProtocolError
 from trilogue.actors.protocol.format.records import RUN, SKIP, Run, Skip, messages_of, pack_records
-from trilogue.actors.protocol.format.wire_messages import Code, HistoryRange, MessageType
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.messages import Message
 from trilogue.client import Client, InvalidRange, InvalidSession, Limits, SyncClient, Unavailable
 from trilogue.client.client import parts_of
@@ -24,6 +26,7 @@ from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, pa
 from trilogue.client.reading.bulk import ReadPlanner, RecordsPage, SeqRange, Window, page_problem, parse_records_page
 from trilogue.client.reading.tables import INT64_MAX, SCHEMA, RowCollector
 from trilogue.cluster import App
+from trilogue.wire import HistoryRange
 
 
 def numbers(table: Any) -> list[int]:
@@ -72,24 +75,24 @@ async def test_a_read_is_retried_after_a_store_disconnects() -> None:
     async with system(5) as (client, actor):
         whole, troubles = actor.answer, [Code.UNAVAILABLE, Code.CORRUPT]
 
-        def with_troubles(connection: Any, message_type: int, items: list[Any]) -> Any:
-            if message_type == MessageType.RECORDS and troubles:
+        def with_troubles(connection: Any, asked: Any) -> Any:
+            if isinstance(asked, wire.Records) and troubles:
                 troubles.pop()
                 connection.close("this store ends")
-            return whole(connection, message_type, items)
+            return whole(connection, asked)
 
         actor.answer = with_troubles  # type: ignore[method-assign]
         assert numbers(await client.table("room")) == [1, 2, 3, 4, 5]
         assert troubles == []
-        assert len(actor.received(MessageType.HOLDERS)) == 3
+        assert len(actor.received(wire.Holders)) == 3
 
 
 @in_loop
 async def test_table_raises_unavailable_if_no_store_holds_the_whole_partition() -> None:
     async with system(5, limits=Limits(request_timeout_ms=100)) as (client, actor):
         whole = actor.answer
-        actor.answer = lambda connection, message_type, items: (  # type: ignore[method-assign]
-            [1, []] if message_type == MessageType.HOLDERS else whole(connection, message_type, items)
+        actor.answer = lambda connection, asked: (  # type: ignore[method-assign]
+            [1, []] if isinstance(asked, wire.Holders) else whole(connection, asked)
         )
         with pytest.raises(Unavailable, match="no store holds all of partition 0"):
             await client.table("room")
@@ -105,10 +108,8 @@ async def two_stores(**settings: Any) -> AsyncIterator[tuple[Client, FakeSession
         other = FakeSessionActor(actor.cluster)
         await other.start(writes=False)
         whole = actor.answer
-        actor.answer = lambda connection, message_type, items: (  # type: ignore[method-assign]
-            [1, [other.server.address, actor.server.address]]
-            if message_type == MessageType.HOLDERS
-            else whole(connection, message_type, items)
+        actor.answer = lambda connection, asked: (  # type: ignore[method-assign]
+            [1, [other.server.address, actor.server.address]] if isinstance(asked, wire.Holders) else whole(connection, asked)
         )
         try:
             yield client, actor, other
@@ -121,7 +122,7 @@ async def two_stores(**settings: Any) -> AsyncIterator[tuple[Client, FakeSession
 async def test_an_unresponsive_store_is_bypassed_and_avoided_by_later_reads() -> None:
     async with two_stores(limits=SOON) as (client, actor, other):
         await client.table("room")
-        assert len(other.received(MessageType.RECORDS)) == 1
+        assert len(other.received(wire.Records)) == 1
         other.silent = True
         clock = asyncio.get_running_loop().time
         begun = clock()
@@ -129,7 +130,7 @@ async def test_an_unresponsive_store_is_bypassed_and_avoided_by_later_reads() ->
         assert SOON.hedge_ms / 1000 <= clock() - begun < SOON.request_timeout_ms / 2000
         for _ in range(3):
             await client.table("room")
-        assert (len(other.received(MessageType.RECORDS)), len(actor.received(MessageType.RECORDS))) == (2, 4)
+        assert (len(other.received(wire.Records)), len(actor.received(wire.Records))) == (2, 4)
 
 
 @in_loop
@@ -148,7 +149,7 @@ async def test_only_the_first_of_a_clients_state_and_table_reads_waits_for_an_un
             assert await read("room")
             waited.append(clock() - begun >= SOON.hedge_ms / 1000)
         assert waited == [True, False, False, False]
-        assert (len(other.received(MessageType.RECORDS)), len(actor.received(MessageType.RECORDS))) == (2, 4)
+        assert (len(other.received(wire.Records)), len(actor.received(wire.Records))) == (2, 4)
 
 
 @in_loop
@@ -185,21 +186,17 @@ async def test_a_store_that_is_sending_a_slow_response_counts_as_responsive() ->
     async with two_stores(limits=SOON) as (client, actor, other):
         answer = other.answer
 
-        def speak_for_a_while(connection: Any, message_type: int, items: list[Any]) -> Any:
-            if message_type == MessageType.RECORDS:
-                asyncio.get_running_loop().call_later(
-                    0.5, connection.reply, other.heard[-1][1], answer(connection, message_type, items)
-                )
+        def speak_for_a_while(connection: Any, asked: Any) -> Any:
+            if isinstance(asked, wire.Records):
+                asyncio.get_running_loop().call_later(0.5, connection.reply, asked.id, answer(connection, asked))
                 for k in range(50):
-                    asyncio.get_running_loop().call_later(
-                        k / 100, connection.send, [MessageType.WAITING, -1, "a part of it", False]
-                    )
+                    asyncio.get_running_loop().call_later(k / 100, connection.send, wire.Waiting(-1, "a part of it", False))
                 raise NotYet
-            return answer(connection, message_type, items)
+            return answer(connection, asked)
 
         other.answer = speak_for_a_while  # type: ignore[method-assign]
         assert numbers(await client.table("room")) == [1, 2, 3, 4, 5]
-        assert (len(other.received(MessageType.RECORDS)), actor.received(MessageType.RECORDS)) == (1, [])
+        assert (len(other.received(wire.Records)), actor.received(wire.Records)) == (1, [])
 
 
 @in_loop
@@ -358,15 +355,15 @@ def test_the_number_of_messages_per_request_adapts_to_the_observed_message_size(
     assert next_piece.last - next_piece.after > piece.last
 
 
-def test_a_malformed_records_response_raises_protocol_error() -> None:
+def test_a_malformed_records_response_is_refused() -> None:
     run = runs_from("s", [2])[0]
     packed = pack_records([run])[1:]
     assert parse_records_page([packed, None]) == RecordsPage([run], len(packed), None)
-    assert parse_records_page([packed, ["s", 5]]) == RecordsPage([run], len(packed), ("s", 5))
+    assert parse_records_page((packed, ("s", 5))) == RecordsPage([run], len(packed), ("s", 5))
     skip = pack_records([Skip(SKIP, "s", SENDER, 1, 7)])[1:]
     for answered in (None, packed, [packed], [[run], None], [packed, ["s"]], [b"\xc1", None], [skip, None], [b"\x01", None]):
-        with pytest.raises(ProtocolError):
-            parse_records_page(answered)
+        with pytest.raises((ProtocolError, msgspec.ValidationError)):
+            parse_records_page(wire.value_decoder(wire.Records)(wire.encoder.encode(answered)))
 
 
 # ---------------------------------------------------------------------- columns

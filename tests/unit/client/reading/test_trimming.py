@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop, systems, until
-from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+from trilogue import wire
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.client import (
     Client,
@@ -78,7 +79,7 @@ async def test_trim_refuses_invalid_arguments_and_changes_nothing() -> None:
                 await client.trim(ROOM, before=before)  # type: ignore[arg-type]
         with pytest.raises(InvalidSession):
             await client.trim("", before=1)
-        assert not owner(actors, ROOM).received(MessageType.TRIM)
+        assert not owner(actors, ROOM).received(wire.Trim)
         with pytest.raises(InvalidRange, match="1 to 6"):
             await client.trim(ROOM, before=7)
         assert cluster.trimmed == {}
@@ -102,9 +103,9 @@ async def test_an_invalid_trim_response_is_retried() -> None:
         answers: list[Any] = [1, None, [3]]
         request = FakeSessionActor.answer
 
-        def answer(connection: Any, message_type: int, items: list[Any]) -> Any:
-            fine = request(owner(actors, ROOM), connection, message_type, items)
-            return answers.pop() if message_type == MessageType.TRIM and answers else fine
+        def answer(connection: Any, asked: Any) -> Any:
+            fine = request(owner(actors, ROOM), connection, asked)
+            return answers.pop() if isinstance(asked, wire.Trim) and answers else fine
 
         owner(actors, ROOM).answer = answer  # type: ignore[method-assign]
         assert await client.trim(ROOM, before=3) == 3
@@ -157,10 +158,10 @@ def trim_when(actor: FakeSessionActor, asked: Callable[[int], bool], trim: Calla
     """Call `trim` just before the actor responds to the page request that `asked` selects."""
     whole = actor.answer
 
-    def request(connection: Any, message_type: int, items: list[Any]) -> Any:
-        if message_type == MessageType.HISTORY and asked(items[1]):
+    def request(connection: Any, one: Any) -> Any:
+        if isinstance(one, wire.History) and asked(one.after):
             trim()
-        return whole(connection, message_type, items)
+        return whole(connection, one)
 
     actor.answer = request  # type: ignore[method-assign]
 
@@ -172,7 +173,7 @@ async def test_a_read_is_retried_if_the_response_wrongly_claims_that_its_message
         wrong: list[Any] = [[3, 5], [0, 5], [True, 5]]
         whole = owner(actors, ROOM).answer
         owner(actors, ROOM).answer = lambda *asked: (  # type: ignore[method-assign]
-            wrong.pop() if asked[1] == MessageType.HISTORY and wrong else whole(*asked)
+            wrong.pop() if isinstance(asked[1], wire.History) and wrong else whole(*asked)
         )
         assert seqs(await client.history(ROOM, after=2)) == [3, 4, 5]
         assert wrong == []
@@ -242,7 +243,7 @@ async def test_a_subscription_raises_history_trimmed_if_messages_that_it_missed_
         runs = {run[4]: run for run in actor.runs(ROOM, 9, 5)}
         cluster.trimmed[ROOM] = 12
         for seq in (10, 13):
-            connection.send([MessageType.DELIVER, [number], [runs[seq]]])
+            connection.send(wire.Deliver([number], [runs[seq]]))
         found, trimmed = await until_trimmed(messages)
         assert (seqs(found), trimmed.first_available) == ([10], 12)
 
@@ -290,10 +291,10 @@ async def test_a_malformed_end_of_subscription_notice_makes_the_client_reconnect
     async with system({ROOM: 2}) as (client, actors, _), client.subscribe(ROOM) as messages:
         assert seqs([await anext(messages) for _ in range(2)]) == [1, 2]
         actor = owner(actors, ROOM)
-        for gone in ([], ["another room", 3], [ROOM, "3"], [ROOM], [[], 3]):
+        for gone in (None, ["another room", 3], [ROOM, "3"], [ROOM], [[], 3]):
             [((number, _), (connection, _))] = actor.subscriptions.items()
             actor.subscriptions.clear()
-            connection.send([MessageType.ENDED, number, Code.TRIMMED, "gone", *gone])
+            connection.send(wire.Ended(number, Code.TRIMMED, "gone", gone))
             await until(lambda: actor.subscriptions, "a new subscription")
         await client.send(ROOM, b"3")
         assert (await anext(messages)).seq == 3
@@ -306,7 +307,7 @@ async def test_a_permanent_error_while_fetching_a_gap_reaches_the_reader() -> No
         actor = owner(actors, ROOM)
         [((number, _), (connection, _))] = actor.subscriptions.items()
         actor.refuse_requests = [(Code.CORRUPT, "a page is damaged")]
-        connection.send([MessageType.DELIVER, [number], [[1, ROOM, f"ann/{'0' * 32}", 11, 11, 7, [5], [b"11"]]]])
+        connection.send(wire.Deliver([number], [[1, ROOM, f"ann/{'0' * 32}", 11, 11, 7, [5], [b"11"]]]))
         with pytest.raises(Corrupt, match="a page is damaged"):
             await anext(messages)
 
@@ -350,7 +351,7 @@ async def test_client_sync_reports_all_trimmed_sessions_in_one_error_at_its_end(
         assert trimmed.value.gone == gone
         assert (trimmed.value.session, trimmed.value.first_available) in gone.items()
         assert at == {room: 0 if room in gone else 6 for room in rooms}
-        assert sum(len(actor.received(MessageType.SUBSCRIBE)) for actor in actors) <= PARTITIONS
+        assert sum(len(actor.received(wire.Subscribe)) for actor in actors) <= PARTITIONS
         at |= {session: first_available - 1 for session, first_available in gone.items()}
         await sync()
         assert at == rooms
@@ -374,7 +375,7 @@ async def test_client_sync_falls_back_to_history_requests_once_it_finds_a_trimme
 
         with pytest.raises(HistoryTrimmed) as trimmed:
             await sync()
-        assert sum(len(actor.received(MessageType.HISTORY)) for actor in actors) > 100
+        assert sum(len(actor.received(wire.History)) for actor in actors) > 100
         assert trimmed.value.gone == {ROOM: 4, "room-8": 490}
         assert {room: seq for room, seq in at.items() if room not in trimmed.value.gone} == {
             room: 500 for room in rooms if room not in trimmed.value.gone

@@ -8,11 +8,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec import structs
 
+from trilogue import wire
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.server import Server
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster import actor_classes
 from trilogue.cluster.control.supervisor import Supervisor
@@ -37,19 +39,19 @@ class Actor:
         self.is_unresponsive = False
         self.server = Server(TOKEN, info, self._on_message, lambda _: None, lambda *_: None, DEFAULT_LIMITS)
 
-    def _on_message(self, connection: Connection, message: list[Any]) -> None:
-        if message[0] == MessageType.WHERE:
-            self.known_addresses = message[2] if len(message) > 2 else self.known_addresses
-            connection.reply(message[1], ROUTE)
-        elif message[0] == MessageType.PING and not self.is_unresponsive:
-            connection.reply(message[1], ["session", self.name, *self.serves])
-        elif message[0] == MessageType.PLAN:
-            self.plan = message[5:]
-        elif message[0] == MessageType.STATUS:
+    def _on_message(self, connection: Connection, message: wire.Message) -> None:
+        if isinstance(message, wire.Where):
+            self.known_addresses = self.known_addresses if message.actors is None else message.actors
+            connection.reply(message.id, ROUTE)
+        elif isinstance(message, wire.Ping) and not self.is_unresponsive:
+            connection.reply(message.id, ["session", self.name, *self.serves])
+        elif isinstance(message, wire.Plan):
+            self.plan = [*structs.astuple(message)[4:]]
+        elif isinstance(message, wire.Status):
             partition, _, state = self.serves
-            connection.reply(message[1], {"partition": partition, "state": state, "ranges": self.ranges})
-        elif message[0] == MessageType.TAKE:
-            _, request, partition, epoch = message
+            connection.reply(message.id, {"partition": partition, "state": state, "ranges": self.ranges})
+        elif isinstance(message, wire.Take):
+            request, partition, epoch = message.id, message.partition, message.epoch
             self.orders.append([partition, epoch])
             if self.refusals:
                 self.refusals -= 1
@@ -289,14 +291,14 @@ def test_supervisor_forwards_route_lookups_to_a_store() -> None:
     async def test(world: World, supervisor: Supervisor) -> None:
         await until(all_connected, supervisor)
         async with connection_to(await supervisor.ready(), TOKEN) as connection:
-            route = await connection.request(MessageType.WHERE)
+            route = await connection.request(wire.Where())
             assert set(route["addresses"]) >= {*world.addresses.values()}, "it leads to all"
-            assert await connection.request(MessageType.PING) == ["supervisor", "supervisor", True, 0]
+            assert await connection.request(wire.Ping()) == ["supervisor", "supervisor", True, 0]
             with pytest.raises(Refused, match="ask WHERE"):
-                await connection.request(MessageType.HISTORY, "room", 0, 10)
+                await connection.request(wire.History("room", 0, 10))
             await world.lose("store-1")
             await until(lambda status: "store-1" in status["losses"], supervisor)
-            assert (await connection.request(MessageType.WHERE))["writers"] == ROUTE["writers"]
+            assert (await connection.request(wire.Where()))["writers"] == ROUTE["writers"]
 
     in_world(test)
 
@@ -308,7 +310,7 @@ def test_route_lookup_returns_only_actor_addresses_when_no_store_is_available() 
         await world.lose("store-1")
         await world.lose("store-2")
         await until(lambda status: {*status["losses"]} == {"store-1", "store-2"}, supervisor)
-        route = await request_to(supervisor, MessageType.WHERE)
+        route = await request_to(supervisor, wire.Where())
         assert "writers" not in route
         assert {*route["addresses"]} > {*world.addresses.values()}
 
@@ -346,22 +348,22 @@ def test_supervisor_records_moved_actors_only_in_its_own_systems_run_file(tmp_pa
     assert not (tmp_path / "absent.json").exists()
 
 
-async def request_to(supervisor: Supervisor, message_type: MessageType, *items: Any) -> Any:
+async def request_to(supervisor: Supervisor, request: wire.Request[Any]) -> Any:
     async with connection_to(await supervisor.ready(), TOKEN) as connection:
-        return await connection.request(message_type, *items)
+        return await connection.request(request)
 
 
 def test_retention_rules_reach_the_session_actors() -> None:
     async def test(world: World, supervisor: Supervisor) -> None:
         await until(all_connected, supervisor)
         rules = [["order-*", 0, 0], ["log-*", 0, 5]]
-        changed = await request_to(supervisor, MessageType.CHANGE, {"keep_rules": rules, "keep_s": 60})
+        changed = await request_to(supervisor, wire.Change({"keep_rules": rules, "keep_s": 60}))
         assert changed["keep_rules"] == [[], rules]
-        status = await until(lambda _: world.actors["session-1"].plan[4:] == [60, 0, rules], supervisor)
+        status = await until(lambda _: world.actors["session-1"].plan[4:] == [60, 0, [*map(tuple, rules)]], supervisor)
         assert status["keep_rules"] == rules
 
-        await request_to(supervisor, MessageType.CHANGE, {"removed_rules": [""], "keep_s": 0, "keep_bytes": 0})
-        await until(lambda _: world.actors["session-0"].plan[4:] == [0, 0], supervisor)
+        await request_to(supervisor, wire.Change({"removed_rules": [""], "keep_s": 0, "keep_bytes": 0}))
+        await until(lambda _: world.actors["session-0"].plan[4:] == [0, 0, []], supervisor)
 
     in_world(test)
 
@@ -370,13 +372,13 @@ def test_the_supervisor_changes_only_the_retention_rules_that_a_request_names() 
     async def test(world: World, supervisor: Supervisor) -> None:
         await until(all_connected, supervisor)
         bills, typing = ["bill-*", 9_000, 0], ["typing-*", 60, 0]
-        await request_to(supervisor, MessageType.CHANGE, {"keep_rules": [bills], "keep_s": 60})
-        await request_to(supervisor, MessageType.CHANGE, {"keep_rules": [typing]})
-        await until(lambda _: world.actors["session-1"].plan[4:] == [60, 0, [bills, typing]], supervisor)
+        await request_to(supervisor, wire.Change({"keep_rules": [bills], "keep_s": 60}))
+        await request_to(supervisor, wire.Change({"keep_rules": [typing]}))
+        await until(lambda _: world.actors["session-1"].plan[4:] == [60, 0, [(*bills,), (*typing,)]], supervisor)
         with pytest.raises(Refused, match="names no rule"):
-            await request_to(supervisor, MessageType.CHANGE, {"keep_rules": []})
-        await request_to(supervisor, MessageType.CHANGE, {"removed_rules": ["bill-*"]})
-        await until(lambda _: world.actors["session-1"].plan[4:] == [60, 0, [typing]], supervisor)
+            await request_to(supervisor, wire.Change({"keep_rules": []}))
+        await request_to(supervisor, wire.Change({"removed_rules": ["bill-*"]}))
+        await until(lambda _: world.actors["session-1"].plan[4:] == [60, 0, [(*typing,)]], supervisor)
 
     in_world(test)
 
@@ -384,19 +386,19 @@ def test_the_supervisor_changes_only_the_retention_rules_that_a_request_names() 
 def test_changing_a_running_system_notifies_its_session_actors() -> None:
     async def test(world: World, supervisor: Supervisor) -> None:
         await until(all_connected, supervisor)
-        changed = await request_to(supervisor, MessageType.CHANGE, {"stores": 3, "spare_sessions": 2, "keep_s": 60})
+        changed = await request_to(supervisor, wire.Change({"stores": 3, "spare_sessions": 2, "keep_s": 60}))
         assert changed == {"stores": [2, 3], "spare_sessions": [1, 2], "keep_s": [0, 60], "stores_asked": [False, True]}
         status = await until(lambda status: len(status["watched"]) == 6 and all_connected(status), supervisor)
         assert {"store-3", "session-2"} <= status["watched"].keys()
-        plan = [["store-1", "store-2", "store-3"], [], 2, 2, 60, 0]
+        plan = [["store-1", "store-2", "store-3"], [], 2, 2, 60, 0, []]
         assert [world.actors[name].plan for name in ("session-0", "session-1", "session-2")] == [plan] * 3
-        assert await request_to(supervisor, MessageType.CHANGE, {"stores": 3}) == {}, "nothing is written down twice"
+        assert await request_to(supervisor, wire.Change({"stores": 3})) == {}, "nothing is written down twice"
         with pytest.raises(Refused, match="removing stores is not supported"):
-            await request_to(supervisor, MessageType.CHANGE, {"stores": 2})
+            await request_to(supervisor, wire.Change({"stores": 2}))
         with pytest.raises(Refused, match="only copies, stores"):
-            await request_to(supervisor, MessageType.CHANGE, {"name": "shop"})
+            await request_to(supervisor, wire.Change({"name": "shop"}))
 
-        await request_to(supervisor, MessageType.CHANGE, {"spare_sessions": 1})
+        await request_to(supervisor, wire.Change({"spare_sessions": 1}))
         await until(lambda status: "session-2" not in status["watched"], supervisor)
         await until(lambda status: status["spare_sessions"] == ["session-1"], supervisor)
 
@@ -424,8 +426,8 @@ def test_machine_can_be_drained_and_undrained_while_the_system_runs() -> None:
         await until(served_by("session-0"), supervisor)
         await until(all_connected, supervisor)
         with pytest.raises(Refused, match=f"nothing of this system is on 127.0.0.9: name one of {one}, {other}, {third}"):
-            await request_to(supervisor, MessageType.DRAIN, "127.0.0.9", True)
-        await request_to(supervisor, MessageType.DRAIN, one, True)
+            await request_to(supervisor, wire.Drain("127.0.0.9", True))
+        await request_to(supervisor, wire.Drain(one, True))
         await until(served_by("session-1"), supervisor)
         await until(lambda status: status["spare_sessions"] == ["session-0"], supervisor)
         await until(lambda _: world.actors["session-1"].plan[1] == ["store-1"], supervisor)
@@ -433,16 +435,16 @@ def test_machine_can_be_drained_and_undrained_while_the_system_runs() -> None:
         assert world.actors["session-1"].plan[:2] == [["store-1", "store-2", "store-3"], ["store-1"]]
         assert "store-1" in world.addresses, "the partition's log needs it"
         with pytest.raises(Refused, match=f"without {other} only 1 disk would be left, and each message needs 2"):
-            await request_to(supervisor, MessageType.DRAIN, other, True)
+            await request_to(supervisor, wire.Drain(other, True))
         world.actors["session-1"].ranges = [(1, ["store-2", "store-3"])]
         await until(lambda status: status["watched"]["store-1"] == f"{one} is drained", supervisor)
         assert "store-1" not in world.addresses
 
-        await request_to(supervisor, MessageType.DRAIN, one, False)
+        await request_to(supervisor, wire.Drain(one, False))
         await until(all_connected, supervisor)
         assert world.actors["session-1"].plan[1] == []
         with pytest.raises(Refused, match="is not drained; drained machines: none"):
-            await request_to(supervisor, MessageType.DRAIN, one, False)
+            await request_to(supervisor, wire.Drain(one, False))
 
     in_world(test, wanted=wanted)
 
@@ -456,10 +458,10 @@ def test_a_request_applies_to_the_newest_record_even_if_the_supervisor_has_misse
     async def test(world: World, supervisor: Supervisor) -> None:
         await until(all_connected, supervisor)
         world.change(world.written.record._replace(drained=(one,)))
-        await request_to(supervisor, MessageType.DRAIN, one, False)
+        await request_to(supervisor, wire.Drain(one, False))
         assert world.written.record.drained == ()
         world.change(world.written.record._replace(drained=(other,)))
-        await request_to(supervisor, MessageType.BACKED_UP, 0)
+        await request_to(supervisor, wire.BackedUp(0))
         assert world.written.record.drained == (other,)
 
     in_world(test, wanted=wanted)
@@ -537,9 +539,9 @@ def test_standby_supervisor_takes_over_when_the_leader_is_unresponsive() -> None
         await world.lose("session-0")
         await until(served_by("session-1"), second)
         assert world.actors["session-1"].orders == [[0, 1]], "one of them has ordered it"
-        assert await request_to(second, MessageType.CHANGE, {"keep_s": 60}) == {"keep_s": [0, 60]}
+        assert await request_to(second, wire.Change({"keep_s": 60})) == {"keep_s": [0, 60]}
         with pytest.raises(Refused, match="removing stores is not supported"):
-            await request_to(second, MessageType.CHANGE, {"stores": 1})
+            await request_to(second, wire.Change({"stores": 1}))
         await until(lambda status: status["keep_s"] == 60, second)
 
         await until(all_connected, second)

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from in_process_system import PARTITIONS, TOKEN, System, in_system
+from trilogue import wire
 from trilogue.actors.host_checks import checkup
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, LOG_REPEATS_MAX
 from trilogue.actors.runtime.counters import Counts
@@ -36,7 +36,7 @@ async def test_metrics_count_the_operations_and_contain_no_session_name(system: 
     with pytest.raises(NumberTooHigh):
         await client.write("room", b"c", n=7)
     async with connection_to(system.known.addresses[partition_of("room", PARTITIONS)], TOKEN) as reader:
-        await reader.request(MessageType.SUBSCRIBE, 1, [["room", 0]], 3, 10_000)
+        await reader.request(wire.Subscribe(1, [["room", 0]], 3, 10_000))
         await asyncio.sleep(1)
         actors = (await gather(system.known))["actors"].values()
     sums = Counter[str]()

@@ -6,16 +6,17 @@ from typing import Any
 import pytest
 
 from statuses import actor_status
+from trilogue import wire
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.compacted_frame import compact_frame
 from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.format.records import RUN, pack_records
-from trilogue.actors.protocol.format.wire_messages import FenceResponse, MessageType, TailEntry
 from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Range, Replica, decode_record, encode_record
 from trilogue.cluster.rescue import rescue
 from trilogue.cluster.rescue.rescue import Rescue, RescueSettings
 from trilogue.cluster.rescue.rescue_plan import VACANT, Recovery, SurvivingLog, is_vacant, least_ensemble, recover
 from trilogue.cluster.running.locate import LocatedSystem
+from trilogue.wire import FenceResponse, TailEntry
 
 A, B, C = (Replica(f"store-{k}", f"uuid {k}", 1) for k in (1, 2, 3))
 NONE = Replica("store-9", f"{VACANT}x", 0)
@@ -161,8 +162,8 @@ class ThinPeer:
     def __init__(self, frame: bytes) -> None:
         self._frame = frame
 
-    async def request(self, message_type: MessageType, *items: Any) -> list[bytes]:
-        assert message_type == MessageType.FRAMES, items
+    async def request(self, request: wire.Request[Any]) -> list[bytes]:
+        assert isinstance(request, wire.Frames), request
         return [self._frame]
 
 

@@ -2,8 +2,8 @@
 
 import asyncio
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.cluster.running import locate
 
 
@@ -23,6 +23,6 @@ def test_few_handshakes_run_at_once_and_silent_actors_keep_nobody_from_being_ask
         return address
 
     monkeypatch.setattr(locate, "ask", ask)
-    responses = asyncio.run(locate.ask_all(addresses, "token", MessageType.PING))
+    responses = asyncio.run(locate.ask_all(addresses, "token", wire.Ping()))
     assert [address for address in addresses if responses[address] == address] == addresses[40:]
     assert max(most) <= 32

@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from statuses import actor_status
+from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import Server
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster.health.problems import (
     clock_problems,
@@ -142,7 +142,7 @@ class Actor:
         return self.server.address
 
     def _answer(self, connection: Connection, message: list[Any]) -> None:
-        connection.reply(message[1], self.status if message[0] == MessageType.STATUS else self.route)
+        connection.reply(message.id, self.status if isinstance(message, wire.Status) else self.route)
 
 
 def session(name: str, epoch: int) -> Actor:

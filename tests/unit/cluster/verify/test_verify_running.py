@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from trilogue import wire
 from trilogue.actors.protocol.format.records import FLOOR, TRIM
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.cluster.verify import running_system as verify
 from trilogue.cluster.verify.log_checker import Findings, PartitionChecker
 from trimmed_store import LOG_ID, SMALL, Store, filled
@@ -23,10 +23,10 @@ class Connected:
         self._store, self._meanwhile = store, [meanwhile]
         self.behind: list[int] = []
 
-    async def request(self, message_type: MessageType, partition: int, *arguments: int) -> Any:
-        if message_type == MessageType.INSPECT:
-            return [1, self._store.places.last_index]
-        first, last = arguments
+    async def request(self, request: Any) -> Any:
+        if isinstance(request, wire.Inspect):
+            return wire.StoreView(1, self._store.places.last_index)
+        first, last = request.first, request.last
         self.behind += range(max(first, 201), min(last, first + PAGE_FRAMES - 1) + 1)
         frames = [self._store.frame(index) for index in range(first, min(last, first + PAGE_FRAMES - 1) + 1)]
         while self._meanwhile:

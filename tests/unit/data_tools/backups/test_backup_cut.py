@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from in_process_system import PARTITIONS, TOKEN, System, in_system
+from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.replication.cuts import HOLD_MS_MAX, HoldEnd, overrun_logs, unconfirmed_logs
 from trilogue.actors.protocol.replication.partition_record import decode_record, encode_record, record_key
@@ -39,14 +39,14 @@ def test_a_cut_may_include_frames_that_were_in_flight_and_empty_frames_but_no_la
 async def test_a_hold_delays_acks_but_no_reads_until_it_ends(system: System, ending: str) -> None:
     await system.client.send(ROOMS[0], b"before")
     async with connection_to(await system.session_actors[0].ready(), TOKEN) as backup:
-        await backup.request(MessageType.HOLD, 0, 3_600_000)
+        await backup.request(wire.Hold(0, 3_600_000))
         held = asyncio.ensure_future(system.client.send(ROOMS[0], b"held"))
         await system.client.send(ROOMS[1], b"elsewhere")
         await asyncio.sleep(HOLD_MS_MAX / 4000)
         assert await system.bodies(ROOMS[0]) == [b"before"]
         assert not held.done()
         if ending == "request":
-            await backup.request(MessageType.END_HOLD)
+            await backup.request(wire.EndHold())
         elif ending == "disconnection":
             backup.close()
         assert (await asyncio.wait_for(held, HOLD_MS_MAX / (1000 if ending == "expiry" else 4000))).seq == 2
@@ -58,12 +58,12 @@ async def test_one_backup_does_not_end_the_hold_of_another(system: System) -> No
     address = await system.session_actors[0].ready()
     async with connection_to(address, TOKEN) as first, connection_to(address, TOKEN) as second:
         for backup in (first, second):
-            await backup.request(MessageType.HOLD, 0, HOLD_MS_MAX)
+            await backup.request(wire.Hold(0, HOLD_MS_MAX))
         held = asyncio.ensure_future(system.client.send(ROOMS[0], b"held"))
-        await first.request(MessageType.END_HOLD)
+        await first.request(wire.EndHold())
         await asyncio.sleep(HOLD_MS_MAX / 4000)
         assert not held.done()
-        await second.request(MessageType.END_HOLD)
+        await second.request(wire.EndHold())
         await held
 
 
@@ -75,8 +75,8 @@ async def test_a_writer_that_has_not_yet_heard_of_its_successor_is_not_confirmed
         version, data = await register.read(record_key(0))
         successor = decode_record(data)._replace(epoch=9, writer="successor")
         await register.compare_and_set(record_key(0), version, encode_record(successor))
-        await store.request(MessageType.FENCE, 0, successor.epoch, successor.writer, "")
-    end, _ = await ask(await system.session_actors[0].ready(), TOKEN, MessageType.END_HOLD)
+        await store.request(wire.Fence(0, successor.epoch, successor.writer, ""))
+    end, _ = await ask(await system.session_actors[0].ready(), TOKEN, wire.EndHold())
     assert not HoldEnd(*end).is_confirmed
 
 
@@ -88,28 +88,26 @@ async def relay(system: System) -> None:
 
 
 async def messages_in(system: System, cut: Cut) -> list[int]:
-    heads = (
-        ask(system.store_address, TOKEN, MessageType.HEADS_AT, log, end, [ROOMS[log]], end) for log, end in cut.ends.items()
-    )
+    heads = (ask(system.store_address, TOKEN, wire.HeadsAt([ROOMS[log]], end).at(log, end)) for log, end in cut.ends.items())
     return [head for [head] in await asyncio.gather(*heads)]
 
 
-def delay_requests(monkeypatch: pytest.MonkeyPatch, address: str, delayed: MessageType, seconds: float) -> None:
+def delay_requests(monkeypatch: pytest.MonkeyPatch, address: str, delayed: type, seconds: float) -> None:
     request = Connection.request
 
-    async def slowly(self: Connection, message_type: MessageType, *items: Any, **options: Any) -> Any:
-        if (self.peer, message_type) == (address, delayed):
+    async def slowly(self: Connection, asked: Any, *rest: Any, **options: Any) -> Any:
+        if (self.peer, type(asked)) == (address, delayed):
             await asyncio.sleep(seconds)
-        return await request(self, message_type, *items, **options)
+        return await request(self, asked, *rest, **options)
 
     monkeypatch.setattr(Connection, "request", slowly)
 
 
 @pytest.mark.parametrize("delay_s", [0.05, 0.7])
-@pytest.mark.parametrize("delayed", [MessageType.HOLD, MessageType.END_HOLD])
+@pytest.mark.parametrize("delayed", [wire.Hold, wire.EndHold])
 @in_system
 async def test_a_cut_has_the_cause_of_each_effect_however_late_one_writer_is_reached(
-    system: System, delayed: MessageType, delay_s: float
+    system: System, delayed: type, delay_s: float
 ) -> None:
     with pytest.MonkeyPatch.context() as patch:
         delay_requests(patch, await system.session_actors[1].ready(), delayed, delay_s)
@@ -128,7 +126,7 @@ async def test_a_cut_has_the_cause_of_each_effect_however_late_one_writer_is_rea
 @in_system
 async def test_a_cut_is_refused_if_the_holds_always_expire(system: System) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        delay_requests(patch, await system.session_actors[1].ready(), MessageType.END_HOLD, 2 * HOLD_MS_MAX / 1000)
+        delay_requests(patch, await system.session_actors[1].ready(), wire.EndHold, 2 * HOLD_MS_MAX / 1000)
         relaying = asyncio.create_task(relay(system))
         with pytest.raises(Unavailable, match="the hold on partition 1 expired"):
             await read_cut(system.known, wait_s=10)

@@ -12,9 +12,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop, until
+from trilogue import wire
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.records import RUN, Run
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import tuned
 from trilogue.client import Client
@@ -107,13 +107,13 @@ def trim(actor: FakeSessionActor, gone: dict[str, int]) -> None:
     """Simulate trimming each session in `gone` below the given seq."""
     whole = actor.answer
 
-    def without(connection: Any, message_type: int, items: list[Any]) -> Any:
-        if message_type == MessageType.RECORDS:
-            for at, (session, after, last, _) in enumerate(items[2]):
+    def without(connection: Any, asked: Any) -> Any:
+        if isinstance(asked, wire.Records):
+            for at, (session, after, last, _) in enumerate(asked.ranges):
                 if after + 1 < gone.get(session, 1) and after < last:
-                    before = whole(connection, message_type, [*items[:2], items[2][:at]])[0] if at else b""
+                    before = whole(connection, wire.Records(asked.ranges[:at]))[0] if at else b""
                     return [before, [session, gone[session]]]
-        return whole(connection, message_type, items)
+        return whole(connection, asked)
 
     actor.answer = without  # type: ignore[method-assign]
 
@@ -126,7 +126,7 @@ async def test_connections_stay_alive_while_a_block_is_being_consumed() -> None:
 
         them = read(part, ["seq"], is_retry=False, limits=SMALL)
         rows = (await asyncio.to_thread(next, them)).num_rows
-        await until(lambda: len(actor.received(MessageType.RECORDS)) >= 6, "two blocks more, read while this one is looked at")
+        await until(lambda: len(actor.received(wire.Records)) >= 6, "two blocks more, read while this one is looked at")
         assert rows + await asyncio.to_thread(lambda: sum(block.num_rows for block in them)) == 2000
 
 

@@ -19,9 +19,9 @@ from hypothesis import strategies as st
 from pyarrow import dataset, fs
 
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop
+from trilogue import wire
 from trilogue.actors.protocol.errors import DirectoryInUse, NewerFormat, TrilogueError, UsageError, WrongCluster
 from trilogue.actors.protocol.format.records import RUN, Run
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import tuned
 from trilogue.client.reading.tables import SCHEMA
@@ -79,14 +79,14 @@ def trim(actor: FakeSessionActor, gone: dict[str, int]) -> None:
     """Simulate trimming each session in `gone` below the given seq."""
     whole = actor.answer
 
-    def without(connection: Any, message_type: int, items: list[Any]) -> Any:
-        answer = whole(connection, message_type, items)
-        if message_type == MessageType.SESSIONS:
+    def without(connection: Any, asked: Any) -> Any:
+        answer = whole(connection, asked)
+        if isinstance(asked, wire.Sessions):
             return [[[name, gone.get(name, 1), last] for name, _, last in answer[0]], answer[1]]
-        if message_type == MessageType.RECORDS:
-            for at, (session, after, last, _) in enumerate(items[2]):
+        if isinstance(asked, wire.Records):
+            for at, (session, after, last, _) in enumerate(asked.ranges):
                 if after + 1 < gone.get(session, 1) and after < last:
-                    before = whole(connection, message_type, [*items[:2], items[2][:at]])[0] if at else b""
+                    before = whole(connection, wire.Records(asked.ranges[:at]))[0] if at else b""
                     return [before, [session, gone[session]]]
         return answer
 
@@ -435,10 +435,10 @@ async def test_verifying_an_export_does_not_report_a_concurrent_trim_as_damage(
         trim(actor, gone)
         answered = actor.answer
 
-        def trimmed_then(connection: Any, message_type: int, items: list[Any]) -> Any:
+        def trimmed_then(connection: Any, asked: Any) -> Any:
             """Trim messages just after the stores have listed them."""
-            answer = answered(connection, message_type, items)
-            if message_type == MessageType.SESSIONS and later and not items[-1].startswith("$trilogue/"):
+            answer = answered(connection, asked)
+            if isinstance(asked, wire.Sessions) and later and not asked.above.startswith("$trilogue/"):
                 gone["a"] = later.pop(0)
             return answer
 

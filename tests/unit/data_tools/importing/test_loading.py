@@ -8,11 +8,13 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pyarrow.dataset
 import pytest
 
+from raw_messages import received
+from trilogue import wire
 from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.sequencing.mutations import MutationOutcome
 from trilogue.actors.protocol.sequencing.placements import Placement, placement_of
@@ -151,7 +153,7 @@ def test_log_of_an_import_passes_the_checks_of_verify(tmp_path) -> None:
     async def frames() -> list[bytes]:
         async with Client() as client:
             stores = parts_of(client).tables.stores_of(0)
-            return await stores.ask(list, MessageType.FRAMES, 1, await stores.committed())
+            return await stores.ask(list, wire.Frames(1, await stores.committed()))
 
     with TestSystem():
         import_messages(written(tmp_path / "rows", ("room", "a", 90), ("room", None, 91), ("room", "c", 700), ("other", "a")))
@@ -234,19 +236,19 @@ MARKER, ANN = "import/e90c" + "0" * 28, "ann/" + "1" * 32
     ids=range(11),
 )  # fmt: skip
 def test_invalid_placement_is_a_protocol_error(change) -> None:
-    valid = ["room", MARKER, 0, 9, [[ANN, 0, b"", b""]]]
-    assert placement_of(valid, DEFAULT_LIMITS).first_seq == 9
-    with pytest.raises(ProtocolError):
-        placement_of([change.get(k, item) for k, item in enumerate(valid)], DEFAULT_LIMITS)
+    valid = ["room", MARKER, 0, 9, [[ANN, 0, b"", b""]], None]
+    assert placement_of(received(wire.Place(valid)).placement, DEFAULT_LIMITS).first_seq == 9
+    with pytest.raises((ProtocolError, msgspec.ValidationError)):
+        placement_of(received(wire.Place([change.get(k, item) for k, item in enumerate(valid)])).placement, DEFAULT_LIMITS)
 
 
 def test_import_outlasts_an_outage_that_is_longer_than_a_requests_deadline(system, tmp_path, monkeypatch) -> None:
     ask, failures = Links.ask, []
 
-    async def failing(links: Links, where: Any, read: Any, kind: MessageType, *items: Any, **options: Any) -> Any:
-        result = await ask(links, where, read, kind, *items, **options)
-        if kind == MessageType.PLACE and items not in failures:
-            failures.append(items)
+    async def failing(links: Links, where: Any, read: Any, request: Any, **options: Any) -> Any:
+        result = await ask(links, where, read, request, **options)
+        if isinstance(request, wire.Place) and request not in failures:
+            failures.append(request)
             raise Unavailable("the response was lost, and the deadline has passed")
         return result
 

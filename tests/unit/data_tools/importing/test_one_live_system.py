@@ -10,8 +10,7 @@ from dataclasses import dataclass, replace
 import pytest
 
 from moving import abandon, closed, export_to, load, located
-from trilogue import App, SyncClient, launch
-from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue import App, SyncClient, launch, wire
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client import ConflictingKey, ImportConflict, Unavailable, UsageError
 from trilogue.cluster.running.locate import connection_to
@@ -161,7 +160,7 @@ def test_an_import_stops_if_no_supervisor_can_keep_new_keys_apart(old, new, tmp_
     async def announce_a_supervisor_that_then_ends() -> None:
         for address in (one["address"] for one in (await gather(system))["stores"]):
             async with connection_to(address, system.trust) as connection:
-                await connection.request(MessageType.WHERE, {"supervisor": address}, timeout_ms=60_000)
+                await connection.request(wire.Where({"supervisor": address}), timeout_ms=60_000)
 
     asyncio.run(announce_a_supervisor_that_then_ends())
     with pytest.raises(Unavailable, match="no Supervisor responds"):

@@ -10,7 +10,7 @@ import pytest
 
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES
 from trilogue.actors.protocol.format.records import RUN, Run
-from trilogue.actors.protocol.format.wire_messages import Code
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome

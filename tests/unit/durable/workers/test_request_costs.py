@@ -7,9 +7,8 @@ from dataclasses import dataclass
 import pytest
 
 from in_process_system import in_system
-from trilogue import App, Context
+from trilogue import App, Context, wire
 from trilogue.actors.net.connection import Connection
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.session.router import MessageRouter
 from trilogue.client.calls import caller, early_results
 from trilogue.durable.replay.last_ack import LastAck
@@ -62,7 +61,7 @@ def served(monkeypatch):
     counts, route = Counter(), MessageRouter.route
 
     def counted(router, connection, message):
-        counts[message[0]] += 1
+        counts[type(message)] += 1
         return route(router, connection, message)
 
     monkeypatch.setattr(MessageRouter, "route", counted)
@@ -81,7 +80,7 @@ async def test_a_step_checks_for_a_newer_commit_only_if_the_method_has_waited_si
         await system.client.actor(Job, "1").steps(None)
         served.clear()
         assert await system.client.actor(Job, "1").steps(pause_s) == [0, 2, 4, 6, 8]
-        assert served[MessageType.HEADS] == checks
+        assert served[wire.Heads] == checks
 
 
 @pytest.mark.parametrize(
@@ -103,7 +102,7 @@ async def test_a_worker_gets_the_results_of_its_calls_without_asking(system, ser
     async with system.working(app):
         results, took_s = await timed(getattr(system.client.actor(Job, "1"), method)(count))
     assert results == [*range(count)]
-    assert (served[MessageType.AWAIT], took_s < caller.REMIND_S) == (0, True)
+    assert (served[wire.Await], took_s < caller.REMIND_S) == (0, True)
 
 
 @in_system
@@ -113,7 +112,7 @@ async def test_it_asks_at_once_if_it_has_dropped_results(system, served):
         async with system.working(app):
             results, took_s = await timed(system.client.actor(Job, "1").at_once(1_200))
     assert results == [*range(1_200)]
-    assert (served[MessageType.AWAIT] > 0, took_s < caller.REMIND_S) == (True, True)
+    assert (served[wire.Await] > 0, took_s < caller.REMIND_S) == (True, True)
 
 
 @in_system
@@ -121,7 +120,7 @@ async def test_a_one_way_call_gets_no_result(system):
     returned, send = [], Connection.send
 
     def noted(connection, message):
-        returned.extend(message[1] if message[0] == MessageType.RETURNED else ())
+        returned.extend(message.results if isinstance(message, wire.Returned) else ())
         send(connection, message)
 
     with pytest.MonkeyPatch.context() as patch:

@@ -11,7 +11,6 @@ import pytest
 
 from in_process_system import System, in_system
 from trilogue.actors.protocol.delivery import result_waiters
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.session.router import MessageRouter
 from trilogue.client.client import parts_of
@@ -192,7 +191,7 @@ def requests(monkeypatch):
     counts, route = Counter(), MessageRouter.route
 
     def counting(self, connection, message):
-        counts[MessageType(message[0]).name] += 1
+        counts[message.label()] += 1
         route(self, connection, message)
 
     monkeypatch.setattr(MessageRouter, "route", counting)

@@ -14,11 +14,11 @@ import pytest
 from asgi import AsgiRequest
 from in_process_system import TOKEN, System, in_system
 from local_system.gateway import KEY_FILE, token_of
+from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.session import readers
 from trilogue.client import Client, Forbidden, Prefix, Rights, new_token
 from trilogue.client.client import parts_of
-from trilogue.client.connection.links import SessionSignal
 from trilogue.client.connection.signals import send_signal
 from trilogue.cluster.gateway import Gateway
 from trilogue.gateway.rooms.signals import SIGNALS_AT_ONCE, SIGNALS_PER_S
@@ -38,10 +38,10 @@ def bearer(name: str, write: str = "room*") -> str:
 
 
 @contextlib.asynccontextmanager
-async def listening(client: Client, session: str = "room") -> AsyncIterator[list[SessionSignal]]:
+async def listening(client: Client, session: str = "room") -> AsyncIterator[list[wire.Signalled]]:
     """Yield the signals that the client gets. It subscribes twice."""
     async with client, client.subscribe(session), client.subscribe(session):
-        parts_of(client).links.on_signal = (got := list[SessionSignal]()).append
+        parts_of(client).links.on_signal = (got := list[wire.Signalled]()).append
         yield got
 
 
@@ -63,7 +63,7 @@ async def test_a_signal_reaches_each_subscribed_client_once_and_is_not_stored(sy
         await asyncio.sleep(1)
         assert journal_bytes(system) == before != {}
     assert (first, bystander) == (second, [])
-    [(session, sender, value)] = first
+    [(session, sender, value)] = [(one.session, one.sender, one.value) for one in first]
     assert (session, sender, json.loads(value), len(value.splitlines())) == ("room", "ann", {"sender": "bob\n"}, 1)
 
 
@@ -100,7 +100,7 @@ async def test_a_restricted_token_neither_sends_nor_gets_signals(system: System)
     eve = Client(address=",".join(system.known.addresses), token=new_token(TOKEN, Rights("eve", [Prefix("")], [Prefix("")])))
     async with posting(system) as post, listening(eve) as got:
         with pytest.raises(Forbidden):
-            await send_signal(parts_of(eve).links, SessionSignal("room", "ann", b"1"))
+            await send_signal(parts_of(eve).links, wire.Signal("room", "ann", b"1"))
         assert (await post("signal/room", 1)).status == 204
         await asyncio.sleep(1)
     assert got == []

@@ -17,8 +17,8 @@ from in_process_system import TOKEN, System, in_system
 from local_system.gateway import KEY_FILE, token_of
 from sizes import sizes
 from sync_events import SyncView
+from trilogue import wire
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import CATALOGUE
 from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation
 from trilogue.client import DEFAULT_LIMITS, Prefix
@@ -85,7 +85,7 @@ async def chatting(system: System, **options: Any) -> AsyncIterator[Chat]:
 
 
 async def total(system: System, name: str) -> int:
-    return sum([(await locate.ask(address, TOKEN, MessageType.STATUS))[name] for address in system.known.addresses])
+    return sum([(await locate.ask(address, TOKEN, wire.Status()))[name] for address in system.known.addresses])
 
 
 @in_system

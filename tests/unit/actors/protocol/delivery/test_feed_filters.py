@@ -8,12 +8,12 @@ import msgpack
 import pytest
 
 from counted_work import lines_run
+from trilogue import wire
 from trilogue.actors.protocol.delivery.feed_filters import FeedFilters, pack_patterns
 from trilogue.actors.protocol.delivery.feeds import RESCAN_BYTES, FeedResponse, Feeds, WorkerSlot
 from trilogue.actors.protocol.delivery.pattern_pages import LogPosition, PageBuilder, PageQuery
 from trilogue.actors.protocol.delivery.shares import share_of
 from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB
 from trilogue.actors.protocol.rights import Rights
 
@@ -107,7 +107,7 @@ def test_a_pattern_reader_gets_the_runs_that_no_worker_wanted_from_a_store() -> 
 
 
 def test_a_restricted_token_cannot_ask_for_the_feed_of_sessions_that_it_may_read() -> None:
-    assert Rights("app", read=("a",)).refusal([MessageType.FEED, 1, 0, "g", "w", 0, 1, pack_patterns("g", ["a"])])
+    assert Rights("app", read=("a",)).refusal(wire.Feed(0, "g", "w", 0, 1, pack_patterns("g", ["a"]), id=1))
 
 
 @pytest.mark.parametrize("packed", [b"", b"\xc1", *map(msgpack.packb, ("a", [], [1], ["g", ["a"]]))])

@@ -5,8 +5,11 @@ from collections import Counter
 from collections.abc import Iterator
 
 import msgpack
+import msgspec
 import pytest
 
+from raw_messages import received
+from trilogue import wire
 from trilogue.actors.protocol.delivery import pattern_pages
 from trilogue.actors.protocol.delivery.feeds import Feeds, WorkerSlot
 from trilogue.actors.protocol.delivery.pattern_index import PatternIndex
@@ -157,7 +160,7 @@ def test_workers_and_pattern_readers_get_the_same_runs_of_a_large_commit() -> No
     assert got == runs
 
 
-@pytest.mark.parametrize("item", [None, [[0, -1], [["*"]], 1], [[0, 0], [], 1], [[0, 0], ["*"], 1], [[0, 0], [[1]], 1]])
-def test_a_malformed_query_is_refused(item: object) -> None:
-    with pytest.raises(ProtocolError):
-        PageQuery.of(item)
+@pytest.mark.parametrize("item", [[], [[0, -1], [["*"]], 1], [[0, 0], [], 1], [[0, 0], ["*"], 1], [[0, 0], [[1]], 1]])
+def test_a_malformed_query_is_refused(item: list[object]) -> None:
+    with pytest.raises((ProtocolError, msgspec.ValidationError)):
+        PageQuery.of(received(wire.Follow([*item, None, None])).query)

@@ -1,9 +1,11 @@
 """The table of permits for classes with a concurrency cap."""
 
+import msgspec
 import pytest
 
-from trilogue.actors.protocol.delivery.permits import Declaration, PermitTable, declaration_of
-from trilogue.actors.protocol.errors import ProtocolError
+import raw_messages
+from trilogue import wire
+from trilogue.actors.protocol.delivery.permits import PermitTable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
 pytestmark = pytest.mark.quick
@@ -15,7 +17,7 @@ def new_table(is_takeover=False):
     table.open(0, is_takeover=is_takeover)
 
     def declare(source, *, cap=2, held=0, wanted=0, received=0, at=0, name="app/A"):
-        grants = table.declare(source, Declaration(name, source[0].encode(), cap, held, wanted, received), at)
+        grants = table.declare(source, wire.Permits(name, source[0].encode(), cap, held, wanted, received), at)
         return {one.source: one.permits for one in grants}
 
     return table, declare
@@ -76,5 +78,5 @@ def test_no_permit_is_granted_during_the_grace_period_after_a_takeover():
 
 @pytest.mark.parametrize("items", [[], ["n", b"w", 0, 0, 0, 0], ["n", b"w", 1, -1, 0, 0], ["n", "w", 1, 0, 0, 0]])
 def test_a_malformed_permit_declaration_from_a_worker_is_refused(items):
-    with pytest.raises(ProtocolError):
-        declaration_of(items)
+    with pytest.raises(msgspec.ValidationError):
+        raw_messages.received(raw_messages.raw(wire.Permits, *items))

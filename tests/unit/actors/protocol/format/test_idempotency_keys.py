@@ -10,7 +10,7 @@ from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey, digest_of, is_honoured, new_upto
 from trilogue.actors.protocol.format.records import ALIAS, KEYED, RUN, SKIP, Alias, Run, keys_of, pack_records, unpack_record
 from trilogue.actors.protocol.format.records import unpack_items as items_of
-from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits, tuned
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.sequencer_events import (
@@ -24,6 +24,7 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
     StoredSessionState,
     check_runs,
 )
+from trilogue.wire import REPEATED_KEY
 
 pytestmark = pytest.mark.quick
 

@@ -8,7 +8,7 @@ import pytest
 
 from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.format.records import pack_records
-from trilogue.actors.protocol.format.wire_messages import Code, FenceResponse, TailEntry
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
 from trilogue.actors.protocol.replication.log_writer import LogWriter
@@ -38,6 +38,7 @@ from trilogue.actors.protocol.replication.writer_events import (
     WriterStoppedEffect,
     WriterTickEvent,
 )
+from trilogue.wire import FenceResponse, TailEntry
 from writer_harness import LIMITS, LOG_ID, PARTITION, A, B, C, D, E, answer, chain, damaged, emptied, head
 
 pytestmark = pytest.mark.quick

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from trilogue.actors.protocol.format.records import pack_records
-from trilogue.actors.protocol.format.wire_messages import Code
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
 from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Range, Replica
 from trilogue.actors.protocol.replication.partition_writer import Inspect, InspectedEvent, PartitionWriter, RecoveredEffect

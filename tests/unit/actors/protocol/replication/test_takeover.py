@@ -7,7 +7,6 @@ import pytest
 
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.frames import encode_frame
-from trilogue.actors.protocol.format.wire_messages import FenceResponse
 from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
 from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Range, Replica
 from trilogue.actors.protocol.replication.takeover import (
@@ -34,6 +33,7 @@ from trilogue.actors.protocol.replication.writer_events import (
     WriterStoppedEffect,
     WriterTickEvent,
 )
+from trilogue.wire import FenceResponse
 from writer_harness import LIMITS, LOG_ID, PARTITION, A, B, C, D, answer, chain, damaged, emptied, head
 
 pytestmark = pytest.mark.quick

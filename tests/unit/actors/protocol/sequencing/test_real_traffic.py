@@ -10,7 +10,7 @@ from counted_work import lines_run
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey, digest_of
 from trilogue.actors.protocol.format.records import KEYED, RUN
-from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, tuned
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.sequencer_events import (
@@ -22,6 +22,7 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
     check_runs,
 )
 from trilogue.actors.protocol.sequencing.session_cache import SessionStates
+from trilogue.wire import REPEATED_KEY
 
 pytestmark = pytest.mark.quick
 

@@ -13,7 +13,7 @@ from sizes import examples
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.frames import HEADER_BYTES
 from trilogue.actors.protocol.format.records import RUN, SKIP, Record, pack_records, unpack_records
-from trilogue.actors.protocol.format.wire_messages import Code
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB, Limits, tuned

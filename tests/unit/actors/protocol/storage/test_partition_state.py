@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 from sizes import examples
 from trilogue.actors.journal.control_records import ChainBroken, FenceRecord, FrameFilled, FrameFound, JoinRecord, Position
 from trilogue.actors.protocol.format.frames import Header, decode_frame, encode_frame
-from trilogue.actors.protocol.format.wire_messages import FenceResponse, TailEntry
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.storage.partition_state import Fence, PartitionState, TwoEndedArray
 from trilogue.actors.store.contents import StoreContents
+from trilogue.wire import FenceResponse, TailEntry
 
 pytestmark = pytest.mark.quick
 

@@ -1,28 +1,20 @@
 """Which requests a store accepts, rule by rule."""
 
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.frames import decode_frame, encode_frame
 from trilogue.actors.protocol.format.records import pack_records
-from trilogue.actors.protocol.format.wire_messages import Code, FenceResponse, MessageType, StoreView, TailEntry
+from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.storage.partition_state import Fence
-from trilogue.actors.protocol.storage.store_state import (
-    AppendRequestEvent,
-    BackfillRequestEvent,
-    FenceRequestEvent,
-    JoinRequestEvent,
-    RespondEffect,
-    StoreState,
-    WriteFence,
-    WriteFill,
-    WriteFrame,
-    WriteJoin,
-)
+from trilogue.actors.protocol.storage.store_state import RespondEffect, StoreState, WriteFence, WriteFill, WriteFrame, WriteJoin
+from trilogue.wire import FenceResponse, StoreView, TailEntry
 
 pytestmark = pytest.mark.quick
 
@@ -55,24 +47,24 @@ class Book:
         self.state = StoreState(LOG_ID, DEFAULT_LIMITS)
 
     def fence(self, epoch: int, writer: str = "w", partition: int = PARTITION) -> list[Any]:
-        return self.state.handle(FenceRequestEvent("source", 9, partition, epoch, writer, "host:1"))
+        return self.state.handle(wire.Fence(partition, epoch, writer, "host:1", id=9))
 
     def append(self, *frames: bytes, epoch: int = 1, writer: str = "w", partition: int = PARTITION) -> list[Any]:
-        return self.state.handle(AppendRequestEvent("source", partition, epoch, writer, list(frames)))
+        return self.state.handle(wire.Append(partition, epoch, writer, list(frames)))
 
     def answer(self, epoch: int, writer: str = "w") -> FenceResponse:
         tell = self.fence(epoch, writer)[-1]
-        assert tell.message[:3] == [MessageType.REPLY, 9, 0], tell
-        return FenceResponse(*tell.message[3])
+        assert tell.message == wire.Reply(9, 0, ANY), tell
+        return tell.message.value
 
     def join(
         self, number: int, first: int, prev_crc: int, *kept: tuple[int, int], epoch: int = 1, writer: str = "w"
     ) -> list[Any]:
-        asked = JoinRequestEvent("source", 9, PARTITION, epoch, writer, "host:1", number, first, prev_crc, list(kept))
+        asked = wire.Join(PARTITION, epoch, writer, "host:1", number, first, prev_crc, list(kept), id=9)
         return self.state.handle(asked)
 
     def fill(self, *frames: bytes, epoch: int = 1, writer: str = "w") -> list[Any]:
-        return self.state.handle(BackfillRequestEvent("source", 9, PARTITION, epoch, writer, list(frames)))
+        return self.state.handle(wire.Fill(PARTITION, epoch, writer, list(frames), id=9))
 
 
 @pytest.fixture
@@ -85,7 +77,7 @@ def store() -> Book:
 def refusal(effects: list[Any]) -> Code:
     assert [type(effect) for effect in effects] == [RespondEffect]
     message = effects[0].message
-    return Code(message[2] if message[0] == MessageType.REPLY else message[3])
+    return Code(message.code)
 
 
 # ---------------------------------------------------------------------- fences
@@ -94,7 +86,7 @@ def refusal(effects: list[Any]) -> Code:
 def test_fence_response_waits_until_the_fence_is_synced() -> None:
     write, tell = Book().fence(1)
     assert write == WriteFence(PARTITION, Fence(1, "w", "host:1"))
-    assert tell == RespondEffect("source", [MessageType.REPLY, 9, 0, [0, True, 1, []]], after_sync=True)
+    assert tell == RespondEffect(wire.Reply(9, 0, (0, True, 1, [])), after_sync=True)
 
 
 @pytest.mark.guarantee("G9")
@@ -128,7 +120,7 @@ def test_another_writer_can_fence_a_store_only_with_a_higher_epoch_than_that_of_
     again = StoreState(LOG_ID, DEFAULT_LIMITS)
     again.replay_frame(decode_frame(frame(1, 5), 1000))
     assert again.view(PARTITION) == StoreView(5, 1)
-    effects = again.handle(FenceRequestEvent("source", 9, PARTITION, 5, "other", ""))
+    effects = again.handle(wire.Fence(PARTITION, 5, "other", "", id=9))
     assert refusal(list(effects)) == Code.DEPOSED
 
 
@@ -154,7 +146,7 @@ def test_append_confirmation_waits_until_the_frame_is_synced(store: Book) -> Non
     assert store.append(F1, F2) == [
         WriteFrame(PARTITION, 1, F1),
         WriteFrame(PARTITION, 2, F2),
-        RespondEffect("source", [MessageType.STORED, PARTITION, 1, 2, crc(F2)], after_sync=True),
+        RespondEffect(wire.Stored(PARTITION, 1, 2, crc(F2)), after_sync=True),
     ]
 
 
@@ -171,7 +163,7 @@ def test_deposed_writer_is_refused_immediately(store: Book) -> None:
     store.fence(2, "next")
     tell = store.append(F2)[0]
     assert (refusal([tell]), tell.after_sync) == (Code.DEPOSED, False)
-    assert "epoch 2 does" in tell.message[4]
+    assert "epoch 2 does" in tell.message.text
 
 
 def test_unfenced_store_refuses_every_append() -> None:
@@ -180,14 +172,14 @@ def test_unfenced_store_refuses_every_append() -> None:
 
 def test_repeated_frame_is_confirmed_without_being_written_again(store: Book) -> None:
     store.append(F1, F2)
-    assert store.append(F1) == [RespondEffect("source", [MessageType.STORED, PARTITION, 1, 1, crc(F1)], after_sync=True)]
+    assert store.append(F1) == [RespondEffect(wire.Stored(PARTITION, 1, 1, crc(F1)), after_sync=True)]
     assert store.append(F2, F3)[0] == WriteFrame(PARTITION, 3, F3)
 
 
 @pytest.mark.parametrize("frames", [[F2], [F3], [frame(1, 1), F3], [frame(2, 1, F3)]])
 def test_frame_that_does_not_chain_is_refused_and_not_stored(store: Book, frames: list[bytes]) -> None:
     tell = store.append(*frames)[-1]
-    assert tell.message[:4] == [MessageType.NOT_STORED, PARTITION, 1, Code.NOT_CHAINED]
+    assert tell.message == wire.NotStored(PARTITION, 1, Code.NOT_CHAINED, ANY)
     assert not tell.after_sync
     assert store.state.view(PARTITION).last_index <= 1
 
@@ -233,7 +225,7 @@ def test_frames_of_earlier_epochs_are_accepted_from_a_later_writer(store: Book) 
     store.fence(9, "later")
     effects = store.append(F1, F2, epoch=9, writer="later")
     assert [type(effect) for effect in effects] == [WriteFrame, WriteFrame, RespondEffect]
-    assert effects[-1].message == [MessageType.STORED, PARTITION, 9, 2, crc(F2)]
+    assert effects[-1].message == wire.Stored(PARTITION, 9, 2, crc(F2))
 
 
 # ---------------------------------------------------------------------- malformed frames
@@ -293,7 +285,7 @@ def test_store_with_a_damaged_log_end_reports_possible_data_loss_until_it_rejoin
     store.append(F3, frame(4, 3, F3), epoch=3)
     assert not store.answer(3).certain, "new frames prove nothing about the lost frames"
     effects = store.join(1, 5, crc(frame(4, 3, F3)), epoch=3)
-    assert effects[1].message[3][1] is True
+    assert effects[1].message.value[1] is True
     assert store.answer(4).certain
 
 
@@ -324,7 +316,7 @@ def test_join_response_waits_until_the_join_record_is_synced() -> None:
     write, tell = store.join(1, 50, 7, (3, 4), epoch=2)
     fence = Fence(2, "w", "host:1")
     assert write == WriteJoin(PARTITION, fence, 1, 50, 7, [(3, 4)], kept=[], base=50)
-    assert tell == RespondEffect("source", [MessageType.REPLY, 9, 0, [0, True, 50, [TailEntry(49, 0, 7)]]], after_sync=True)
+    assert tell == RespondEffect(wire.Reply(9, 0, (0, True, 50, [TailEntry(49, 0, 7)])), after_sync=True)
     assert refusal(store.fence(2, "another")) == Code.DEPOSED
     assert refusal(store.append(frame(1, 1), epoch=1)) == Code.DEPOSED
 
@@ -344,14 +336,14 @@ def test_repeated_join_gets_a_response_and_truncates_nothing(store: Book) -> Non
     store.join(2, 3, crc(F2))
     store.append(F3)
     (tell,) = [effect for effect in store.join(2, 3, 99) if isinstance(effect, RespondEffect)]
-    assert (tell.message[2], tell.after_sync) == (0, True)
+    assert (tell.message.code, tell.after_sync) == (0, True)
     assert refusal(store.join(1, 50, 7)) == Code.NOT_CHAINED
     assert store.answer(1).tail[-1].frame_index == 3, "nothing was truncated"
 
 
 def lacks(base: int, index: int = 0, wanted: int = 0) -> RespondEffect:
     """Return the expected response to FILL: the chain's base, and the index and CRC of the next missing frame."""
-    return RespondEffect("source", [MessageType.REPLY, 9, 0, [base, index, wanted]], after_sync=True)
+    return RespondEffect(wire.Reply(9, 0, [base, index, wanted]), after_sync=True)
 
 
 @pytest.mark.guarantee("G2")
@@ -377,9 +369,7 @@ def test_corrupted_frame_is_repaired_only_by_the_same_frame(store: Book) -> None
     for other in (F1, F3, frame(2, 1, F1, 0, b"another")):
         assert store.fill(other) == [lacks(1, 2, crc(F2))]
     assert store.fill(F2) == [WriteFill(PARTITION, 2, F2, base=1), lacks(1)]
-    assert store.append(F3) == [RespondEffect("source", [MessageType.STORED, PARTITION, 1, 3, crc(F3)], after_sync=True)], (
-        "no truncation"
-    )
+    assert store.append(F3) == [RespondEffect(wire.Stored(PARTITION, 1, 3, crc(F3)), after_sync=True)], "no truncation"
 
 
 @pytest.mark.guarantee("G9")

@@ -10,10 +10,9 @@ import pytest
 from asgi import AsgiRequest
 from in_process_system import TOKEN, in_system
 from local_system.gateway import KEY_FILE, token_of
-from trilogue import App, CallFailed, Context, NoResult, RetryPolicy, TerminalError, retried
+from trilogue import App, CallFailed, Context, NoResult, RetryPolicy, TerminalError, retried, wire
 from trilogue.actors.protocol.format.handler_sessions import VALUES
 from trilogue.actors.protocol.format.records import EXPIRY, Expiry
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.session.retention import expiry_rules
 from trilogue.client import Client, Forbidden, InvalidRange, Prefix, Rights, UsageError, new_token
@@ -170,7 +169,7 @@ def is_on_disk(system, text: bytes) -> bool:
 async def until_off_disk(system, *texts: bytes) -> None:
     while any(is_on_disk(system, text) for text in texts):
         for access, _ in await all_partitions(parts_of(system.client), "kept"):
-            await ask(system.store_address, TOKEN, MessageType.ERASE_NOW, access.log, await access.committed(), None)
+            await ask(system.store_address, TOKEN, wire.EraseNow(None).at(access.log, await access.committed()))
         await asyncio.sleep(10)
 
 

@@ -240,7 +240,7 @@ class SyncStream:
         return events.RESUMED if self._buckets else events.READY
 
     async def _send_all(self, is_shallow: bool) -> None:
-        places = sorted(self._places.values(), key=lambda place: (-place.last_at_us, place.room.name))
+        places = _newest_first(self._places.values())
         if is_resumable := self._buckets is not None and not self._cursor:
             places[EVENT_ROWS_MAX:] = sorted(places[EVENT_ROWS_MAX:], key=lambda place: summary.rank_of(place.room.name))
         for at in range(0, len(places), EVENT_ROWS_MAX):
@@ -289,7 +289,7 @@ class SyncStream:
             return
         cursor = ""
         if is_current or not self._cursor or self._buckets is None:
-            self._enqueue_rows([*self._due])
+            self._enqueue_rows(_newest_first(self._due))
             self.output.add(b"" if is_current else self._ready)
             cursor = self._digest() if all(place.is_current for place in self._places.values()) else ""
         self.output.add(events.event(b"polled", {"cursor": cursor}))
@@ -343,6 +343,10 @@ class SyncStream:
                 self._enqueue_rows([*islice(self._due, EVENT_ROWS_MAX)])
             must_send = False
             await self.output.write_or_wait()
+
+
+def _newest_first(places: Collection[RoomPosition]) -> list[RoomPosition]:
+    return sorted(places, key=lambda place: (-place.last_at_us, place.room.name))
 
 
 def _in_buckets(places: Collection[RoomPosition], count: int) -> Iterator[dict[int, list[RoomPosition]]]:

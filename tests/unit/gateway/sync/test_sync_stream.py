@@ -363,6 +363,18 @@ async def check_random_run(system: System, seed: int) -> None:
 
 
 @in_system
+async def test_a_poll_lists_the_newest_room_first(system: System) -> None:
+    names = [f"r{k}" for k in (3, 1, 4, 5, 9, 2, 6, 8, 7)]
+    async with chatting(system) as chat:
+        for name in names:
+            await chat.say("bob", name)
+            await asyncio.sleep(1)
+        await chat.read("ann", **dict.fromkeys(names, 0))
+        [_, rooms, *_] = (await chat.do("ann", "GET", "sync?cursor=")).body.split(b"\n\n")
+    assert [row["session"] for row in json.loads(rooms.partition(b"data:")[2])] == names[::-1]
+
+
+@in_system
 async def test_a_poll_returns_changed_rows_at_once_and_otherwise_the_next_events(system: System) -> None:
     async def poll(chat, cursor):
         blocks = [

@@ -94,6 +94,7 @@ class SystemView:
         self._groups = _Snapshot("the workers' status", self._read_groups, FRESH_S, tasks)
         self._failed = _Snapshot("the number of failed calls", self._count_failed_calls, FAILED_FRESH_S, tasks)
         self._findings = _Snapshot("the examination", self._examine, FINDINGS_FRESH_S, tasks)
+        self._has_failures = False  # Whether the snapshot of the groups has their failed calls.
         self._previous: tuple[float, SystemStatus] | None = None
         self._samples: deque[dict[str, Any]] = deque(maxlen=math.ceil(SAMPLES_AGE_MS_MAX / 1000 / FRESH_S))
 
@@ -118,6 +119,7 @@ class SystemView:
             "activity": [one for one in self._samples if one["at_ms"] > self._status.at_ms - SAMPLES_AGE_MS_MAX],
             "groups": None if groups is None else [*map(viewer.app, groups)],
             "attention": [_attention_row(one, classes) for one in held_up[:ATTENTION_MAX]],
+            "lacks_failures": not self._has_failures or groups is None,
             "attention_more": len(held_up[ATTENTION_MAX:]) + sum(map(viewer.unlisted, known.known)),
         }
 
@@ -148,7 +150,9 @@ class SystemView:
         groups = [await group_status.status(self._client, name, parked_max=PARKED_READ_MAX) for name in names]
         with contextlib.suppress(Unavailable):
             failed = await self._failed.get(PATIENCE_S)
+            self._has_failures = True
             return [{**one, "failed": failed[one["group"]]} if one["group"] in failed else one for one in groups]
+        self._has_failures = False
         return groups
 
     async def _count_failed_calls(self) -> dict[str, FailedCounts | None]:

@@ -63,6 +63,7 @@ const callName = seq => seq === null ? "a scheduled call" : `#${seq}`
 
 const chainTags = ({ failure, continues }) => [
   continues && h("span.tag", `continues ${callName(continues.seq)}`),
+  continues?.outcome_of && h("span.tag", `did not run: outcome of #${continues.outcome_of}`),
   failure?.resumed_as && h("span.tag", `resumed as #${failure.resumed_as}`),
   failure?.is_refusal && h("span.tag", "refusal"),
   failure?.is_closed && !failure.resumed_as && h("span.tag", "closed"),

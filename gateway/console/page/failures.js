@@ -26,12 +26,13 @@ const kindRow = kind => h("li", { key: JSON.stringify(queryOf(kind)) },
   h("span.faint", "last at ", time(kind.last_ms)),
   resumeAll(kind))
 
-function kindCards({ kinds, kinds_more: more }) {
+function kindCards({ kinds, kinds_more: more }, me) {
+  const none = me.reads_everything ? "No call has an open error." : "No open error is listed. That needs the right to read an actor and its commits."
   const open = kinds.filter(one => one.count > 0), closed = kinds.filter(one => one.count === 0)
   const errors = open.filter(one => !one.is_refusal), refusals = open.filter(one => one.is_refusal)
   return [
     card("Errors", null,
-      errors.length > 0 ? h("ul.rows.failures", errors.map(kindRow)) : empty("No call that you may read has an open error.")),
+      errors.length > 0 ? h("ul.rows.failures", errors.map(kindRow)) : empty(none)),
     refusals.length > 0 && card("Refusals", h("span.faint", "errors that were meant for the caller"),
       h("ul.rows.failures", refusals.map(kindRow))),
     closed.length > 0 && card("Closed", h("span.faint", "cancelled, stopped, or handled by their parents"),
@@ -45,7 +46,7 @@ export function failuresView(_, me) {
   const draw = () => [
     h("div.heading", h("h1", "Failed calls"), h("span.faint", "until they are resumed or expire")),
     reach(me),
-    loaded(feed, kindCards),
+    loaded(feed, found => kindCards(found, me)),
   ]
   return { title: "Failures", feeds: [feed], draw }
 }

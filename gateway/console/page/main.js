@@ -77,7 +77,7 @@ function signInForm(refusal) {
     h("p.faint", "Open the link that the gateway printed when it started, or paste a token, which only this tab keeps."),
     h("label.field", h("b", "Token"),
       h("input", { name: "token", type: "password", required: true, pattern: " *[!-~]+ *", autocomplete: "off" })),
-    hasToken() && h("p.error", { role: "alert" }, sentence(refusal.message)),
+    hasToken() && h("p.error", { role: "alert" }, sentence(refusal.message.replace(/: send `[^`]*`[^;]*;/, ":"))),
     h("div.buttons", h("button.strong", "Sign in")))
 }
 

@@ -3,7 +3,7 @@
 import { CHOICES, confirmed, notify } from "./actions.js"
 import { count, counted, sentence } from "./format.js"
 import { Failure, get, post } from "./network.js"
-import { button } from "./parts.js"
+import { button, linkTo, linkToActor } from "./parts.js"
 
 const BATCH_CALLS = 100
 const underWay = new Set()
@@ -25,7 +25,7 @@ function report(results) {
 }
 
 /** `choose` returns the confirmed calls, or none. */
-async function resume(key, choose, options = {}) {
+async function resume(key, choose, options = {}, onResumed = _ => {}) {
   if (underWay.has(key)) return
   underWay.add(key)
   const results = []
@@ -33,6 +33,7 @@ async function resume(key, choose, options = {}) {
     const calls = await choose()
     await send(calls, options, results)
     if (calls.length > 0) report(results)
+    if (results[0]?.seq) onResumed(results[0].seq)
   } catch (error) {
     if (!(error instanceof Failure)) throw error
     const done = results.filter(one => one.seq).length, progress = done > 0 ? ` At least ${count(done)} are resumed.` : ""
@@ -52,7 +53,11 @@ export function resumeButton({ class: name, id, seq, failed_us: failedUs, is_clo
   const call = { class: name, id, seq, failed_us: failedUs }, label = CHOICES[choice]?.label ?? "Resume call"
   const subject = [isClosed && "the closed call ", what]
   const choose = async () => await (choice ? confirmed(CHOICES[choice], subject) : ask(label, subject)) ? [call] : []
-  return button(label, () => resume(JSON.stringify(call), choose, { choice, include_closed: isClosed }))
+  function follow(open) {  // A page of older calls would never show the new one.
+    const { hash } = location
+    if (hash.startsWith(`${linkToActor(call)}&before=`)) location.hash = linkTo("actor", { class: name, id, open })
+  }
+  return button(label, () => resume(JSON.stringify(call), choose, { choice, include_closed: isClosed }, follow))
 }
 
 /** Returns the button that resumes the kind that `query` selects. */

@@ -7,6 +7,7 @@ import { VERBATIM, badge, card, empty, linkTo, linkToActor, loaded, named, pager
 
 const PAGE_SESSIONS = 50
 const QUERY_CHARACTERS_MAX = 4000  // Proxies refuse long addresses.
+const OTHER_CLASSES_MAX = 20
 const reach = me => !me.reads_all_sessions && partialNote("all sessions and actors")
 const literal = text => text.replace(/[[?]/g, "[$&]")
 
@@ -31,10 +32,15 @@ function actorQuery(text, chosen, classes) {
   return classes.some(one => one.name === name) ? { class: name, q: id } : { class: chosen, q: text }
 }
 
-function searchForm(route, label, queryFor = q => ({ q })) {
-  function onsubmit(event) {
+const hasAny = prefix => get("../v1/sessions", { prefix, limit: 1 }).then(page => page.sessions.length > 0, () => false)
+
+/** What was typed is taken literally if a name below `start` begins like that. */
+function searchForm(route, label, start = "", queryFor = q => ({ q })) {
+  async function onsubmit(event) {
     event.preventDefault()
-    const hash = linkTo(route.view, queryFor(cleaned(event.target.elements.q.value)))
+    const typed = event.target.elements.q.value, meant = queryFor(cleaned(typed))
+    const isLiteral = meant.q !== typed && await hasAny(start + typed)
+    const hash = linkTo(route.view, isLiteral ? { class: route.query.class, q: typed } : meant)
     if (hash === location.hash) dispatchEvent(new Event("refresh"))
     else location.hash = hash
   }
@@ -73,9 +79,9 @@ export function sessionsView(route, me) {
   return { title: "Sessions", feeds: [found], draw }
 }
 
-function classList(classes, chosen) {
+function classList(classes, chosen, q) {
   return card("Classes", null, h("ul.classes", classes.map(one => h("li", { key: one.name },
-    h("a", { href: linkTo("actors", { class: one.name }), "aria-current": one.name === chosen && "true" },
+    h("a", { href: linkTo("actors", { class: one.name, q }), "aria-current": one.name === chosen && "true" },
       h("b", named(one.name)),
       h("span.faint", named(one.group), ` · ${counted(Object.keys(one.methods).length, "method")}`))))))
 }
@@ -91,14 +97,24 @@ async function marksOf({ start, sessions }) {
   return { marks: Object.assign({}, ...found.map(one => one.value?.marks)), lacksMarks: found.some(one => !one.value) }
 }
 
+/** Finds the other classes that have such an id, if the chosen one has none. */
+async function elsewhere({ q, after }, { start, sessions }, classes) {
+  const others = q && !q.includes("*") && !after && sessions.length === 0 ? classes.filter(one => `${one.name}/` !== start) : []
+  const names = others.slice(0, OTHER_CLASSES_MAX).map(one => one.name)
+  const found = await Promise.all(names.map(name => hasAny(`${name}/${q}`)))
+  return { elsewhere: names.filter((_, k) => found[k]) }
+}
+
 function actorsOf(route, name, page) {
   const { q, after } = route.query, idOf = one => one.session.slice(page.start.length)
   const link = id => h("a", { href: linkToActor({ class: name, id }) }, named(id))
   const none = q && !q.includes("*")
-    ? empty("No id that you may read starts with this text. To make a new actor's first call, open ", link(q), ".")
+    ? empty("No id of this class that you may read starts with this text. To make a new actor's first call, open ", link(q), ".")
     : empty(q || after ? "No id that you may read matches." : "This class has no actor that you may read.")
   const marked = one => [link(idOf(one)), page.marks[one.session] && [" ", badge(page.marks[one.session])]]
   return [
+    page.elsewhere.length > 0 && empty("It is found in ", page.elsewhere.map((other, k) =>
+      [k > 0 && ", ", h("a", { href: linkTo("actors", { class: other, q }) }, named(other))]), "."),
     page.sessions.length === 0 && none,
     page.lacksMarks && warning("It is not known which of these actors need attention."),
     results(route, page, "Id", marked),
@@ -111,17 +127,20 @@ export function actorsView(route, me) {
   const found = listing(route, async () => {
     const name = route.query.class ?? chosenOf(catalogue.data?.classes.length ? catalogue.data : await get("api/classes"))
     return name === undefined ? null : `${name}/`
-  }, marksOf)
+  }, async page => {
+    const { classes } = catalogue.data ?? await get("api/classes")
+    return { ...await marksOf(page), ...await elsewhere(route.query, page, classes) }
+  })
   function drawClasses({ classes }) {
     const name = chosenOf({ classes }), doc = classes.find(one => one.name === name)?.doc
     if (name === undefined) {
       return h("section.card", empty("There is no actor class that you may read. Classes appear once their app runs, as with ",
         h("code", "trilogue dev MODULE:APP"), ". See also the ", h("a", { href: linkTo("sessions") }, "sessions"), "."))
     }
-    return h("div.browser", classList(classes, name),
+    return h("div.browser", classList(classes, name, route.query.q),
       h("section.card", { "aria-label": "Actors of the class" },
         h("header", h("h2", named(name)), doc && h("span.faint", doc.split("\n")[0])),
-        searchForm(route, "Actor id", text => actorQuery(text, route.query.class, classes)),
+        searchForm(route, "Actor id", `${name}/`, text => actorQuery(text, route.query.class, classes)),
         loaded(found, page => page.start ? actorsOf(route, name, page) : empty("Loading…"))))
   }
   const draw = () => [h("div.heading", h("h1", "Actors")), reach(me), loaded(catalogue, drawClasses)]

@@ -115,7 +115,7 @@ function workers({ groups }) {
         h("div", named(name), h("span.faint", ` · ${counted(held.length, "partition")}`))),
       "Backlog": one => one.behind ? backlog(one.behind) : "not shown to this token",
     }),
-    groups.map(one => one.warnings.map(text => warning(named(one.group), ": ", text))))
+    groups.map(one => one.warnings.map(text => warning(named(text)))))
 }
 
 const findingRow = one => h("li", badge(one.kind ? "warning" : "passed"),
@@ -152,6 +152,7 @@ export function systemView(_, me) {
         warning(`The system is slow to answer. This is its status of ${moment(system.at_ms)}.`),
       attention(system, me),
       problems(system),
+      system.lacks_failures && empty("It is not known yet whether calls have failed."),
       h("div.pair", [RATE, LATENCY].map(one => plot(one, system.activity, system.at_ms))),
       h("div.pair", partitions(system), stores(system)),
       workers(system),

@@ -6,6 +6,7 @@ import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import urlencode
 
 import pytest
 from playwright.sync_api import expect
@@ -124,7 +125,6 @@ def test_after_a_deploy_one_kind_of_failed_calls_is_finished_with_one_key_each(p
     expect(entry(page, 1).locator(".steps")).to_contain_text("charge")
     button(entry(page, 1), "Resume call").click()
     confirm(page, "Resume call")
-    link(entry(page, 1), "#2").click()
     expect(status_of(entry(page, 2))).to_have_text("succeeded")
     expect(entry(page, 2)).to_contain_text(re.compile("continues #1.*charge.*inherited"))
     expect(page.locator("#view")).not_to_contain_text("upgrade trilogue")
@@ -597,6 +597,22 @@ def test_actors_are_searched_by_prefix_or_pattern_in_pages(page, gateway, client
     expect(found).to_have_text([f"{order_id}[{k}7]" for k in range(6)])
     page.go_back()
     expect(search).to_have_value(order_id)
+
+
+def test_an_id_is_found_in_any_class_and_as_it_is_written(page, gateway, client, order_id):
+    ids = [f" {order_id}", f"'{order_id}'", f"Order/{order_id}"]
+    for actor_id in (order_id, *ids):
+        client.actor(console_shop.Sale, actor_id).arrange()
+    visit(page, gateway, "actors")
+    search, found = page.get_by_label("Actor id"), page.locator("tbody a")
+    search.fill(order_id)
+    search.press("Enter")
+    link(card(page, "Actors of the class"), "Sale").click()
+    expect(found).to_have_text([order_id])
+    for actor_id in ids:
+        search.fill(actor_id)
+        search.press("Enter")
+        expect(found).to_have_attribute("href", f"#/actor?{urlencode({'class': 'Sale', 'id': actor_id})}")
 
 
 def test_the_list_of_actors_marks_a_paused_one(page, gateway, order, order_id):

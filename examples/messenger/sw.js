@@ -11,10 +11,14 @@ async function keepFiles() {
 
 async function load(url) {
   const cache = await caches.open("messenger"), kept = await cache.match(url, { ignoreVary: true })
-  const response = await fetch(url, { signal: kept && AbortSignal.timeout(NETWORK_MAX_MS) }).catch(() => Response.error())
-  if (!response.ok) return kept ?? response
-  await cache.put(url, response.clone())
-  return response
+  try {
+    const response = await fetch(url, { signal: kept && AbortSignal.timeout(NETWORK_MAX_MS) })
+    if (!response.ok) return kept ?? response
+    await cache.put(url, response)  // The timeout also applies to the body.
+    return await cache.match(url, { ignoreVary: true })
+  } catch {
+    return kept ?? Response.error()
+  }
 }
 
 addEventListener("install", event => event.waitUntil(keepFiles().then(() => skipWaiting())))

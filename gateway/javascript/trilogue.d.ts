@@ -14,6 +14,12 @@ export interface Options {
 /** Opens the storage and starts to synchronize. It does not wait for the gateway, so it works offline. */
 export function connect(options: Options): Promise<Client>
 
+/**
+ * Returns the seq to pass to `read` once the messages with these seqs have been shown. It stops before the first unread message
+ * that is not among them, such as one that the device has not received.
+ */
+export function positionAfter(room: Pick<Room, "position" | "firstSeq">, shown: Iterable<number>): number
+
 export interface Client {
   readonly member: string
   /** The state of the stream, which all tabs share. It becomes "online" once the list of rooms is complete. */

@@ -2,3 +2,4 @@
 
 export { connect } from "./trilogue/client.js"
 export { TrilogueError } from "./trilogue/errors.js"
+export { positionAfter } from "./trilogue/shown.js"

@@ -78,6 +78,7 @@ async function signIn(text, wanted, isRetry = false) {
     if (claimsOf(token).sub === OWNER) wanted ||= me  // A new link keeps the member, whose messages may be waiting.
     if (wanted && isOwners(token)) token = await tokenFor(wanted, token)
     const { name } = await ask("GET", "v1/me", token)
+    if (isRenewing && name !== me) signOut()  // Another person is at this browser, and the next page deletes what is left.
     for (const storage of [sessionStorage, localStorage]) storage.setItem(HOME, name)
     saveToken(name, token)
     if (name !== me) await new Promise(() => location.reload())  // never resolves, so nothing more runs as the old member
@@ -102,6 +103,8 @@ export function askForToken() {
   say("sign-in-problem", me ? "Your token is no longer valid. Messages that wait are kept." : "")
   onSubmit("sign-in", () => signIn($("sign-in-text").value.trim()))
   $("sign-in-text").value = ""
+  $("sign-in-cancel").hidden = $("sign-in-out").hidden = !me
+  $("sign-in-cancel").onclick = () => $("sign-in").close()
   $("sign-in").onclose = () => me || askForToken()
   $("sign-in").showModal()
 }

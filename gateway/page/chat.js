@@ -4,9 +4,10 @@
 import { me } from "./account.js"
 import { client, messages as storedMessages, serial, tolerate } from "./database.js"
 import { $, say } from "./dom.js"
-import { noteJoined, wantsToJoin } from "./places.js"
-import { markShown, noteShown, seenByOthers, unsentMessages } from "./receipts.js"
-import { announce, lastSeqInView, showActivity, showMessages } from "./view.js"
+import { noteJoined, savedDraft, wantsToJoin } from "./places.js"
+import { markShown, noteShown, positionOf, seenByOthers, unsentMessages } from "./receipts.js"
+import { positionAfter } from "./trilogue.js"
+import { announce, lastSeqInView, scrollToMessage, showActivity, showMessages } from "./view.js"
 
 /**
  * @typedef {{ room: Room | null, from: number, to: number, messages: Message[], outbox: Entry[], isWhole: boolean }} Shown
@@ -19,10 +20,14 @@ import { announce, lastSeqInView, showActivity, showMessages } from "./view.js"
  * @property {number | null} newAfter Later messages are announced to screen readers.
  * @property {"unknown" | "joining" | "member"} membership
  * @property {string} problem
+ * @property {string} refusal Why the member could not join.
+ * @property {number | null} firstUnread When the session was opened, or 0 if there was none. It is null until that is known.
+ * @property {boolean} seeksUnread Whether the view is held at that message, because some around it are still missing.
  */
 
 const PAGE_MESSAGES = 50
 const SHOWN_MAX_MESSAGES = 200
+const CONTEXT_MESSAGES = 5  // before the first unread one
 const LOAD_AHEAD_PX = 400
 const AT_END_PX = 40
 
@@ -41,14 +46,14 @@ export function openChat(name) {
     client.typing(chat.name, false)
     client.presence(chat.name, false)
   }
-  chat = name
-    ? { name, end: null, count: PAGE_MESSAGES, shown: null, scrollTop: 0, newAfter: null, membership: "unknown", problem: "" }
-    : null
+  const view = { end: null, count: PAGE_MESSAGES, shown: null, scrollTop: 0, newAfter: null, firstUnread: null, seeksUnread: false }
+  chat = name ? { name, ...view, membership: "unknown", problem: "", refusal: "" } : null
   $("chat").hidden = !chat
-  $("text").value = drafts.get(name) ?? ""
+  $("text").value = name ? drafts.get(name) ?? savedDraft(name) : ""
+  $("missed").hidden = true
   say("title", name ?? "")
   for (const id of ["top", "problem", "activity"]) say(id, "")
-  showMessages([], [], 0)
+  showMessages([], [], { seen: 0, firstUnread: 0, gapWords: String })
   announce([])
   if (chat) focusChat()
   else $("sessions").querySelector(/** @type {"a"} */ ("a[aria-current]"))?.focus()
@@ -65,7 +70,7 @@ async function joinIfNeeded(open) {
   if (room && !room.joining) noteJoined(open.name)
   if (room ? !room.joining : open.membership === "unknown" && !wantsToJoin(open.name)) open.membership = "member"
   if (room || open.membership !== "unknown") return
-  open.membership = "joining"
+  Object.assign(open, { membership: "joining", firstUnread: 0 })  // A newcomer begins at the end.
   await client.join(open.name)
   client.create(open.name).catch(tolerate)  // If this fails, the first message creates the session.
 }
@@ -77,6 +82,13 @@ export async function rejoin() {
   await client.join(chat.name)
 }
 
+/** Moves the view to the first unread message. @param {Chat} open @param {Room} room */
+function seekUnread(open, room) {
+  const first = Math.max(positionOf(room) + 1, room.firstSeq)
+  const end = first + PAGE_MESSAGES - CONTEXT_MESSAGES - 1
+  Object.assign(open, { firstUnread: first, seeksUnread: true, count: PAGE_MESSAGES, end: end < room.lastSeq ? end : null })
+}
+
 /**
  * Reads the outbox first, so that a message that is delivered meanwhile appears twice, which can be detected, and not never.
  * @param {Chat} open
@@ -86,6 +98,11 @@ async function readShown(open) {
   const entries = (await unsentMessages()).filter(entry => entry.room === open.name)
   const room = await client.room(open.name)
   const { firstSeq, lastSeq } = room ?? { firstSeq: 1, lastSeq: 0 }
+  if (room && !room.joining) {
+    open.refusal = ""
+    if (open.firstUnread === null && Math.max(positionOf(room) + 1, firstSeq) <= lastSeq) seekUnread(open, room)
+    else if (client.state !== "connecting") open.firstUnread ??= 0  // Until then, the stored room may be outdated.
+  }
   if (open.end !== null && (open.end < firstSeq || open.end > lastSeq)) open.end = null
   const to = open.end ?? lastSeq
   const from = Math.max(firstSeq, to - open.count + 1)
@@ -109,11 +126,16 @@ export const render = serial(async () => {
   if (open !== chat) return
   noteScrolling()
   open.shown = shown
-  say("problem", open.problem || problemWords(open, room))
+  say("problem", open.problem || open.refusal || problemWords(open, room))
   say("top", topWords(shown))
-  showMessages(messages, shown.outbox, seen)
+  showMessages(messages, shown.outbox, { seen, firstUnread: open.firstUnread ?? 0, gapWords })
   showActivity(client.activity(open.name))
   client.presence(open.name, Boolean(room?.write && !room.joining && !document.hidden))
+  if (open.seeksUnread) {
+    scrollToMessage(open.firstUnread ?? 0)
+    if (below() > 1) open.end ??= shown.to
+    open.seeksUnread = !shown.isWhole
+  }
   keepAtEnd()
   if (room && messages.length) open.newAfter ??= room.position || room.lastSeq - 1
   if (open.end === null) announce(messages.filter(({ seq, sender, edit }) => sender !== me && seq > (open.newAfter ?? 0) && !edit))
@@ -121,17 +143,36 @@ export const render = serial(async () => {
   markRead()
 })
 
-/** Whether the member is looking at the newest messages of the open session. */
-export const isReading = () => chat?.end === null && Boolean(chat.shown?.isWhole) && !document.hidden
+/** Whether unread messages precede the drawn ones. @param {Shown} shown */
+const hasMissed = ({ room, from }) => Boolean(room && Math.max(positionOf(room) + 1, room.firstSeq) < from)
 
-/** Counts the messages as read up to the last one in view. */
+/** Whether the member is looking at the newest messages of the open session, and has missed none. */
+export const isReading = () => chat?.end === null && chat.shown?.isWhole === true && !hasMissed(chat.shown) && !document.hidden
+
+/** Counts the drawn messages as read, up to the last one in view. */
 export function markRead() {
   if (!chat?.shown?.room || document.hidden) return
-  const { name, shown: { room, to, messages } } = chat
+  const { name, shown, shown: { room, to, messages } } = chat
+  $("missed").hidden = !room.unread || !hasMissed(shown)
   if (to <= room.position) return
-  const upto = isReading() ? to : lastSeqInView()
+  const last = isReading() ? to : lastSeqInView()
+  const upto = positionAfter({ ...room, position: positionOf(room) }, messages.map(({ seq }) => seq).filter(seq => seq <= last))
   const theirs = messages.filter(({ seq, sender }) => sender !== me && seq <= upto).at(-1)
   if (upto > room.position) noteShown(name, upto, theirs?.seq ?? 0)
+}
+
+export function goToUnread() {
+  if (chat?.shown?.room) seekUnread(chat, chat.shown.room)
+  render()
+}
+
+/** Skips the unread messages. That sends no receipt. */
+export const skipUnread = () => chat && client.read(chat.name).catch(tolerate)
+
+/** @param {number} count */
+function gapWords(count) {
+  const missing = count === 1 ? "1 message is" : `${count} messages are`
+  return client.state === "online" ? "Loading…" : `${missing} missing here until you are connected.`
 }
 
 /**
@@ -197,6 +238,7 @@ export const loadMore = serial(async () => {
 
 export function goToNewest() {
   if (chat) Object.assign(chat, { end: null, count: PAGE_MESSAGES, shown: chat.end === null ? chat.shown : null, problem: "" })
+  if (chat) Object.assign(chat, { firstUnread: chat.firstUnread ?? 0, seeksUnread: false })
   if (document.activeElement !== $("text")) focusChat()
   render()
 }
@@ -209,6 +251,6 @@ export function complain(problem) {
 
 /** Tries the open session again, for a new token or another server. */
 export function startOver() {
-  if (chat) Object.assign(chat, { membership: "unknown", problem: "", shown: null })
+  if (chat) Object.assign(chat, { membership: "unknown", problem: "", refusal: "", shown: null })
   render()
 }

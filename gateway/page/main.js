@@ -3,12 +3,13 @@
 /** @import { Message } from "./trilogue.js" */
 import { account, askForToken, isOwners, me, renewIfNeeded, savedToken, takeToken } from "./account.js"
 import {
-  chat, complain, goToNewest, isReading, keepAtEnd, loadMore, markRead, noteScrolling, openChat, rejoin, render, startOver,
+  chat, complain, goToNewest, goToUnread, isReading, keepAtEnd, loadMore, markRead, noteScrolling, openChat, rejoin, render,
+  skipUnread, startOver,
 } from "./chat.js"
 import { client, onceOnline, open, serial, tolerate } from "./database.js"
 import { $, confirmed, onSubmit, say } from "./dom.js"
 import { askAndSignOut, eraseSignedOut, leaveIfSignedOut } from "./leaving.js"
-import { currentName, forgetPlace, goTo, linkedName } from "./places.js"
+import { currentName, forgetPlace, goTo, linkedName, saveDraft } from "./places.js"
 import { holdsReceipts, isForReceipts, leaveReceipts, markShown, receiptsOf, resetReceipts, unsentMessages } from "./receipts.js"
 import { checkName } from "./trilogue/arguments.js"
 import { showActivity, showSessions, suggest, textOf } from "./view.js"
@@ -94,6 +95,8 @@ async function leave() {
     if (chat?.name === name) show(null)
     forgetPlace(name)
     await leaveReceipts(name)
+    const grants = await client.request("GET", `v1/grants/${encodeURIComponent(me)}`).catch(tolerate)  // Not every token has any.
+    if (grants && Object.hasOwn(grants, name)) say("join-problem", `${name} stays in the list until the application removes you.`)
   } catch (error) {
     showFailure(/** @type {Error} */ (error))
   }
@@ -116,6 +119,7 @@ async function write() {
   if (!text || !chat) return
   const room = chat.shown?.room
   $("text").value = ""
+  saveDraft(chat.name, "")
   $("text").focus()
   try {
     // A message that waits must not bring back a session that is deleted meanwhile.
@@ -204,12 +208,14 @@ function showState() {
 }
 
 /**
- * Shows a failure in the background. One that concerns no room is over once the client is online again.
+ * Shows a failure in the background. A refused join is over once the member is in the room, and any other once it is online.
  * @param {Error & { room?: string, status?: number }} error
  */
 function showError(error) {
   const { room, status } = error
-  if (status !== 401 && (room === undefined || room === chat?.name)) showFailure(error, "problem", room === undefined)
+  if (status === 401) return
+  if (room === undefined) showFailure(error, "problem", true)
+  else if (room === chat?.name) say("problem", chat.refusal = error.message)
 }
 
 function listenToClient() {
@@ -236,11 +242,14 @@ function listenToControls() {
   $("sessions").onclick = $("back").onclick = onLinkClick
   $("join-name").onfocus = $("join-name").oninput = findSessions
   $("leave").onclick = leave
-  $("sign-out").onclick = serial(askAndSignOut)
+  $("sign-out").onclick = $("sign-in-out").onclick = serial(askAndSignOut)
+  $("to-unread").onclick = goToUnread
+  $("skip-unread").onclick = skipUnread
   $("newest").onclick = goToNewest
   $("messages").onclick = onMessageClick
   $("text").onkeydown = $("edit-text").onkeydown = onTextKey
   $("text").oninput = () => chat?.shown?.room?.write && client.typing(chat.name, Boolean($("text").value))
+  $("text").addEventListener("input", () => chat && saveDraft(chat.name, $("text").value))
   $("scroller").onkeydown = onMessageKey
   $("scroller").addEventListener("scroll", noteScrolling)
   $("scroller").addEventListener("scroll", loadMore)

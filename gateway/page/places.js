@@ -6,9 +6,10 @@
 import { isSignedIn, me, placesKey } from "./account.js"
 import { fragment } from "./dom.js"
 
-/** @typedef {{ key: string, name: string, joins: boolean }} Place `joins` is true from the request until she is a member. */
+/** @typedef {{ key: string, name: string, joins: boolean, draft?: string }} Place `joins` is true from the request until she is a member. */
 
 const KEPT_MAX_PLACES = 200
+const DRAFT_MAX_CHARACTERS = 10_000
 
 /** @returns {Place[]} */
 const saved = () => JSON.parse(localStorage.getItem(placesKey(me)) ?? "[]")
@@ -32,7 +33,7 @@ export function goTo(name, { joins = false } = {}) {
   const isReplacing = location.href.includes("#") || name === currentName()
   const old = name ? placeOf(name) : undefined
   const key = old?.key ?? crypto.getRandomValues(new Uint32Array(2)).join("-")
-  if (name) save(name, { key, name, joins: joins || Boolean(old?.joins) })
+  if (name) save(name, { ...old, key, name, joins: joins || Boolean(old?.joins) })
   history[isReplacing ? "replaceState" : "pushState"](name ? { key } : null, "", location.pathname + location.search)
 }
 
@@ -46,6 +47,14 @@ export const wantsToJoin = (/** @type {string} */ name) => Boolean(placeOf(name)
 export function noteJoined(name) {
   const place = placeOf(name)
   if (place?.joins) save(name, { ...place, joins: false })
+}
+
+export const savedDraft = (/** @type {string} */ name) => placeOf(name)?.draft ?? ""
+
+/** Keeps a draft through a reload, unless it is too long for the storage. @param {string} name @param {string} text */
+export function saveDraft(name, text) {
+  const place = placeOf(name)
+  if (place) save(name, { ...place, draft: text.length > DRAFT_MAX_CHARACTERS ? "" : text })
 }
 
 export const forgetPlace = (/** @type {string} */ name) => save(name)

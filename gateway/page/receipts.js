@@ -64,6 +64,9 @@ export function resetReceipts() {
   shown.clear()
 }
 
+/** Returns the room's read position, with what was shown and is not marked yet. */
+export const positionOf = (/** @type {Room} */ { name, position }) => Math.max(position, shown.get(name)?.upto ?? 0)
+
 /**
  * Marks the session as read up to `upto`, also if the member turns to something else meanwhile.
  * @param {string} name @param {number} upto @param {number} theirs the last of those messages that is from another member
@@ -87,16 +90,20 @@ const markInTurn = serial(async () => {
 /** Saves the read positions and receipts that are due, without waiting for a turn. */
 export const markShown = () => marking = marking.then(async () => {
   for (const [name, { upto, theirs }] of shown) {
-    shown.delete(name)
-    const room = await client.room(name)
-    if (!room || upto <= room.position) continue
-    const sendsReceipt = theirs > room.position && !unwritable.has(receiptsOf(name))
-    if (sendsReceipt) await client.send(receiptsOf(name), { seen: theirs }, { create: true })
-    await client.read(name, upto)
-    const side = await client.room(receiptsOf(name))
-    if (side && holdsReceipts(side)) await client.read(side.name)  // Then the gateway need not look at these receipts again.
+    await mark(name, upto, theirs).finally(() => shown.get(name)?.upto === upto && shown.delete(name))
   }
 }).catch(tolerate)
+
+/** @param {string} name @param {number} upto @param {number} theirs */
+async function mark(name, upto, theirs) {
+  const room = await client.room(name)
+  if (!room || upto <= room.position) return
+  const sendsReceipt = theirs > room.position && !unwritable.has(receiptsOf(name))
+  if (sendsReceipt) await client.send(receiptsOf(name), { seen: theirs }, { create: true })
+  await client.read(name, upto)
+  const side = await client.room(receiptsOf(name))
+  if (side && holdsReceipts(side)) await client.read(side.name)  // Then the gateway need not look at these receipts again.
+}
 
 /** Returns the outbox without calls and receipts, and discards the receipts that were refused. */
 export async function unsentMessages() {

@@ -7,13 +7,15 @@ import { $, avatar, element, keyedList, linkTo, say, tinted } from "./dom.js"
 /**
  * @typedef {{ key: string, preview: string, when: string, unread: string, unsent: number, isOpen: boolean }} SessionRow
  * @typedef {{ key: string | number, seq?: number, sender: string, at: number, text: string, state: string,
- *   edit?: string | undefined, problem?: string | undefined, day?: string, leads?: boolean }} MessageRow
+ *   edit?: string | undefined, problem?: string | undefined, day?: string, leads?: boolean, gap?: string, isFirstUnread?: boolean }} MessageRow
  */
 
 const GROUP_GAP_MAX_MS = 5 * 60_000
 const NEWS_MAX_MESSAGES = 5
 const PREVIEW_MAX_CHARACTERS = 120
 const NAMED_MAX_MEMBERS = 3
+// Chromium takes minutes to wrap a much longer word, unless it is told where.
+const LONG_WORD = /(\S{500})/u
 const clock = new Intl.DateTimeFormat([], { timeStyle: "short" })
 const calendar = new Intl.DateTimeFormat([], { dateStyle: "full" })
 const shortDate = new Intl.DateTimeFormat([], { dateStyle: "short" })
@@ -96,7 +98,8 @@ export function showActivity({ typing, present }) {
 // Messages
 
 /** @type {(rows: MessageRow[]) => void} */
-const drawMessages = keyedList($("messages"), (item, { key, seq, sender, at, text, edit, state, problem, day, leads }) => {
+const drawMessages = keyedList($("messages"), (item, row) => {
+  const { key, seq, sender, at, text, edit, state, problem, day, leads, gap, isFirstUnread } = row
   const isMine = sender === me
   const isErased = edit === "erased"
   /** @type {(value: string, label: string, more?: object) => HTMLElement} */
@@ -106,7 +109,7 @@ const drawMessages = keyedList($("messages"), (item, { key, seq, sender, at, tex
   item.setAttribute("data-key", String(key))
   const bubble = element("div", "bubble", [
     tinted(sender, element("bdi", leads && !isMine ? "sender" : "unseen", [isMine ? "You" : sender])),
-    element("p", "text", [text], { dir: "auto" }),
+    element("p", "text", text.split(LONG_WORD).flatMap((part, index) => [part, index % 2 === 1 && element("wbr", "", [])]), { dir: "auto" }),
     element("small", "facts", [
       edit === "replaced" && element("span", "", ["edited"]),
       element("time", "", [clock.format(at)], seq ? { title: `Message ${seq.toLocaleString()}` } : {}),
@@ -117,16 +120,19 @@ const drawMessages = keyedList($("messages"), (item, { key, seq, sender, at, tex
   ])
   const editor = isMine && seq && !isErased && button("edit", "Edit", { tabIndex: -1, ariaLabel: "Edit or erase" })
   item.replaceChildren(element("div", "line", [leads && !isMine && avatar(sender), bubble, editor]))
+  if (isFirstUnread && !isMine) item.prepend(element("p", "unread", ["Unread messages"]))
   if (day) item.prepend(element("h3", "day", [day]))
+  if (gap) item.prepend(element("p", "gap", [gap]))
 })
 
 /**
  * Draws the messages, keeping the scroll position anchored to the message in view.
  * @param {Message[]} messages
  * @param {Entry[]} outbox
- * @param {number} seen the last seq that another member has read
+ * @param {{ seen: number, firstUnread: number, gapWords: (count: number) => string }} marks
+ *   `seen` is the last seq that another member has read.
  */
-export function showMessages(messages, outbox, seen) {
+export function showMessages(messages, outbox, { seen, firstUnread, gapWords }) {
   /** @type {MessageRow[]} */
   const rows = [
     ...messages.map(message => {
@@ -141,7 +147,10 @@ export function showMessages(messages, outbox, seen) {
     const before = rows[index - 1]
     const day = calendar.format(row.at)
     row.day = before && calendar.format(before.at) === day ? "" : day
-    row.leads = !before || Boolean(row.day) || before.sender !== row.sender || Math.abs(row.at - before.at) > GROUP_GAP_MAX_MS
+    const missing = row.seq && before?.seq ? row.seq - before.seq - 1 : 0
+    row.gap = missing ? gapWords(missing) : ""
+    row.isFirstUnread = row.seq === firstUnread
+    row.leads = !before || Boolean(row.day || row.gap) || before.sender !== row.sender || Math.abs(row.at - before.at) > GROUP_GAP_MAX_MS
   })
   const bottom = (/** @type {Element} */ item) => item.getBoundingClientRect().bottom
   const top = $("scroller").getBoundingClientRect().top
@@ -149,6 +158,12 @@ export function showMessages(messages, outbox, seen) {
   const was = anchor ? bottom(anchor) : 0
   drawMessages(rows)
   if (anchor?.isConnected && bottom(anchor) !== was) $("scroller").scrollTop += bottom(anchor) - was
+}
+
+/** Scrolls a message to the upper edge, if it is drawn. @param {number} seq */
+export function scrollToMessage(seq) {
+  const item = $("messages").querySelector(`[data-key="${seq}"]`)
+  if (item) $("scroller").scrollTop += item.getBoundingClientRect().top - $("scroller").getBoundingClientRect().top
 }
 
 /** Returns the seq of the last message that begins above the lower edge of the view, or 0. */

@@ -7,8 +7,11 @@ import shutil
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from threading import Event, Thread
 from typing import NamedTuple
 
 import httpx
@@ -206,8 +209,12 @@ def test_members_chat_in_the_page_until_one_is_removed(browser: Browser, messeng
         shows(page, "#title", "kitchen")
         shows(page, "#members li", "cat", "dan")
     expect(dan.get_by_label("Remove")).to_have_count(0)
+    questions = []
+    cat.once("dialog", lambda dialog: questions.append(dialog.message) or dialog.accept())
     cat.get_by_label("Remove dan").click()
     shows(cat, "#members li", "cat")
+    assert questions == ["Remove dan from kitchen?"]
+    shows(dan, "#problem", "You are no longer in kitchen.")
     shows(dan, "#rooms button")
     expect(dan.locator("main")).to_be_hidden()
 
@@ -264,6 +271,74 @@ def test_all_unread_messages_can_be_reached_and_only_shown_ones_count_as_read(br
     shows(page, "#rooms button", "busy (0)")
     page.set_viewport_size({"width": 390, "height": 400})
     expect(page.get_by_text("sam: 190")).to_be_in_viewport()
+
+
+def test_a_gap_is_shown_and_stays_unread_and_an_edit_is_marked(browser: Browser, messenger: Messenger) -> None:
+    eva, fay = (Member(messenger, name) for name in ("eva", "fay"))
+    eva.found("gaps", fay)
+    eva.say("gaps", "hello").raise_for_status()
+    page = visit(browser, messenger, "fay")
+    page.click("#rooms button")
+    shows(page, "#messages li", "eva: hello")
+    eventually(
+        lambda: page.wait_for_timeout(1) or not fay.ask("GET", "unread-counts").json()["chat/gaps"]["unread"],
+        DEADLINE_S,
+        "it is read",
+    )
+    page.goto("about:blank")
+    eva.ask("POST", "batch/chat/gaps", [{"text": text} for text in "123456"]).raise_for_status()
+    page.goto(f"{messenger.url}/?name=fay")
+    shows(page, "#rooms button", "gaps (6)")
+    page.context.set_offline(True)
+    page.click("#rooms button")
+    shows(page, "#messages li", "eva: hello", "Not loaded yet: 5", "eva: 6")
+    enter(page, "#say", "later")
+    shows(page, "#messages li", "eva: hello", "Not loaded yet: 5", "eva: 6", "later (waiting)")
+    shows(page, "#rooms button", "gaps (6)")
+    eva.ask("PUT", "message/chat/gaps/1", {"text": "hi"}).raise_for_status()
+    page.context.set_offline(False)
+    shows(page, "#rooms button", "gaps (0)")
+    expect(page.locator("#messages li").first).to_have_attribute("data-time", re.compile("edited$"), timeout=WAIT_MS)
+
+
+def test_a_refusal_leaves_the_message_field_on_a_small_screen(browser: Browser, messenger: Messenger) -> None:
+    page = visit(browser, messenger, "gil", viewport={"width": 360, "height": 340})
+    enter(page, "#create", "small")
+    enter(page, "#say", "see https://example.com")
+    expect(page.locator("#refused li")).to_have_count(1, timeout=WAIT_MS)
+    expect(page.locator("#say")).to_be_in_viewport(ratio=1)
+
+
+def test_the_kept_file_is_used_if_the_body_of_a_newer_one_stalls(browser: Browser, tmp_path: Path) -> None:
+    class Handler(SimpleHTTPRequestHandler):
+        def copyfile(self, source, target):
+            if is_slow.is_set() and self.path == "/trilogue.js":
+                has_ended.wait(DEADLINE_S)
+            with suppress(OSError):
+                super().copyfile(source, target)
+
+    is_slow, has_ended = Event(), Event()
+    shutil.copy(EXAMPLES / "messenger/sw.js", tmp_path)
+    (tmp_path / "trilogue").mkdir()
+    for name, text in {"index.html": "", "trilogue.js": "export default 7", "trilogue/files.json": '["trilogue.js"]'}.items():
+        (tmp_path / name).write_text(text)
+    with (
+        ThreadingHTTPServer(("127.0.0.1", 0), partial(Handler, directory=tmp_path)) as server,
+        browser.new_context() as context,
+    ):
+        Thread(target=server.serve_forever).start()
+        try:
+            (page := context.new_page()).goto(url := f"http://127.0.0.1:{server.server_port}")
+            page.evaluate(
+                "url => navigator.serviceWorker.register(`sw.js?gateway=${url}`).then(() => navigator.serviceWorker.ready)", url
+            )
+            page.reload()
+            context.new_cdp_session(page).send("Network.clearBrowserCache")
+            is_slow.set()
+            assert page.evaluate("async () => (await import('./trilogue.js')).default") == 7
+        finally:
+            has_ended.set()
+            server.shutdown()
 
 
 def test_the_page_follows_a_grant_that_hides_the_past_and_then_shows_it(browser: Browser, messenger: Messenger) -> None:

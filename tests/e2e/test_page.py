@@ -779,6 +779,118 @@ def test_messages_that_are_scrolled_into_view_count_as_read(device: Device, room
     expect(link).to_contain_text("80 unread")
 
 
+def unread_of(client: SyncClient, device: Device, room: Room) -> int:
+    return numbers_of(client.unread_counts(device.member, read=[Prefix("")]))[room.name]
+
+
+def receipts_in(client: SyncClient, room: Room) -> list[int]:
+    return [json.loads(one.body)["seen"] for one in client.history(f"{room.name}/seen")]
+
+
+def with_a_gap(device: Device, room: Room, client: SyncClient, last_sender: str = "carol") -> Page:
+    """Return an offline tab with the list. Of the room, it has the read "hello" and the last one of six further messages."""
+    room.post("hello")
+    shows(page := device.signed_in(), ["hello"])
+    eventually(lambda: page.wait_for_timeout(1) or receipts_in(client, room) == [1], DEADLINE_S, "it is read")
+    eventually(lambda: unread_of(client, device, room) == 0, DEADLINE_S, "the position is stored")
+    page.close()
+    room.post(*"12345")
+    room.post("6", sender=last_sender)
+    page = device.tab(session="")
+    expect(page.locator("#sessions .preview")).to_contain_text(": 6")
+    device.go_offline()
+    expect(page.get_by_role("status")).to_contain_text("No connection")
+    return page
+
+
+@pytest.mark.parametrize("is_last_own", [False, True])
+def test_messages_that_the_device_lacks_are_shown_as_a_gap_and_stay_unread(
+    device: Device, room: Room, client: SyncClient, is_last_own: bool
+) -> None:
+    page = with_a_gap(device, room, client, device.member if is_last_own else "carol")
+    (link := page.get_by_role("link", name=room.name)).click()
+    shows(page, ["hello", "6"])
+    expect(page.locator(".gap")).to_have_text("5 messages are missing here until you are connected.")
+    page.evaluate("""async () => (await import("./receipts.js")).markShown()""")
+    page.go_back()
+    device.go_online()
+    page.evaluate("""async () => (await import("./database.js")).client.synced()""")
+    assert (unread_of(client, device, room), receipts_in(client, room)) == (6 - is_last_own, [1])
+    link.click()
+    shows(page, ["hello", *"123456"])
+    expect(page.locator(".gap")).to_have_count(0)
+    eventually(lambda: page.wait_for_timeout(1) or receipts_in(client, room)[-1] == 7 - is_last_own, DEADLINE_S, "all are read")
+
+
+def test_a_room_opens_at_its_first_unread_message_and_a_jump_reads_nothing(
+    device: Device, room: Room, client: SyncClient
+) -> None:
+    room.post(*map(str, range(1, 321)))
+    client.grant(device.member, room.name)
+    client.read(room.name, 20, member=device.member)
+    page = device.signed_in(grants=True)
+    expect(page.locator("#messages li", has_text="Unread messages").locator(".text")).to_have_text("21")
+    expect(page.get_by_text("21", exact=True)).to_be_in_viewport()
+    press(page, "Go to the newest")
+    expect(page.get_by_text("320", exact=True)).to_be_in_viewport()
+    expect(link := page.get_by_role("link", name=room.name)).to_contain_text(re.compile(r"2[789]\d unread"))
+    press(page, "Go to the first unread")
+    expect(page.locator("#messages li", has_text="Unread messages").locator(".text")).to_have_text(re.compile(r"^[2-5]\d$"))
+    press(page, "Go to the newest")
+    press(page, "Mark all as read")
+    expect(link).not_to_contain_text("unread")
+    assert max(receipts_in(client, room)) < 70
+
+
+@pytest.mark.parametrize("way_out", ["Sign out", "another token"])
+def test_nothing_stays_of_a_member_whose_token_has_expired(device: Device, room: Room, way_out: str) -> None:
+    write(page := device.signed_in(), "private")
+    shows(page, ["private"], ["stored"])
+    expire = "old => Object.keys(localStorage).filter(key => key.includes('token')).forEach(key => localStorage[key] = old)"
+    page.evaluate(expire, token_of(device.member, valid_s=-1))
+    page.reload()
+    press(page, "Cancel")
+    shows(page, ["private"])
+    page.reload()
+    if way_out == "Sign out":
+        page.get_by_role("dialog").get_by_role("button", name="Sign out").click()
+        expect(page.get_by_role("status")).to_have_text("Signed out.")
+    else:
+        sign_in(page, token_of("next"))
+        expect(page.locator("#me")).to_have_text("next")
+    assert traces_in(page, room.name[-8:], device.member[-8:], "private") == []
+
+
+def test_a_refused_join_is_no_longer_mentioned_once_the_room_is_granted(device: Device, room: Room, client: SyncClient) -> None:
+    client.grant(device.member, room.name)
+    page = device.signed_in(read=[], write=[], grants=True)
+    client.revoke(device.member, room.name)
+    expect(page.locator("#problem")).to_have_text("You are no longer in this session.")
+    write(page, "let me in")
+    expect(page.locator("#problem")).to_contain_text("Cannot join")
+    client.grant(device.member, room.name)
+    expect(page.locator("#problem")).to_be_empty()
+    press(page, "Leave")
+    expect(page.locator("#join-problem")).to_contain_text("stays in the list until the application removes you")
+
+
+def test_a_draft_outlasts_a_reload_until_it_is_sent(device: Device) -> None:
+    box(page := device.signed_in()).fill("half a thought")
+    page.reload()
+    expect(box(page)).to_have_value("half a thought")
+    box(page).press("Enter")
+    shows(page, ["half a thought"], ["stored"])
+    page.reload()
+    shows(page, ["half a thought"])
+    expect(box(page)).to_have_value("")
+
+
+def test_a_huge_word_is_drawn_whole_with_places_to_wrap_it(device: Device, room: Room) -> None:
+    room.post("x" * 100_000)
+    expect((text := device.signed_in().locator("#messages .text")).locator("wbr")).to_have_count(200)
+    assert text.text_content() == "x" * 100_000
+
+
 def test_read_does_not_go_back_behind_later_receipts(device: Device, room: Room, client: SyncClient) -> None:
     """The later ones are the author's own, and those of a member who is behind."""
     write(page := device.signed_in(), "one", "two")
@@ -847,7 +959,7 @@ def test_scrolling_through_10_000_messages_loads_pages_without_jumps_or_gaps(dev
         shown = [*map(int, texts.all_inner_texts())]
         assert shown == [*range(shown[0], shown[-1] + 1)][:200]
     room.post("new")
-    expect(page.get_by_role("link", name=room.name)).to_contain_text("1 unread")
+    expect(page.locator("#sessions .preview")).to_have_text("carol: new")
     press(page, "Go to the newest")
     expect(texts.get_by_text("new")).to_be_in_viewport()
 

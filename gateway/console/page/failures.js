@@ -27,7 +27,7 @@ const kindRow = kind => h("li", { key: JSON.stringify(queryOf(kind)) },
   resumeAll(kind))
 
 function kindCards({ kinds, kinds_more: more }, me) {
-  const none = me.reads_everything ? "No call has an open error." : "No open error is listed. That needs the right to read an actor and its commits."
+  const none = me.reads_everything ? "No call has an open error." : "No actor that you may read has an open error, unless you may not read its commits."
   const open = kinds.filter(one => one.count > 0), closed = kinds.filter(one => one.count === 0)
   const errors = open.filter(one => !one.is_refusal), refusals = open.filter(one => one.is_refusal)
   return [

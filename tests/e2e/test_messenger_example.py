@@ -274,35 +274,35 @@ def test_all_unread_messages_can_be_reached_and_only_shown_ones_count_as_read(br
 
 
 def test_a_gap_is_shown_and_stays_unread_and_an_edit_is_marked(browser: Browser, messenger: Messenger) -> None:
-    eva, fay = (Member(messenger, name) for name in ("eva", "fay"))
-    eva.found("gaps", fay)
-    eva.say("gaps", "hello").raise_for_status()
-    page = visit(browser, messenger, "fay")
+    pia, quy = (Member(messenger, name) for name in ("pia", "quy"))
+    pia.found("gaps", quy)
+    pia.say("gaps", "hello").raise_for_status()
+    page = visit(browser, messenger, "quy")
     page.click("#rooms button")
-    shows(page, "#messages li", "eva: hello")
+    shows(page, "#messages li", "pia: hello")
     eventually(
-        lambda: page.wait_for_timeout(1) or not fay.ask("GET", "unread-counts").json()["chat/gaps"]["unread"],
+        lambda: page.wait_for_timeout(1) or not quy.ask("GET", "unread-counts").json()["chat/gaps"]["unread"],
         DEADLINE_S,
         "it is read",
     )
     page.goto("about:blank")
-    eva.ask("POST", "batch/chat/gaps", [{"text": text} for text in "123456"]).raise_for_status()
-    page.goto(f"{messenger.url}/?name=fay")
+    pia.ask("POST", "batch/chat/gaps", [{"text": text} for text in "123456"]).raise_for_status()
+    page.goto(f"{messenger.url}/?name=quy")
     shows(page, "#rooms button", "gaps (6)")
     page.context.set_offline(True)
     page.click("#rooms button")
-    shows(page, "#messages li", "eva: hello", "Not loaded yet: 5", "eva: 6")
+    shows(page, "#messages li", "pia: hello", "Not loaded yet: 5", "pia: 6")
     enter(page, "#say", "later")
-    shows(page, "#messages li", "eva: hello", "Not loaded yet: 5", "eva: 6", "later (waiting)")
+    shows(page, "#messages li", "pia: hello", "Not loaded yet: 5", "pia: 6", "later (waiting)")
     shows(page, "#rooms button", "gaps (6)")
-    eva.ask("PUT", "message/chat/gaps/1", {"text": "hi"}).raise_for_status()
+    pia.ask("PUT", "message/chat/gaps/1", {"text": "hi"}).raise_for_status()
     page.context.set_offline(False)
     shows(page, "#rooms button", "gaps (0)")
     expect(page.locator("#messages li").first).to_have_attribute("data-time", re.compile("edited$"), timeout=WAIT_MS)
 
 
 def test_a_refusal_leaves_the_message_field_on_a_small_screen(browser: Browser, messenger: Messenger) -> None:
-    page = visit(browser, messenger, "gil", viewport={"width": 360, "height": 340})
+    page = visit(browser, messenger, "ruy", viewport={"width": 360, "height": 340})
     enter(page, "#create", "small")
     enter(page, "#say", "see https://example.com")
     expect(page.locator("#refused li")).to_have_count(1, timeout=WAIT_MS)

@@ -14,7 +14,7 @@ the machine has a second part, which decides about its slot, its permit and its 
 5. A claim lasts for one event. A call whose commit was not stored is over.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum, auto
 from typing import Any, Final, NamedTuple
@@ -101,6 +101,12 @@ class OpenWait:
     is_sleep: bool
     due_us: int = 0
     is_due: bool = False
+    former: Sequence[str] = ()  # It takes the signals with its former names too.
+
+    @property
+    def signal_names(self) -> Collection[str]:
+        """The names of the signals that it takes."""
+        return () if self.is_sleep else dict.fromkeys((self.name, *self.former))
 
 
 @dataclass(slots=True)
@@ -228,8 +234,8 @@ class CallMachine:
         """Open a wait."""
         self._enter(CallInput.WAIT_BEGAN)
         self._own_waits.open[wait] = None
-        if not wait.is_sleep:
-            self._own_waits.by_name.setdefault(wait.name, {})[wait] = None
+        for name in wait.signal_names:
+            self._own_waits.by_name.setdefault(name, {})[wait] = None
 
     def timer_due(self, wait: OpenWait) -> None:
         """Note that the wait's time has come. Repeat this if the wait continues."""
@@ -250,8 +256,8 @@ class CallMachine:
         """Note that a ready wait ends without a signal."""
         self._enter(CallInput.WAIT_ANSWERED)
         require(wait.is_due and self._next_signal(wait) is None, "a wait times out only if it is due and has no signal")
-        if not wait.is_sleep:  # The last commit still has the signals that were taken since.
-            self._own_waits.timed_out.setdefault((self.seq, wait.name), {*self._own_waits.taken})
+        for name in wait.signal_names:  # The last commit still has the signals that were taken since.
+            self._own_waits.timed_out.setdefault((self.seq, name), {*self._own_waits.taken})
 
     def wait_ended(self, wait: OpenWait) -> None:
         """Close a wait that has its outcome, or was cancelled."""
@@ -259,19 +265,21 @@ class CallMachine:
         waits = self._own_waits
         del waits.open[wait]
         waits.overdue.pop(wait, None)
-        if not wait.is_sleep:
-            del waits.by_name[wait.name][wait]
-            if not waits.by_name[wait.name]:
-                del waits.by_name[wait.name]
+        for name in wait.signal_names:
+            del waits.by_name[name][wait]
+            if not waits.by_name[name]:
+                del waits.by_name[name]
 
     def _next_signal(self, wait: OpenWait) -> CallSignal | None:
         signals = () if wait.is_sleep else self._own_waits.signals
-        return next((one for one in signals if one.name == wait.name and one.seq == self.seq), None)
+        return next(
+            (one for one in signals if one.seq == self.seq and (one.name == wait.name or one.name in wait.former)), None
+        )
 
     def offer(self, wait: OpenWait) -> CallSignal | None:
         """Return the signal that the wait may take now (rule 1)."""
-        is_earliest = not wait.is_sleep and next(iter(self._own_waits.by_name[wait.name])) is wait
-        return self._next_signal(wait) if is_earliest else None
+        signal = self._next_signal(wait)
+        return signal if signal is not None and next(iter(self._own_waits.by_name[signal.name])) is wait else None
 
     def is_ready(self, wait: OpenWait) -> bool:
         """Return whether the wait may take a signal or time out."""

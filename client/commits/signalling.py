@@ -27,6 +27,7 @@ from trilogue.client.commits.failures.notes import FailureNote, NoteKind
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.commits.record_io import entries_of_kind, journal_of
 from trilogue.client.commits.signals import (
+    RENAMED_KIND,
     REQUEST_KIND,
     SIGNALS_BYTES_MAX,
     SIGNALS_MAX,
@@ -122,7 +123,10 @@ async def _is_answered(
         raise Unavailable(f"a worker has changed the journal of {session!r} concurrently: try again")
     if not asks_once(next((one[3] for one in entries_of_kind(commit, logged, REQUEST_KIND)), None)):
         return False
-    wait = [b"signal", signal.name.encode(errors="surrogatepass")]  # See ``matching.waits``.
+    renamed = {
+        name: recorded for *_, (kind, name, recorded) in entries_of_kind(commit, logged, RENAMED_KIND) if kind == "signal"
+    }
+    wait = [b"signal", renamed.get(signal.name, signal.name).encode(errors="surrogatepass")]  # See ``matching.waits``.
     return has_rival or any(one[1].split(b" ", 2)[::2] == wait for one in entries_of_kind(commit, logged, WOKEN_KIND))
 
 

@@ -19,8 +19,9 @@ SIGNALS_BYTES_MAX: Final = 128 << 10
 TAKEN_TOKENS_MAX: Final = 64
 LISTED_NAMES_MAX: Final = 32
 TOKEN_BYTES: Final = 8
-REQUEST_KIND: Final = 1  # These two kinds of journal entries show which questions are answered.
+REQUEST_KIND: Final = 1  # These three kinds of journal entries show which questions are answered.
 WOKEN_KIND: Final = 17
+RENAMED_KIND: Final = 71
 STOP: Final = ""
 PASSING_ON: Final = "passing on"
 """What `Taken` has for a stop while its call stores the stops of the calls that it has awaited."""

@@ -3,7 +3,7 @@
 import asyncio
 import inspect
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -17,6 +17,7 @@ from trilogue.client.calls.call_messages import check_name
 from trilogue.client.calls.schedules import Duration
 from trilogue.durable.agents.run_ids import RunClaim, RunId, RunIds, RunInputs, digest
 from trilogue.durable.handlers.context import Context
+from trilogue.durable.replay.former_names import names_in
 from trilogue.durable.replay.once import OwnWork, Steps, in_step, perform
 from trilogue.durable.retries import RetryPolicy
 from trilogue.values.type_hints.annotations import signature_of, written_hints
@@ -40,7 +41,7 @@ async def result_of(returned: Any) -> Any:
 
 def step(ctx: Context, name: str, work: OwnWork, retry: RetryPolicy | None = None, *, is_tool: bool = False) -> Awaitable[Any]:
     """Run `work` as a step, in the event loop."""
-    options = {} if retry is None else {"retry": retry}
+    options: dict[str, Any] = {} if retry is None else {"retry": retry}
     if not is_tool:
         ctx._call.steps().without_effect.add(name)
     return ctx.once(name, perform, work, **options)
@@ -147,10 +148,14 @@ class _PartContext(Context):
         return f"{self._part.run.ctx.key}/{digest(self._own('key'))}"
 
     def once(self, name: str, work: Callable[..., Any], /, *arguments: Any, **options: Any) -> Awaitable[Any]:
+        options["formerly"] = self._own_former(options.get("formerly", ()))
         return super().once(self._own(check_name("step", name)), work, *arguments, **options)
 
-    def sleep(self, name: str, duration: Duration | datetime) -> Awaitable[None]:
-        return super().sleep(self._own(check_name("sleep", name)), duration)
+    def sleep(self, name: str, duration: Duration | datetime, *, formerly: str | Sequence[str] = ()) -> Awaitable[None]:
+        return super().sleep(self._own(check_name("sleep", name)), duration, formerly=self._own_former(formerly))
+
+    def _own_former(self, formerly: object) -> tuple[str, ...]:
+        return tuple(map(self._own, names_in("formerly", formerly)))
 
     def _own(self, name: str) -> str:
         return self._part.run.id.step_name(f"{name} in {self._part.label}")

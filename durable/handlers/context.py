@@ -3,7 +3,7 @@
 import contextlib
 import math
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
 from datetime import date, datetime, timedelta
 from functools import partial
 from random import Random
@@ -41,6 +41,8 @@ from trilogue.durable.handlers.keys import step_key
 from trilogue.durable.handlers.resources import resource_in
 from trilogue.durable.handlers.running_call import RunningCall
 from trilogue.durable.handlers.step_keys import PLACEHOLDER, with_step_keys
+from trilogue.durable.replay.former_names import names_in
+from trilogue.durable.replay.inputs import NO_EXEMPTIONS, Exemptions
 from trilogue.durable.replay.once import in_step
 from trilogue.durable.replay.step_runs import current_run
 from trilogue.durable.replay.waits import WaitRunner, codec_for
@@ -250,7 +252,28 @@ class Context:
         self._check_plain("cancel", "unschedule()")
         return self._call.timers.drop(plain_text(name))
 
-    def once(self, name: str, work: Callable[..., Any], /, *arguments: Any, **options: Any) -> Awaitable[Any]:
+    def patched(self, name: str) -> bool:
+        """Return whether this call takes the new branch of an edit: ``if ctx.patched("fraud check"): …``.
+
+        It is false in a call that had passed this point under code without it, and true in any other. A call gets one answer
+        for each name, which is recorded. So in a loop, put the pass into the name. `App.check` reports the calls that still get
+        false. Raises `UsageError` within a step, whose function a deploy may change freely.
+        """
+        if in_step.get():
+            raise UsageError("ctx.patched in a step would not be asked when the step is skipped: call it outside `ctx.once`")
+        self._check_committable("patched")
+        return self._call.patched(check_name("patch", name), sys._getframe(1).f_code)
+
+    def once(
+        self,
+        name: str,
+        work: Callable[..., Any],
+        /,
+        *arguments: Any,
+        formerly: str | Sequence[str] = (),
+        uncompared: str | Sequence[str] = (),
+        **options: Any,
+    ) -> Awaitable[Any]:
         """Run a durable step: ``await ctx.once("charge", pay, ctx.step_key)`` stores the result of `pay`, and returns it.
 
         The work runs at least once. After its result is stored, it never runs again. Later attempts at this event get the
@@ -260,13 +283,23 @@ class Context:
 
         With ``retry=RetryPolicy(…)``, failed work is repeated within this attempt, and the last failure is raised. That keyword
         goes to `work` instead if `work` has a parameter of that name.
+
+        `formerly` has the step's former name, or several with the oldest first. The step keeps its record and its `step_key`.
+        `uncompared` names parameters, keywords or captured variables that may differ in a replay, or fields of them as in
+        ``"self.status"``. Raises `UsageError` if the step has no such input, or if `work` has a parameter named like one of
+        these two keywords.
         """
         self._check_async("once")
         retry = options.pop("retry") if "retry" in options and _is_step_policy(options["retry"], work) else None
-        name = check_name("step", name)
-        if self._call.has_read_step_key:
-            work, arguments, options = with_step_keys(self._call.key, name, work, arguments, options)
-        return self._call.steps().run(name, work, arguments, options, retry)
+        call, name, exempt = self._call, check_name("step", name), NO_EXEMPTIONS
+        if type(formerly) is not tuple or formerly or call.has_former_names:
+            name = call.recorded_name(name, _own_keyword("formerly", formerly, work))
+        if type(uncompared) is not tuple or uncompared:
+            exempt = Exemptions(_own_keyword("uncompared", uncompared, work))
+        if call.has_read_step_key:
+            key, (work, arguments, options) = with_step_keys(call.key(), name, work, arguments, options)
+            exempt = Exemptions(exempt.names, key)
+        return call.steps().run(name, work, arguments, options, retry, exempt)
 
     def emit(self, value: Any) -> None:
         """Show a value to the readers of this call (`CallHandle.events`) at once, also from a step or its thread.
@@ -283,13 +316,14 @@ class Context:
         if (emitter := call.emitter()) is not None:
             emitter.emit(encoded, sys._getframe(1))
 
-    def sleep(self, name: str, duration: Duration | datetime) -> Awaitable[None]:
+    def sleep(self, name: str, duration: Duration | datetime, *, formerly: str | Sequence[str] = ()) -> Awaitable[None]:
         """Sleep durably, for seconds or a `timedelta`, or until a `datetime`: ``await ctx.sleep("trial", timedelta(days=14))``.
 
         The due time is recorded under the name, so a crash or a deploy does not change it. A loop may repeat a name. While a
         call only waits, it has no task, and later runs again from its start with its recorded steps. The actor stays occupied.
 
         A sleep until a past date ends at once. Raises `InvalidRange` if a date has no time zone, or beyond 100 years.
+        `formerly` has the former name of a renamed sleep, which keeps its due time, or several with the oldest first.
         """
         if isinstance(duration, date):
             delay_us, until_us = 0, unix_time_us("duration", duration)
@@ -297,24 +331,31 @@ class Context:
                 raise InvalidRange(f"duration={duration!r}: pass a date that is at most 100 years away")
         else:
             delay_us, until_us = microseconds_in("duration", duration, -math.inf), 0
-        return self._waits("sleep").wait(check_name("sleep", name), delay_us, until_us=until_us)
+        return self._waits("sleep").wait(check_name("sleep", name), names_in("formerly", formerly), delay_us, until_us=until_us)
 
     @overload
-    def receive[T](self, name: str, type: type[T], /) -> Awaitable[T]: ...
+    def receive[T](self, name: str, type: type[T], /, *, formerly: str | Sequence[str] = ()) -> Awaitable[T]: ...
 
     @overload
-    def receive[T](self, name: str, type: type[T], /, *, timeout: Duration | None) -> Awaitable[T | None]: ...
+    def receive[T](
+        self, name: str, type: type[T], /, *, timeout: Duration | None, formerly: str | Sequence[str] = ()
+    ) -> Awaitable[T | None]: ...
 
     @overload
-    def receive(self, name: str, type: Any = Any, /, *, timeout: Duration | None = None) -> Awaitable[Any]: ...
+    def receive(
+        self, name: str, type: Any = Any, /, *, timeout: Duration | None = None, formerly: str | Sequence[str] = ()
+    ) -> Awaitable[Any]: ...
 
-    def receive(self, name: str, type: Any = Any, /, *, timeout: Duration | None = None) -> Awaitable[Any]:
+    def receive(
+        self, name: str, type: Any = Any, /, *, timeout: Duration | None = None, formerly: str | Sequence[str] = ()
+    ) -> Awaitable[Any]:
         """Wait durably for this call's signal with this name (`CallHandle.signal`), and return its value.
 
         Return None if the timeout comes first. A signal that came early is returned at once. A call uses a name once, like a
         step's: a second wait raises `UsageError`, unless the method has a `signal_queue` for the name.
 
         The value is validated like an argument with the hint `type`. If it does not fit, the wait continues. See also `sleep`.
+        A wait that has `formerly` keeps its record, and takes a signal with any of its names.
         """
         call, waits = self._call, self._waits("receive")
         if call.runner is None or (call.event.timer and timeout is None):
@@ -323,7 +364,7 @@ class Context:
         package = call.runner.interface.cls.__module__.partition(".")[0]
         assert call.message is not None
         is_queued = call.runner.interface.methods[call.message.method].queues(check_name("signal", name))
-        return waits.wait(name, delay_us, codec_for(type, package), asks=not is_queued)
+        return waits.wait(name, names_in("formerly", formerly), delay_us, codec_for(type, package), asks=not is_queued)
 
     def _waits(self, what: str) -> WaitRunner:
         self._check_async(what)
@@ -406,13 +447,24 @@ class Context:
             raise UsageError(f"ctx.{what} has to be awaited: write the handler as `async def`")
 
 
-def _is_step_policy(retry: object, work: Callable[..., Any]) -> bool:
-    if not isinstance(retry, RetryPolicy):
-        return False
-    may_take_it = type(work) is not FunctionType or work.__dict__ or "retry" in work.__code__.co_varnames  # A quick look.
+def _has_parameter(work: Callable[..., Any], name: str) -> bool:
+    may_have_it = type(work) is not FunctionType or work.__dict__ or name in work.__code__.co_varnames  # A quick look.
     with contextlib.suppress(TypeError, ValueError):  # Some built-in functions have no signature.
-        if may_take_it and "retry" in signature_of(work).parameters:
-            return False
+        return bool(may_have_it) and name in signature_of(work).parameters
+    return False
+
+
+def _own_keyword(keyword: str, given: object, work: Callable[..., Any]) -> tuple[str, ...]:
+    """Return the names in a keyword of `Context.once`, unless it may be meant for the step's function."""
+    if (type(given) is not tuple or given) and _has_parameter(work, keyword):
+        text = f"both ctx.once and the step's function have the keyword `{keyword}`"
+        raise UsageError(f"{text}: wrap the function in a lambda, as in ctx.once(name, lambda: work({keyword}=…))")
+    return names_in(keyword, given)
+
+
+def _is_step_policy(retry: object, work: Callable[..., Any]) -> bool:
+    if not isinstance(retry, RetryPolicy) or _has_parameter(work, "retry"):
+        return False
     if retry.dead_letter is not None:
         raise UsageError("a step's retry policy cannot have a dead_letter: catch the step's last failure instead")
     return True

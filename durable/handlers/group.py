@@ -37,10 +37,17 @@ class Handler(NamedTuple):
     concurrency: int | None = None  # The cap on its calls and threads. An actor class has its cap in the `runner`.
 
     @property
+    def definition(self) -> Any:
+        """The actor class, or the function behind a partial or a bound method, or else the class of a callable object."""
+        if self.runner is not None:
+            return self.state
+        function = getattr(self.function, "func", self.function)
+        return function if inspect.isfunction(function := getattr(function, "__func__", function)) else type(function)
+
+    @property
     def module(self) -> str:
         """The name of the module that defines the function or the actor class."""
-        defined = self.function if self.runner is None else self.state
-        return str(getattr(getattr(defined, "func", defined), "__module__", ""))
+        return str(self.definition.__module__)
 
 
 class Group:

@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Mapping, Sequence
 from enum import Enum, auto
+from types import CodeType
 from typing import Any, NamedTuple, Protocol
 
 from trilogue.actors.protocol.format.handler_sessions import Results
@@ -80,6 +81,7 @@ class RunningCall(Protocol):
     runner: MethodRunner | None  # None for a plain handler.
     is_async: bool
     has_read_step_key: bool  # False spares the steps a search of their arguments.
+    has_former_names: bool  # False spares the steps a look-up of their names.
     limits: Limits
     event: Event  # The current event.
     message: CallMessage | None  # Its decoded body, once a `MethodRunner` has found that to be a call.
@@ -165,6 +167,12 @@ class RunningCall(Protocol):
 
     def steps(self) -> Steps:
         """Return the current event's steps."""
+
+    def recorded_name(self, step: str, former: Sequence[str]) -> str:
+        """Return the name under which a step with these former names is recorded (``former_names``)."""
+
+    def patched(self, name: str, asker: CodeType) -> bool:
+        """Implement `Context.patched`, which this code has called."""
 
     def emitter(self) -> Emitter | None:
         """Return what takes the current call's events, or None if nobody can read them. Any thread may ask."""

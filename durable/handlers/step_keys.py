@@ -1,6 +1,5 @@
 """Lets `Context.step_key` be an argument of `Context.once`, although it is read before its step is known."""
 
-from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, NoReturn
 
@@ -30,10 +29,10 @@ class _Placeholder:
 PLACEHOLDER: Final[Any] = _Placeholder()
 
 
-def with_step_keys(own_key: Callable[[], str], step: str, *work: Any) -> Any:
-    """Return the function, the arguments and the options of a step with its key. `own_key` returns that of its event."""
-    key, outer = own_key(), current_run.get()
-    return _with_key(work, step_key(key, step), None if outer is None else step_key(key, outer.name), 2 + NESTING_LEVELS_MAX)
+def with_step_keys(event_key: str, step: str, *work: Any) -> tuple[str, Any]:
+    """Return a step's key, and its function, its arguments and its options with that key."""
+    key, outer = step_key(event_key, step), current_run.get()
+    return key, _with_key(work, key, None if outer is None else step_key(event_key, outer.name), 2 + NESTING_LEVELS_MAX)
 
 
 def _with_key(value: Any, key: str, outer_key: str | None, levels: int) -> Any:

@@ -39,6 +39,7 @@ from trilogue.durable.management.group_status import unfinished
 from trilogue.durable.management.trials import ReplayTrial, StoredWork
 from trilogue.durable.replay.inline_form import journal_of
 from trilogue.durable.replay.journal import JournalEntry, Kind
+from trilogue.durable.replay.patches import patching_code_of
 from trilogue.durable.retries import ASKS_CHOICE, Difference
 from trilogue.durable.workers.awaiting.sleeping_calls import open_requests
 from trilogue.durable.workers.rules.effects import HandledSession, PendingRun
@@ -76,11 +77,14 @@ class CheckReport(NamedTuple):
         tried: The number of unfinished calls.
         accepted: The number of calls for which `anyway` has accepted a reason.
         reasons: Why calls would park, the most frequent first. It is empty if none would.
+        patched: {name of a patch: {session: what `Context.patched` answers there}}, for the calls that have come to it. No
+            unfinished call needs a patch's old branch unless it has False here.
     """
 
     tried: int
     accepted: int
     reasons: list[ParkingReason]
+    patched: dict[str, dict[str, bool]]
 
 
 class _Finding(NamedTuple):
@@ -120,7 +124,11 @@ async def check(client: Client, group: Group, anyway: Iterable[str] = ()) -> Che
             reasons[found.text] = ParkingReason(found.id, found.text, found.needs_choice, {})
         reasons[found.text].calls[session] = found.detail
     ordered = sorted(reasons.values(), key=lambda one: (-len(one.calls), one.text))
-    return CheckReport(sum(one.tried for one in checks), len(accepted), ordered)
+    patched = {name: dict[str, bool]() for one in group.handlers for name in patching_code_of(one.definition).names()}
+    for session, answers in sorted(item for one in checks for item in one.patched.items()):
+        for name, answer in answers.items():
+            patched.setdefault(name, {})[session] = answer
+    return CheckReport(sum(one.tried for one in checks), len(accepted), ordered, dict(sorted(patched.items())))
 
 
 class _PartitionCheck:
@@ -137,6 +145,7 @@ class _PartitionCheck:
     ) -> None:
         self.tried = 0
         self.findings: dict[str, _Finding] = {}
+        self.patched: dict[str, dict[str, bool]] = {}  # By session.
         self._access = access
         self._names = names
         self._group = group
@@ -237,6 +246,8 @@ class _PartitionCheck:
                 parked = await trial.run()
         except TimeoutError as error:
             return _Finding(f"{label}: {error}", "Does the method wait for something outside of its steps?")
+        if trial.patched:
+            self.patched[session] = trial.patched
         if parked is None:
             return None
         detail = parked.reason if trial.unreadable is None and parked.cause != ParkCause.CHOICE else str(trial.error)

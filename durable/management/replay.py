@@ -13,6 +13,7 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from contextvars import Context
 from functools import partial
 from itertools import takewhile
+from types import CodeType
 from typing import Any, NoReturn
 
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
@@ -63,6 +64,11 @@ class _ReplayedCall(HandlerCall):
     def lack_seqs(self) -> None:
         self.host.lack_outcome()
 
+    def patched(self, name: str, asker: CodeType) -> bool:
+        if not (self.stored_steps or self._effect.journal):
+            self.host.check_no_journal(self.event.seq or self.cursor, name)
+        return super().patched(name, asker)
+
     def end(self, *arguments: Any, **options: Any) -> CallResult:
         self.error = self.error or options.get("error")
         return super().end(*arguments, **options)
@@ -72,7 +78,7 @@ class _ReplayedCall(HandlerCall):
         if not isinstance(error := self.error, Difference):
             return failure.reason.splitlines()[-1].removesuffix(f". {AWAITS_CODE}")
         text = f"{error.reason}. Recorded: {error.recorded}. Now: {error.present}"
-        remedy = "keep the former code for past calls, under a condition on `ctx.now`, or repair the state with a method"
+        remedy = "keep the former code for past calls, with `ctx.patched`, or repair the state with a method"
         return f"{text}. A stored result holds only for the request that has produced it: {remedy}"
 
 
@@ -113,6 +119,8 @@ class Replay:
         self._unfinished: tuple[int, str, int] | None = None  # The event that has steps in commit `_steps_upto`.
         self._large_results: set[tuple[str, int]] = set()  # The event's calls whose results only the children have.
         self._steps_upto = 0  # The last commit whose steps are in `_steps`.
+        self._last_read: HandlerCommit | None = None  # That commit.
+        self._trimmed_upto = 0  # The commits that have finished the messages up to this seq may be gone.
 
     async def advance(self, commit: HandlerCommit, number: int) -> State:
         """Replay up to `commit`, which has this number and a trail. Return the state, or raise `Refusal`."""
@@ -249,13 +257,18 @@ class Replay:
         If several commits hold an event's steps, the last has them all.
         """
         async for run in self._access.runs(SeqRange(self._handled.name, self._steps_upto, self._number)):
-            for commit in map(commit_of, run.bodies):
+            for number, commit in enumerate(map(commit_of, run.bodies), run.first_seq):
                 earlier, self._unfinished = self._unfinished, None
+                if number > self._steps_upto + 1:
+                    self._trimmed_upto, self._last_read = commit.cursor, commit
                 if commit.steps:
                     self._unfinished = commit.cursor, commit.steps_timer, _due_us_of_steps(commit)
                     self._steps[self._unfinished] = commit
                 elif earlier is not None:
                     self._steps[earlier] = self._steps[earlier]._replace(journal_end=commit.journal_end)
+                elif commit.journal_end and (event := _event_finished_by(commit, self._last_read)) is not None:
+                    self._steps[event] = HandlerCommit(0, journal_end=commit.journal_end)
+                self._steps_upto, self._last_read = number, commit
         self._steps_upto = self._number
 
     # ------------------------------------------------------------------ the host of the calls
@@ -300,6 +313,12 @@ class Replay:
         """Refuse the event, unless commits that are yet to be read have the outcome that it awaits."""
         self._needs_steps = True
         self._refuse("awaits a call whose outcome is not among the actor's stored commits, or that was never made")
+
+    def check_no_journal(self, seq: int, patch: str) -> None:
+        """Refuse the event with this seq, or a timer after it, unless its commit is known to lack an answer for the patch."""
+        if self._steps_upto < self._number or seq <= self._trimmed_upto:
+            self._needs_steps = True
+            self._refuse(f"needs the answer for the patch {patch!r}, which is not stored any more")
 
     def listen_for(self, call: OutgoingCall) -> Listening | None:
         return None
@@ -347,6 +366,14 @@ class Replay:
             return await self._access.parts.history.newest(session, upto, last)
         except Unavailable as error:
             self._refuse(f"reads the history, which failed: {error}")
+
+
+def _event_finished_by(commit: HandlerCommit, before: HandlerCommit | None) -> tuple[int, str, int] | None:
+    """Return the last event that a commit has finished, as a key of `Replay._steps`."""
+    if before is None or commit.cursor > before.cursor:
+        return commit.cursor - 1, "", 0
+    fired, earlier = ((one.trail and trail_of(one.trail).timers) or () for one in (commit, before))
+    return tuple(fired[-1]) if len(fired) > len(earlier) else None
 
 
 def _due_us_of_steps(commit: HandlerCommit) -> int:

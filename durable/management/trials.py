@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from contextvars import Context as Variables
 from functools import cached_property, partial
+from types import CodeType
 from typing import Any, Final, NamedTuple, NoReturn
 
 from trilogue.actors.protocol.errors import NoResult, Unavailable
@@ -102,6 +103,14 @@ class _TriedCall(HandlerCall):
     journal: CallJournal | None = None
     error: BaseException | None = None
 
+    def __init__(self, effect: CallHandlerEffect, host: ReplayTrial) -> None:
+        super().__init__(effect, host)
+        self.answers: dict[str, bool] = {}
+
+    def patched(self, name: str, asker: CodeType) -> bool:
+        answer = self.answers[name] = super().patched(name, asker)
+        return answer
+
     def own_requests(self) -> EventRequests:
         requests = super().own_requests()
         self.journal = requests.attempt.journal
@@ -162,6 +171,11 @@ class ReplayTrial:
     def journal(self) -> CallJournal | None:
         """The journal with what the attempt has added, if the attempt has read it."""
         return self._call.journal
+
+    @property
+    def patched(self) -> dict[str, bool]:
+        """What `Context.patched` has answered, by the patches' names."""
+        return self._call.answers
 
     async def run(self, idle_s: float = IDLE_S, timeout_s: float = TRIAL_S_MAX) -> Parked | None:
         """Return how the event would be parked, or None. Raises `Unavailable`, and `TimeoutError` if the replay hangs."""

@@ -48,6 +48,7 @@ from trilogue.durable.replay.journal import (
 )
 from trilogue.durable.replay.last_ack import LastAck
 from trilogue.durable.replay.matching.lookup import Record, Wanted
+from trilogue.durable.replay.patches import Patches
 from trilogue.durable.replay.premises import Premises, asking_choice
 from trilogue.durable.replay.recorder import Recorder
 from trilogue.durable.replay.replay_order import BranchRequest, ReplayOrder
@@ -124,6 +125,7 @@ class Attempt:
     on_caught: Callable[[], None] | None = None  # Is called when a request has acted on failures.
     must_restart = False  # True if the next attempt is due at once, and this one does not count.
     obstacle: CannotContinue | None = None  # rule 10
+    patches: Patches | None = None  # Set if the code or the journal has any.
     _last_caught: tuple[BaseException, JournalEntry] | None = None  # rule 7
     _saving: asyncio.TimerHandle | None = None
     _saving_s = 0.0  # When that timer is due.
@@ -144,6 +146,8 @@ class Attempt:
         self.is_straight = True
         self.has_past = bool(self.journal.requested)
         self.expected_steps: set[Subject | None] = set()  # They are new because a failed call was replaced, not the code.
+        self.advanced: dict[bytes, None] = {}  # The branches that have got an outcome which no earlier attempt has had.
+        self.notes: list[JournalEntry] = []  # They are recorded with the next work, because only then is the code trusted.
         self.is_closed = False
         self.overflow = ""  # The text of rule 8's error.
         self.host = host
@@ -532,6 +536,12 @@ class Attempt:
     def begin(self, request: BranchRequest) -> None:
         """Record that the request's work begins."""
         assert request.subject is not None
+        if self.patches is not None:
+            self.patches.work_begins(self, request)
+        if self.notes:
+            for entry in self.notes:
+                self.recorder.add(entry)
+            self.notes.clear()
         if request.is_inserted:
             self.order.resume_timeouts(request.branch)
         if request.subject not in self.journal.requested:
@@ -556,6 +566,7 @@ class Attempt:
         assert request.subject is not None
         place = self.journal.next_place() if self.is_straight else self.order.place_for(request)
         entry = JournalEntry(kind, request.subject, place, value)
+        self.advanced[request.branch.id] = None
         if self.branches.new_timers:
             self._record_timers()
         if self.is_straight:
@@ -605,6 +616,7 @@ class Attempt:
             return None
         if self.order.recorded and not ((request.is_inserted or request.is_given_up) and request.entry is None):
             return None
+        self.advanced[request.branch.id] = None
         expired = next((one.expired for one in request.branch.lineage() if one.expired), None)
         kind = Kind.CANCELLED if expired is None else Kind.TIMED_OUT
         is_cancelled_again = not request.is_nested and (task := request.branch.task) is not None and task.cancelling() > 1

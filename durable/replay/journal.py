@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.client.commits.chunked_log import packed_in_parts
 from trilogue.client.commits.commits import KEPT_MESSAGE, pack, unpack
-from trilogue.client.commits.signals import REQUEST_KIND, WOKEN_KIND
+from trilogue.client.commits.signals import RENAMED_KIND, REQUEST_KIND, WOKEN_KIND
 
 JOURNAL_BYTES_MAX: Final = 256 << 20
 LARGE_RESULT_BYTES: Final = 1 << 20  # A larger result fits into no commit, and is costly to copy.
@@ -74,6 +74,8 @@ class Kind(IntEnum):
     LATE = 41  # Its task's earlier cancellations. The step's thread has returned its result after the step was cancelled.
     ALTERED = 50  # What the step has changed (``step_changes``). None stands for the state.
     DIGESTS = 51  # A step's name, a label and a `RoughDigest` for each value that was in doubt at a suspension.
+    PATCHED = 70  # A patch's answer, or None if that is forgotten. For "": the stamp of the code (``patches``).
+    RENAMED = RENAMED_KIND  # The kind of an operation, a later name, and its recorded name (``former_names``).
 
 
 FAILURES: Final = (Kind.FAILED, Kind.TIMED_OUT, Kind.CANCELLED)
@@ -82,7 +84,9 @@ REQUESTED: Final = Kind.REQUESTED
 RETURNED: Final = Kind.RETURNED
 _SET: Final = Kind.SET
 _CONTINUES: Final = Kind.CONTINUES
-_REPEATABLE: Final = frozenset({*FAILURES, Kind.CALLED, Kind.LEFT, Kind.REVOKED, Kind.ACCEPTED, Kind.CHOSEN, Kind.CHANGED})
+_REPEATABLE: Final = frozenset(
+    {*FAILURES, Kind.CALLED, Kind.LEFT, Kind.REVOKED, Kind.ACCEPTED, Kind.CHOSEN, Kind.CHANGED, Kind.PATCHED, Kind.RENAMED}
+)
 """These kinds may occur several times for one subject."""
 
 
@@ -176,6 +180,8 @@ class CallJournal:
         self.gone: set[Subject] = set()  # Accepted as no longer reached.
         self.is_choice_open = False  # True if the next replay is to accept its differences (``premises``).
         self.requested: dict[Subject, JournalEntry] = {}  # The entries of the kind `REQUESTED`.
+        self.patches: dict[Subject, Any] = {}  # The last value of each entry of the kind `PATCHED`.
+        self.renamed: dict[tuple[str, str], str] = {}  # The recorded names, by the kind and a later name.
         self.timers = 0
         self._last_place = 0
         self._continued: set[Subject] = set()
@@ -221,6 +227,10 @@ class CallJournal:
         elif kind in (Kind.ACCEPTED, Kind.CHOSEN, Kind.CHANGED):
             self._single[kind, entry.subject] = entry
             self.is_choice_open = bool(entry.value)
+        elif kind == Kind.PATCHED:
+            self.patches[entry.subject] = entry.value
+        elif kind == Kind.RENAMED:
+            self.renamed[entry.value[0], entry.value[1]] = entry.value[2]
         else:
             records = self.calls if kind == Kind.CALLED else self.left
             is_decoded = type(entry.value) is CallRecord

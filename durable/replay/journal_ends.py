@@ -1,7 +1,7 @@
 """The *end* of a finished event's journal: the entries that no commit with its steps has. Pure.
 
-A handler gets a child's outcome before that is committed. If it then returns, its last commit keeps these entries, as
-``[number of earlier entries, [packed entry …]]``, so that a rebuild and a timeline know the outcomes and their order.
+A handler gets a child's outcome, or a patch's answer, before that is committed. If it then returns, its last commit keeps
+these entries, as ``[number of earlier entries, [packed entry …]]``, so that a rebuild and a timeline know them and their order.
 If they exceed `END_BYTES_MAX`, each large result is replaced by its call's seq, under which the child has it. If that is not
 enough, the end is not kept.
 """

@@ -27,7 +27,8 @@ from trilogue.client.commits.commits import unpack
 from trilogue.durable.replay.asyncio_internals import intercept_cancel
 from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.caught import OpenFailure
-from trilogue.durable.replay.inputs import Inputs, StoredInputs
+from trilogue.durable.replay.former_names import FormerNames
+from trilogue.durable.replay.inputs import NO_EXEMPTIONS, Exemptions, Inputs, StoredInputs
 from trilogue.durable.replay.journal import (
     LARGE_RESULT_BYTES,
     REQUESTED,
@@ -55,6 +56,7 @@ UNSTORABLE: Final = SEALED + SEALED
 """The prefix of the record for a result that could not be stored. The reason follows it."""
 _REASON_CHARS_MAX: Final = 400
 _NOT_LOADED: Final = object()
+_NO_INPUTS: Final = StoredInputs(), None
 _new = tuple.__new__  # Much faster than a `NamedTuple`'s constructor, but it needs all fields.
 
 
@@ -80,6 +82,7 @@ class _Use:
     """The state of one step name within an attempt."""
 
     is_running = has_returned = False
+    exempt = NO_EXEMPTIONS
     outer: StepRun | None = None  # The run of the step around it.
     last: tuple[object, StoredInputs] | None = None  # The code and the inputs of its last run.
 
@@ -100,6 +103,7 @@ class Steps:
         self.changes: StepChanges | None = None  # Set once a step may have changed something.
         self._event = event
         self.listener: RunListener | None = None
+        self.former_names: FormerNames | None = None  # Set once a step may have been renamed.
         self.runs: set[StepRun] = set()  # Those that have not ended.
         self.refusals: dict[int, BaseException] = {}  # Those that steps have raised, by their ids (``half_done``).
         self.without_effect: set[str] = set()  # The steps that only ask an agent's model or guardrail, or keep its history.
@@ -132,14 +136,17 @@ class Steps:
         arguments: tuple[Any, ...],
         options: Mapping[str, Any],
         retry: RetryPolicy | None = None,
+        exempt: Exemptions = NO_EXEMPTIONS,
     ) -> Awaitable[Any]:
         """Implement `Context.once`."""
         if not callable(function):
             text = f"step {name!r} needs a function, but got a value of type {type(function).__name__}"
             raise TypeError(f"{text}: write ctx.once({name!r}, work, argument), and not ctx.once({name!r}, work(argument))")
         work = partial(function, *arguments, **options)
+        if exempt.names and (text := self._inputs.misspelling(work, exempt.names)) is not None:
+            raise (self.attempt.cannot_continue if self.attempt.has_past else self.attempt.mistake)(f"in step {name!r}, {text}")
         expression = OpenExpression(self.attempt.branches.expressions, UNAWAITED_STEP, name)
-        running = self._run(expression, name, work, retry)
+        running = self._run(expression, name, work, retry, exempt)
         running.__qualname__ = "ctx.once"  # type: ignore[attr-defined]  # Errors about its task show this.
         return expression.awaits(running)
 
@@ -152,12 +159,16 @@ class Steps:
         """The names of the steps that the attempt has requested."""
         return self._uses
 
-    async def _run(self, expression: OpenExpression, name: str, work: partial[Any], retry: RetryPolicy | None) -> Any:
+    async def _run(
+        self, expression: OpenExpression, name: str, work: partial[Any], retry: RetryPolicy | None, exempt: Exemptions
+    ) -> Any:
         expression.begin()
         attempt, use, request = self.attempt, self._use_of(name, work), None
-        use.is_running = True
+        use.is_running, use.exempt = True, exempt
         try:
-            request = attempt.begin_request(name, in_step.get(), use.last is not None and self._repeats(work, *use.last))
+            request = attempt.begin_request(
+                name, in_step.get(), use.last is not None and self._repeats(work, exempt, *use.last)
+            )
             attempt.identify(request, name)
             if not use.has_returned and name in attempt.journal.failures:
                 self._compare(name, work, attempt.next_failure(name))
@@ -214,18 +225,20 @@ class Steps:
 
     def _used_again(self, name: str) -> Exception:
         advice = "give each step its own name, as in f'charge {month}', or keep the first result in a variable"
+        if self.former_names is not None and (later := self.former_names.later_name(name)) is not None:
+            advice = f"step {later!r} keeps this former name and its key, so give the other step a new name"
         return self.attempt.mistake(f"the step name {name!r} was already used in this call: {advice}")
 
-    def _repeats(self, work: partial[Any], code: object, inputs: StoredInputs) -> bool:
-        return code is getattr(work.func, "__code__", None) and self._inputs.difference(work, inputs) is None
+    def _repeats(self, work: partial[Any], exempt: Exemptions, code: object, inputs: StoredInputs) -> bool:
+        return code is getattr(work.func, "__code__", None) and self._inputs.difference(work, inputs, exempt) is None
 
     def _compare(self, name: str, work: partial[Any], subject: str | bytes) -> None:
         """Check that the step's result, or one of its failures, was recorded with the present inputs."""
         stored = StoredInputs(*self.attempt.journal.inputs_of(subject))
-        if work.func is not perform and (found := self._inputs.difference(work, stored)) is not None:
+        if work.func is not perform and (found := self._inputs.difference(work, stored, self._uses[name].exempt)) is not None:
             if self._uses[name].has_returned:
                 raise self._used_again(name)
-            self.attempt.premises.differs(name, *(f"step {name!r} with ({shown})" for shown in found))
+            self.attempt.premises.differs(name, *(f"step {name!r} with ({shown})" for shown in (found.recorded, found.present)))
 
     def _is_within_another(self, name: str) -> bool:
         """Return whether an earlier attempt has run this step within one that is not running now."""
@@ -257,7 +270,7 @@ class Steps:
             attempt.journal.check_room(0, requests=name not in attempt.journal.requested)
         except CallTooLong as error:
             raise attempt.lacks_room(f"step {name!r} cannot run", error) from None
-        inputs, running = self._inputs.read(work)
+        inputs, running = _NO_INPUTS if work.func is perform else self._inputs.read(work, self._uses[name].exempt)
         request.inputs = inputs
         attempt.begin(request)
         await attempt.prepare_work()

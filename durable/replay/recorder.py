@@ -25,7 +25,7 @@ class Recorder:
         self.decisive = 0  # This many entries must be committed before further work begins, because it may depend on them.
         self._room_bytes = room_bytes
         self._steps = steps
-        self.count = self._reported = len(self.journal.entries)
+        self.count = self.reported = len(self.journal.entries)
         self._inline = InlineForm(self.journal)
         self._logged = self.count if logged else 0  # The number of entries that a log has.
         self._inline_bytes = self.journal.size_bytes  # It also counts what the commit's form has twice.
@@ -47,9 +47,9 @@ class Recorder:
 
     def report(self) -> tuple[Mapping[str, bytes], Sequence[bytes]]:
         """Return the next commit's `steps`, and the entries that it appends to the log."""
-        if self._reported == (count := self.count):
+        if self.reported == (count := self.count):
             return self._steps, ()
-        self._reported = count
+        self.reported = count
         if not self.is_logged:
             size_bytes = self._inline_bytes
             is_small = count <= INLINE_ENTRIES_MAX and size_bytes <= INLINE_BYTES_MAX and size_bytes <= self._room_bytes()

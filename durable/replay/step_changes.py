@@ -24,7 +24,7 @@ from trilogue.durable.states import fields_in
 from trilogue.values.comparing.changes import Copies, RoughDigest, is_watchable, rough_digest
 from trilogue.values.comparing.digests import UNSTORABLE, ContentsReader
 from trilogue.values.comparing.equality import are_equal
-from trilogue.values.comparing.step_inputs import variables_of
+from trilogue.values.comparing.functions import variables_of
 from trilogue.values.comparing.surroundings import Surroundings, reachable_from
 from trilogue.values.value_format import PRIMITIVES
 

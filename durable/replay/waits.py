@@ -14,7 +14,7 @@
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -26,8 +26,9 @@ from trilogue.durable.call_machine import OpenWait
 from trilogue.durable.replay.asyncio_internals import Waiting, fail_join, is_blocked, waiting_of
 from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.branches import Branch
+from trilogue.durable.replay.former_names import FormerNames
 from trilogue.durable.replay.journal import CallTooLong, JournalEntry, Kind
-from trilogue.durable.replay.matching.waits import SIGNAL, SLEEP, WaitMatcher
+from trilogue.durable.replay.matching.waits import SIGNAL, SLEEP, WaitMatcher, wait_name
 from trilogue.durable.replay.replay_order import BranchRequest, wake_future
 
 if TYPE_CHECKING:
@@ -54,13 +55,18 @@ class WaitRunner:
     """
 
     def __init__(
-        self, attempt: Attempt, wait: Callable[[asyncio.Future[None], int], Awaitable[None]], held: Callable[[], str | None]
+        self,
+        attempt: Attempt,
+        wait: Callable[[asyncio.Future[None], int], Awaitable[None]],
+        held: Callable[[], str | None],
+        former_names: FormerNames,
     ) -> None:
         self.woken_us = 0  # When the last wait ended.
         self._attempt = attempt
         self._machine = attempt.machine
         self._wait = wait
         self._held = held
+        self._former_names = former_names
         self._may_hold = False  # Whether the journal shows an earlier wait with a held send.
         self._matcher = WaitMatcher(attempt.journal)
         self._asked: set[str] = set()
@@ -69,7 +75,14 @@ class WaitRunner:
         attempt.order.has_waits = attempt.branches.loop is not None
 
     def wait(
-        self, name: str, delay_us: int | None, codec: Parameter | None = None, *, until_us: int = 0, asks: bool = False
+        self,
+        name: str,
+        former: Sequence[str],
+        delay_us: int | None,
+        codec: Parameter | None = None,
+        *,
+        until_us: int = 0,
+        asks: bool = False,
     ) -> Awaitable[Any]:
         """Sleep, or with a `codec` return the next signal's value. Return None once the delay and `until_us` have passed.
 
@@ -77,19 +90,25 @@ class WaitRunner:
         """
         label = f"the sleep {name!r}" if codec is None else f"the wait for signal {name!r}"
         expression = OpenExpression(self._attempt.branches.expressions, NO_AWAIT, label)
-        waiting = self._run(expression, name, delay_us, codec, until_us, asks)
+        waiting = self._run(expression, OpenWait(name, codec is None, former=former), delay_us, codec, until_us, asks)
         waiting.__name__ = "wait"  # type: ignore[attr-defined]  # The id of its task's branch derives from this.
         waiting.__qualname__ = "ctx.sleep" if codec is None else "ctx.receive"  # type: ignore[attr-defined]
         return expression.awaits(waiting)
 
     async def _run(
-        self, expression: OpenExpression, name: str, delay_us: int | None, codec: Parameter | None, until_us: int, asks: bool
+        self,
+        expression: OpenExpression,
+        wait: OpenWait,
+        delay_us: int | None,
+        codec: Parameter | None,
+        until_us: int,
+        asks: bool,
     ) -> Any:
-        attempt, wait, label = self._attempt, OpenWait(name, is_sleep=codec is None), expression.entry.label
+        attempt, name, label = self._attempt, wait.name, expression.entry.label
         expression.begin()
         with attempt.request() as request:
-            if asks:
-                self._ask(name)
+            for one in wait.signal_names if asks else ():
+                self._ask(one)
             subject = await self._identify(request, wait)
             if is_recorded := attempt.journal.get(Kind.WAITING, subject) is not None:
                 self._may_hold = self._may_hold or self._held() is not None
@@ -127,7 +146,10 @@ class WaitRunner:
 
     async def _identify(self, request: BranchRequest, wait: OpenWait) -> bytes:
         attempt, order = self._attempt, self._attempt.order
-        name = request.wait = SLEEP if wait.is_sleep else SIGNAL, wait.name.encode(errors="surrogatepass")
+        kind = SLEEP if wait.is_sleep else SIGNAL
+        name = request.wait = wait_name(
+            kind, self._recorded_name(kind, wait) if wait.former or attempt.journal.renamed else wait.name
+        )
         subject = self._matcher.own_subject(name, request.branch.id)
         if self._matcher.may_be_moved(subject):
             await attempt.seek(request)
@@ -136,6 +158,13 @@ class WaitRunner:
         self._matcher.take(subject)
         attempt.identify(request, subject)
         return subject
+
+    def _recorded_name(self, kind: bytes, wait: OpenWait) -> str:
+        """Return the name under which a wait that may have been renamed is recorded, or will be."""
+        names = *wait.former, wait.name
+        recorded = self._matcher.oldest_among(kind, self._former_names.candidates(kind.decode(), wait.name, wait.former))
+        self._former_names.note(kind.decode(), names if wait.former else (), recorded or names[0])
+        return recorded or names[0]
 
     def _begin(self, request: BranchRequest, subject: bytes, wait: OpenWait, delay_us: int | None, until_us: int) -> None:
         attempt = self._attempt

@@ -8,13 +8,12 @@
 import math
 import re
 from collections import OrderedDict, deque
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from fractions import Fraction
 from functools import lru_cache
-from hashlib import blake2b
 from operator import itemgetter
 from typing import Any, Final
 
@@ -100,7 +99,7 @@ class ContentsReader:
             return self.contents(value._plain_copy())
         if issubclass(cls, list | tuple | deque):
             self.count(1 + len(value))
-            return self.each(value)
+            return self._of_named_tuple(value) if cls is not list and hasattr(cls, "_field_defaults") else self.each(value)
         if issubclass(cls, dict):
             self.count(1 + 2 * len(value))
             pairs = [*zip(keys := self.each(value), self.each(value.values()), strict=True)]
@@ -116,9 +115,15 @@ class ContentsReader:
             return {"table": table_contents(value, kind, self)}
         if not issubclass(cls, Enum) and (fields := record_fields(value)) is not None:
             self.count(1 + len(fields))
-            named = {name: self.contents(fields[name]) for name in sorted(fields) if fields[name] is not None}
-            return UNSTORABLE if UNSTORABLE in named.values() else {"record": [cls.__name__, named]}
+            return self._of_record(cls, fields)
         return self._of_scalar(value, cls)
+
+    def _of_record(self, cls: type, fields: Mapping[str, Any]) -> Any:
+        named = {name: self.contents(fields[name]) for name in sorted(fields) if fields[name] is not None}
+        return UNSTORABLE if UNSTORABLE in named.values() else {"record": [cls.__name__, named]}
+
+    def _of_named_tuple(self, value: Any) -> Any:
+        return self.each(value)
 
     def _of_scalar(self, value: Any, cls: Any) -> Any:
         if issubclass(cls, Enum):
@@ -167,8 +172,12 @@ class ContentsReader:
 
 def record_fields(value: Any) -> dict[str, Any] | None:
     """Return the fields that a dataclass or a model compares, or None for any other value, such as a mock of one."""
-    cls = type(value)
-    return fields_of(value) if hasattr(cls, "__dataclass_fields__") or issubclass(cls, pydantic.BaseModel) else None
+    return fields_of(value) if is_record_class(type(value)) else None
+
+
+def is_record_class(cls: type) -> bool:
+    """Return whether this is a dataclass or a model."""
+    return hasattr(cls, "__dataclass_fields__") or issubclass(cls, pydantic.BaseModel)
 
 
 def packed(contents: Any) -> bytes:
@@ -177,9 +186,19 @@ def packed(contents: Any) -> bytes:
     return data
 
 
-def digest_of_value(value: Any) -> bytes:
-    """Return 8 bytes that are the same for equal values, in every process. Unstorable parts do not count."""
-    return blake2b(packed(ContentsReader().read(value)), digest_size=8).digest()
+def checksum_of(contents: Any) -> int:
+    """Return the CRC-32 of what a `ContentsReader` has returned."""
+    return crc32(packed(shortened(contents)))
+
+
+def shortened(contents: Any) -> Any:
+    """Replace a long constant by its checksum, so that it is not copied."""
+    if type(contents) is int and contents.bit_length() > ITEM_BYTES:
+        contents = hex(contents)
+    if type(contents) not in (str, bytes) or len(contents) <= ITEM_BYTES:
+        return contents
+    data = contents if type(contents) is bytes else contents.encode(errors="surrogatepass")
+    return [type(contents).__name__, len(contents), crc32(data)]
 
 
 def _sorted(pairs: list[tuple[Any, Any]], keys: list[Any]) -> list[tuple[Any, Any]]:

@@ -27,12 +27,33 @@ _SECRET_TEXT: Final = re.compile(
 
 def preview_of(named: Iterable[tuple[str, Any]]) -> str:
     """Show these values, with their names if they have any."""
+    return joined((name, _shown(value, name, 0)) for name, value in named)
+
+
+def shown_value(value: Any, name: str) -> str:
+    """Show one value. Its name only tells whether it is a secret."""
+    return _cut(_shown(value, name, 0))
+
+
+def joined(named: Iterable[tuple[str, str]]) -> str:
+    """Join values that are shown already."""
     text = ""
-    for name, value in named:
-        text += f"{', ' if text else ''}{name}{'=' if name else ''}{_shown(value, name, 0)}"
+    for name, shown in named:
+        text += f"{', ' if text else ''}{name}{'=' if name else ''}{shown}"
         if len(text) > PREVIEW_CHARACTERS_MAX:
-            return f"{text[: PREVIEW_CHARACTERS_MAX - 1]}…"
+            return _cut(text)
     return text
+
+
+def _cut(text: str) -> str:
+    return text if len(text) <= PREVIEW_CHARACTERS_MAX else f"{text[: PREVIEW_CHARACTERS_MAX - 1]}…"
+
+
+def visible_fields(record: Any) -> dict[str, Any]:
+    """Return the fields of a record that its `repr` shows."""
+    cls = type(record)
+    declared = getattr(cls, "__dataclass_fields__", None) or getattr(cls, "model_fields", {})
+    return {name: one for name, one in (record_fields(record) or {}).items() if getattr(declared.get(name), "repr", True)}
 
 
 def is_secret_name(name: str) -> bool:
@@ -71,9 +92,7 @@ def _shown_parts(value: Any, cls: type, depth: int) -> str:
         items = [f"{_shown(key, '', depth)}: {_shown(one, key if type(key) is str else '', depth)}" for key, one in pairs]
         return f"{{{_joined(items, len(value))}}}"
     fields = dict(zip(value._fields, value, strict=True)) if issubclass(cls, tuple) and hasattr(cls, "_fields") else None
-    if fields := fields or record_fields(value):
-        shown = getattr(cls, "__dataclass_fields__", None) or getattr(cls, "model_fields", {})
-        named = [(name, one) for name, one in fields.items() if getattr(shown.get(name), "repr", True)]
+    if named := [*(fields or visible_fields(value)).items()]:
         return (
             f"{cls.__name__}({_joined([f'{name}={_shown(one, name, depth)}' for name, one in named[:ITEMS_MAX]], len(named))})"
         )

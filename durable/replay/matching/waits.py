@@ -4,10 +4,11 @@
    repeat a name, and branches that share a name keep their outcomes in whatever order they arrive.
 2. A wait without a record of its own takes the first record with its name that no other branch comes for, because pools and
    changed code move waits between branches.
+3. A renamed wait may have records under several names, as in a loop that has seen two releases. The oldest record comes first.
 """
 
-from collections import Counter
-from collections.abc import Callable
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from trilogue.durable.replay.journal import ID_PART_BYTES, CallJournal, JournalEntry, Kind
@@ -17,6 +18,11 @@ SIGNAL: Final = b"signal"
 
 WaitName = tuple[bytes, bytes]
 """The kind of a wait, and its name."""
+
+
+def wait_name(kind: bytes, name: str) -> WaitName:
+    """Return a wait's name as its subject has it."""
+    return kind, name.encode(errors="surrogatepass")
 
 
 def name_of(subject: bytes) -> WaitName:
@@ -38,10 +44,15 @@ class WaitMatcher:
         self._journal = journal
         self._counts = Counter[tuple[WaitName, bytes]]()
         self._taken: set[bytes] = set()
-        self._untaken: dict[WaitName, dict[bytes, None]] = {}
-        for entry in journal.entries:
+        self._untaken: dict[WaitName, OrderedDict[bytes, int]] = {}  # With their positions in the journal.
+        for at, entry in enumerate(journal.entries):
             if entry.kind == Kind.WAITING and isinstance(entry.subject, bytes):
-                self._untaken.setdefault(name_of(entry.subject), {})[entry.subject] = None
+                self._untaken.setdefault(name_of(entry.subject), OrderedDict())[entry.subject] = at
+
+    def oldest_among(self, kind: bytes, names: Iterable[str]) -> str | None:
+        """Return the name that has the oldest record left, if any has one (rule 3)."""
+        left = ((self._untaken.get(wait_name(kind, name)), name) for name in names)
+        return min(((next(iter(records.values())), name) for records, name in left if records), default=(0, None))[1]
 
     def own_subject(self, name: WaitName, branch: bytes) -> bytes:
         """Return the subject of the branch's next wait with this name (rule 1)."""
@@ -54,7 +65,7 @@ class WaitMatcher:
 
     def may_be_moved(self, subject: bytes) -> bool:
         """Return whether the wait has no record of its own, while one with its name is left."""
-        untaken = self._untaken.get(name_of(subject), {})
+        untaken = self._untaken.get(name_of(subject), ())
         return bool(untaken) and subject not in untaken
 
     def moved(self, name: WaitName, is_ahead: Callable[[JournalEntry], bool], next_entry: JournalEntry | None) -> bytes | None:
@@ -72,4 +83,5 @@ class WaitMatcher:
     def take(self, subject: bytes) -> None:
         """Note that a wait has this subject."""
         self._taken.add(subject)
-        self._untaken.get(name_of(subject), {}).pop(subject, None)
+        if untaken := self._untaken.get(name_of(subject)):
+            untaken.pop(subject, None)

@@ -4,6 +4,7 @@ import asyncio
 import contextvars
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import nullcontext
+from types import CodeType
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import UsageError
@@ -29,6 +30,7 @@ from trilogue.durable.replay.children.handles import HandleSteps
 from trilogue.durable.replay.journal import Kind
 from trilogue.durable.replay.loop_hooks import Scope
 from trilogue.durable.replay.once import Steps
+from trilogue.durable.replay.patches import Patches, patching_code_of
 from trilogue.durable.replay.recorder import Recorder
 from trilogue.durable.replay.step_runs import RetryListener, StepRun
 from trilogue.durable.replay.waits import WaitRunner
@@ -62,6 +64,7 @@ class CallServices(EventKeys):
         "called",
         "chain",
         "context",
+        "has_former_names",
         "has_read_step_key",
         "is_answered",
         "is_async",
@@ -85,7 +88,7 @@ class CallServices(EventKeys):
         self._emitter: Emitter | None = None
         self._surroundings: Surroundings | None = None
         self._requests = self._cause_user = self._send_causes = None
-        self._is_use_new = self.has_read_step_key = False
+        self._is_use_new = self.has_read_step_key = self.has_former_names = False
         self._stalls: ChildStalls | None = None
         self._recorder: Recorder | None = None  # Set if the first event's journal was needed before its attempt.
         self.origin = None
@@ -180,7 +183,28 @@ class CallServices(EventKeys):
             may_lag = has_begun and commit.suspension is None
             attempt = Attempt(self, recorder, self._own_scope().own_branches(), may_lag=may_lag)
             self._requests = EventRequests(self, attempt)
+            self.has_former_names = bool(attempt.journal.renamed)
+            if attempt.journal.patches or patching_code_of(self.handled.handler.definition).stamp:
+                self._follow_patches(attempt)
         return self._requests
+
+    def _follow_patches(self, attempt: Attempt) -> Patches:
+        commit, code = self._effect.commit, patching_code_of(self.handled.handler.definition)
+        may_have_gone_on = commit.claim is not None or commit.suspension is not None
+        attempt.patches = Patches(attempt, code, may_have_gone_on=may_have_gone_on, is_rebuilt=self.is_rebuilt)
+        return attempt.patches
+
+    def patched(self, name: str, asker: CodeType) -> bool:
+        """See `RunningCall`."""
+        attempt = self.own_requests().attempt
+        return (attempt.patches or self._follow_patches(attempt)).answer(attempt, name, asker)
+
+    def recorded_name(self, step: str, former: Sequence[str]) -> str:
+        """See `RunningCall`."""
+        requests = self.own_requests()
+        self.has_former_names = True
+        names = requests.own_steps().former_names = requests.former_names
+        return names.of_step(step, former)
 
     def _new_recorder(self) -> Recorder:
         return Recorder(self.stored_steps, self._effect.journal, self._room_bytes)

@@ -6,6 +6,7 @@ A call has at most one, because it ends after such an event. Most calls have non
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
+from functools import cached_property
 from typing import Any, Protocol
 
 from trilogue.actors.protocol.errors import MessageTooLarge
@@ -19,7 +20,9 @@ from trilogue.durable.replay.call_values import Send
 from trilogue.durable.replay.children.awaited_calls import AwaitedCalls
 from trilogue.durable.replay.children.handles import HandleSteps
 from trilogue.durable.replay.children.host import AwaitingHost
+from trilogue.durable.replay.former_names import FormerNames
 from trilogue.durable.replay.journal import JournalEntry, KeptMessage, Kind, Subject
+from trilogue.durable.replay.journal_ends import end_of
 from trilogue.durable.replay.once import Steps
 from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.replay.stopping import Stop
@@ -79,6 +82,11 @@ class EventRequests:
         self._host = host
         self._stop: Stop | None = None
 
+    @cached_property
+    def former_names(self) -> FormerNames:
+        """The renamed steps and waits."""
+        return FormerNames(self.attempt)
+
     def own_steps(self) -> Steps:
         """Return the steps."""
         if self.steps is None:
@@ -100,7 +108,7 @@ class EventRequests:
         if self.waits is None:
             self.record_start()
             wait = self._host.wait if self.attempt.journal.get(Kind.DIGESTS, "") is None else self._compare_and_wait
-            self.waits = WaitRunner(self.attempt, wait, self._held_target)
+            self.waits = WaitRunner(self.attempt, wait, self._held_target, self.former_names)
             self.copy_message()
         return self.waits
 
@@ -179,6 +187,13 @@ class EventRequests:
                 host.start = start
             if start != recorded:
                 self.attempt.recorder.add(JournalEntry(Kind.STARTED, "", 0, start.stored()), is_decisive=is_decisive)
+
+    def journal_end(self, room_bytes: int) -> Sequence[Any]:
+        """Return what the commit of a handler that has returned keeps of the journal (``journal_ends``)."""
+        end, attempt = () if self.awaited is None else self.awaited.journal_end(room_bytes), self.attempt
+        if end or attempt.patches is None or not attempt.patches.has_new_answer:
+            return end
+        return end_of(attempt.journal.entries, attempt.recorder.reported, room_bytes, lambda _: None)
 
     def refuse_unless_chosen(self, reason: str) -> None:
         """Park the event with this reason, unless an operator has let it go on anyway."""

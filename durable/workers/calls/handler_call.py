@@ -188,10 +188,10 @@ class HandlerCall(CallServices):
             release_frames(error)
             self._release()
         else:
-            awaited = None if self._requests is None else self._requests.awaited
             left = None
-            if awaited is not None:
-                left = awaited.take_acted_on(has_returned=True) or (), awaited.journal_end(self._room_bytes())
+            if (requests := self._requests) is not None and (requests.awaited or requests.attempt.patches):
+                acted_on = requests.awaited and requests.awaited.take_acted_on(has_returned=True)
+                left = acted_on or (), requests.journal_end(self._room_bytes())
             self._release()
             machine.end()
             self.outcome = self._result()

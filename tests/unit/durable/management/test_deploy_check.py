@@ -277,7 +277,7 @@ def test_sleeping_handlers_scheduled_calls_and_large_journals_are_tried():
         system.client.actor(job, "large").run.start(1, bytes(3 << 20))
         system.client.actor(job, "scheduled").run.schedule(after=60)(1)
         system.advance(hours=1)
-        assert old.check(system.client) == (4, 0, [])
+        assert old.check(system.client) == (4, 0, [], {})
         assert sessions_in(new.check(system.client)) == {"inbox/1", "Job/long", "Job/large", "Job/scheduled"}
 
 
@@ -296,6 +296,6 @@ def test_it_reads_more_than_one_page_of_calls(monkeypatch):
 def test_an_app_that_has_never_run_passes_and_a_choice_needs_its_reasons():
     app, _ = shop()
     with TestSystem() as system:
-        assert app.check(system.client) == (0, 0, [])
+        assert app.check(system.client) == (0, 0, [], {})
         with pytest.raises(UsageError, match="ids of the reasons"):
             app.check(system.client, anyway=True)

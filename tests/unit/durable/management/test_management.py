@@ -400,7 +400,7 @@ async def test_a_rebuild_is_refused_if_a_step_had_other_arguments(system: System
     async with system.working(old := app_of(handler(10))):
         await handled(system, old, b"")
     reason = (await app_of(handler(25)).rebuild(system.client, "s*")).refused["s"]
-    assert all(part in reason for part in ("step 'charge' has other arguments", "10", "25", "condition on `ctx.now`"))
+    assert all(part in reason for part in ("step 'charge' has other arguments", "10", "25", "`ctx.patched`"))
     assert "--anyway" not in reason
     assert await old.state(system.client, "s") == {"paid": 10}
 

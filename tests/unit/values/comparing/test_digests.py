@@ -28,7 +28,7 @@ from hypothesis import strategies as st
 from pydantic import BaseModel, SecretStr
 
 from trilogue import DurableDict, DurableList
-from trilogue.durable.replay.inputs import Inputs, StoredInputs
+from trilogue.durable.replay.inputs import IN_PARTS, Inputs, StoredInputs
 from trilogue.durable.replay.matching.call_records import call_record, same_arguments
 from trilogue.values.codec import ValueCodec
 from trilogue.values.comparing.surroundings import Surroundings
@@ -227,18 +227,25 @@ def test_a_call_record_without_a_canonical_digest_is_compared_if_the_arguments_h
 def test_the_digest_does_not_depend_on_the_process():
     program = (
         "from functools import partial; from trilogue.durable.replay.inputs import Inputs; chars = {*'abcdefgh'};"
-        "print(Inputs().read(partial(print, chars, dict.fromkeys(chars), {frozenset(chars), 1}, object()))[1].after_run())"
+        "stored, running = Inputs().read(partial(print, chars, dict.fromkeys(chars), {frozenset(chars), 1}, object()));"
+        "print(running.after_run().hex())"
     )
-    printed = [
-        subprocess.check_output([sys.executable, "-c", program], env={**os.environ, "PYTHONHASHSEED": seed}) for seed in "12"
-    ]
-    assert len({one.partition(b"preview")[0] for one in printed}) == 1
+    for seed in "12":
+        printed = subprocess.check_output([sys.executable, "-c", program], env={**os.environ, "PYTHONHASHSEED": seed})
+        stored = StoredInputs(IN_PARTS, bytes.fromhex(printed.decode()))
+        works = (partial(print, one, dict.fromkeys(one), {frozenset(one), 1}, object()) for one in ({*"abcdefgh"}, {*"abc"}))
+        assert [bool(Inputs().difference(work, stored)) for work in works] == [False, True]
 
 
-@given(st.lists(st.integers(-(2**65), 2**65), max_size=5))
+@given(st.lists(st.integers(-(2**65), 2**65), min_size=2, max_size=2))
 def test_the_shortcut_for_numbers_stores_what_a_reading_finds(numbers):
-    assert not differs(partial(pay, *numbers), partial(pay, *numbers))
-    assert differs(partial(pay, *numbers), partial(pay, *numbers, 0))
+    def add(one, other):
+        pass
+
+    by_keyword = partial(add, other=numbers[1], one=numbers[0])
+    assert not differs(partial(add, *numbers), by_keyword)
+    assert not differs(by_keyword, partial(add, *numbers))
+    assert differs(partial(add, *numbers), partial(add, numbers[0], numbers[1] + 1))
 
 
 def test_what_the_step_changes_does_not_count():
@@ -250,8 +257,8 @@ def test_what_the_step_changes_does_not_count():
 
 
 def test_the_code_of_the_function_does_not_count():
-    cents, note = 5, "new"
-    assert not differs(partial(lambda n: n + cents, 5), partial(lambda m: (m * cents, note), 5))
+    cents = 5
+    assert not differs(partial(lambda n: n + cents, 5), partial(lambda m: (m * cents, "new"), 5))
 
 
 def test_a_deploy_may_add_a_field():
@@ -296,7 +303,7 @@ def test_a_client_in_a_variable_of_the_module_does_not_count():
 
 def test_the_actor_counts_only_while_no_other_task_can_change_it():
     first, second = partial(Actor(1)._pay), partial(Actor(2)._pay)
-    assert "self.cents differs" in inputs().difference(second, record(first))[1]
+    assert inputs().difference(second, record(first)) == (("self.cents",), "self.cents=1", "self.cents=2")
     assert inputs(is_alone=False).difference(second, record(first)) is None
     assert inputs().difference(second, record(first, reader=inputs(is_alone=False))) is None
 
@@ -326,7 +333,7 @@ def test_a_large_argument_is_not_kept_nor_copied_more_than_once(make):
         kept_bytes, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert (len(stored.digest) < 50, kept_bytes < 50_000, peak_bytes < 2.2 * size_bytes) == (True, True, True)
+    assert (len(stored.digest) < 200, kept_bytes < 50_000, peak_bytes < 2.2 * size_bytes) == (True, True, True)
 
 
 def test_what_steps_capture_is_read_in_whole_only_up_to_a_bound(monkeypatch):
@@ -366,8 +373,8 @@ def test_a_difference_shows_both_requests():
         pass
 
     difference = inputs().difference(partial(charge, "ann", 25), record(partial(charge, "ann", 10)))
-    assert difference == ("account='ann', cents=10", "account='ann', cents=25")
-    assert "argument 1 differs" in inputs().difference(partial(pay, middle(1)), record(partial(pay, middle(2))))[1]
+    assert difference == (("cents",), "cents=10", "cents=25")
+    assert "argument 1 differs" in inputs().difference(partial(pay, middle(1)), record(partial(pay, middle(2)))).present
 
 
 # ---------------------------------------------------------------------- what release 0.8.0 has stored

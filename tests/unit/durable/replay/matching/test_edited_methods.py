@@ -197,7 +197,7 @@ def test_one_choice_accepts_a_difference_for_all_later_replays(shop, edit):
 @pytest.mark.parametrize(
     ("old", "new", "recorded", "present"),
     [
-        ("await step('a', 10)", "await step('a', 25)", "step 'a' with (10)", "step 'a' with (amount=25)"),
+        ("await step('a', 10)", "await step('a', 25)", "step 'a' with (amount=10)", "step 'a' with (amount=25)"),
         ("await call(1)", "await call(2)", *(f"the call charge(amount={k}) to 'Wallet/a'" for k in (1, 2))),
         ("await step('a')", "await step('b')", "step 'a'", "step 'b'"),
         ("await step('a')", "return got", "step 'a'", "the method returns"),

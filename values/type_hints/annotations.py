@@ -254,12 +254,12 @@ def substituted(hint: Any, variables: Variables) -> Any:
     """Return the hint with these values in place of its type variables."""
     if isinstance(hint, TypeVar):
         return variables.get(hint, hint)
-    return _subscripted(hint, variables) if get_origin(hint) and any(one in variables for one in _parameters(hint)) else hint
+    return _subscripted(hint, variables) if get_origin(hint) and any(one in variables for one in parameters_of(hint)) else hint
 
 
 def _subscripted(generic: Any, variables: Variables) -> Any:
     arguments: list[Any] = []
-    for one in _parameters(generic):
+    for one in parameters_of(generic):
         if isinstance(one, TypeVarTuple):
             arguments += get_args(variables[one]) if one in variables else one
         else:
@@ -315,14 +315,15 @@ def _type_parameters(owner: Any) -> dict[str, Any]:
     return {one.__name__: one for one in getattr(owner, "__type_params__", ())}
 
 
-def _parameters(generic: Any) -> list[Any]:
+def parameters_of(generic: Any) -> list[Any]:
+    """Return the type variables of a generic class, an alias or a hint."""
     parameters = getattr(generic, "__parameters__", ())
     return [unpacked(one) or one for one in parameters] if isinstance(parameters, tuple) else []
 
 
 def _variables(generic: Any, arguments: tuple[Any, ...]) -> Variables:
     """Return the value of each parameter that has an argument or a default. That of ``*Ts`` is a tuple type."""
-    parameters = _parameters(generic)
+    parameters = parameters_of(generic)
     for start, one in enumerate(parameters):
         if isinstance(one, TypeVarTuple) and len(arguments) >= max(1, len(parameters) - 1):
             end = start + len(arguments) - len(parameters) + 1
@@ -342,7 +343,7 @@ def _inherited_variables(cls: type) -> dict[Any, Variables]:
         if model := vars(child).get("__pydantic_generic_metadata__"):  # For a model, ``Box[int]`` is a subclass of `Box`.
             bases.append((model["origin"], model["args"]))
         for base, arguments in (*bases, *((one, ()) for one in child.__bases__)):
-            if all(isinstance(one, TypeVar | TypeVarTuple) for one in _parameters(base)):
+            if all(isinstance(one, TypeVar | TypeVarTuple) for one in parameters_of(base)):
                 found.setdefault(base, _variables(base, tuple(substituted(one, found.get(child, {})) for one in arguments)))
     return found
 

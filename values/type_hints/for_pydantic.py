@@ -23,6 +23,7 @@ from trilogue.values.type_hints.annotations import (
     annotations_of,
     is_alias,
     own_hints,
+    parameters_of,
     set_field_hints,
     substituted,
     tuple_items,
@@ -61,9 +62,15 @@ def _changed_typed_dict(hint: Any, again: Callable[[Any], Any]) -> Any:
         return hint
     required: Any = typing.Required
     make: Any = typing.TypedDict
-    is_marked = {name: get_origin(one) in (required, typing.NotRequired) for name, one in fields.items()}
-    fields |= {name: required[fields[name]] for name in hint.__required_keys__ if not is_marked[name]}
+    fields |= {name: required[fields[name]] for name in hint.__required_keys__ if not _is_marked(fields[name])}
     return make(hint.__name__, fields, total=False)
+
+
+def _is_marked(hint: Any) -> bool:
+    """Whether the hint of a key says if it is required. `__required_keys__` misses that if the hints are postponed."""
+    while get_origin(hint) in (Annotated, typing.ReadOnly):
+        hint = get_args(hint)[0]
+    return get_origin(hint) in (typing.Required, typing.NotRequired)
 
 
 def tuple_of(items: list[Any], repeated: int | None) -> Any:
@@ -75,6 +82,14 @@ def tuple_of(items: list[Any], repeated: int | None) -> Any:
         return core_schema.tuple_schema([*map(handler.generate_schema, get_args(source))], variadic_item_index=repeated)
 
     return Annotated[GenericAlias(tuple, (*items,)), pydantic.GetPydanticSchema(schema)]
+
+
+def _spliced_schema(source: Any, handler: Any) -> Any:
+    return handler.generate_schema(tuple_of(*tuple_items(get_args(source), {})))
+
+
+def _is_variadic(generic: Any) -> bool:
+    return any(isinstance(one, typing.TypeVarTuple) for one in parameters_of(generic))
 
 
 def for_pydantic(hint: Any) -> Any:
@@ -100,7 +115,11 @@ class _Corrections:
         cls = get_origin(hint) or hint
         if cls is tuple and any(map(unpacked, get_args(hint))):
             items, repeated = tuple_items(get_args(hint), {})
-            return tuple_of([*map(again, items)], repeated)
+            if not _is_variadic(hint):
+                return tuple_of([*map(again, items)], repeated)
+            # pydantic first puts the argument of the enclosing class in place of ``*Ts``.
+            parts = tuple(one if unpacked(one) else again(one) for one in get_args(hint))
+            return Annotated[with_arguments(hint, parts), pydantic.GetPydanticSchema(_spliced_schema)]
         if is_alias(cls) and cls not in self._entered and any(map(_is_unusual, cls.__type_params__)):
             self._entered.append(cls)
             expanded = again(substituted(cls.__value__, variables_of(hint)))
@@ -112,6 +131,9 @@ class _Corrections:
                 with suppress(*UNRESOLVED):  # pydantic reports that, if it needs the hint.
                     self._correct(base)
             self._count += base in _corrected
+        if isinstance(cls, type) and cls is not hint and _is_variadic(cls):  # pydantic wants one argument for each parameter.
+            packed = with_arguments(hint, tuple(one if unpacked(one) else again(one) for one in get_args(hint)))
+            return get_origin(hint)[tuple(variables_of(packed).values())]
         return None
 
     def _correct(self, cls: Any) -> None:

@@ -26,7 +26,7 @@ import datetime
 from dataclasses import dataclass, field
 from datetime import date
 from decimal import Decimal
-from typing import TYPE_CHECKING, Annotated, ClassVar, NamedTuple, TypedDict
+from typing import TYPE_CHECKING, Annotated, ClassVar, NamedTuple, NotRequired, ReadOnly, TypedDict
 import pydantic
 from trilogue import App
 app = App("bills")
@@ -211,6 +211,14 @@ type Tail = tuple[Decimal, ...]
 class Line[*Ts]:
     cells: tuple[date, *Ts]
 @dataclass
+class Keyed[K, *Ts]:
+    key: K
+    row: Row[*Ts]
+    lines: list[Line[*Ts]]
+class Patch(TypedDict):
+    cells: Row[Decimal]
+    note: ReadOnly[NotRequired[str]]
+@dataclass
 class Series:
     cells: tuple[date, *tuple[Decimal, ...]]
 ONE, DAY = Decimal(1), date(2040, 1, 31)
@@ -235,6 +243,11 @@ CASES = [  # A hint, a value that it accepts, and one that it refuses.
     (Row, (DAY, 1, "text"), ("text",)),
     (Framed[date, int, str, Decimal], (DAY, 1, "a", ONE), (DAY, 1, ONE)),
     (Line, Line((DAY, 1, "a")), Line(())),
+    (Line[Decimal], Line((DAY, ONE)), Line((DAY, "text"))),
+    (Line[Decimal, date], Line((DAY, ONE, DAY)), Line((DAY, ONE))),
+    (list[Line[*tuple[Decimal, ...]]], [Line((DAY, ONE, ONE))], [Line((DAY, "text"))]),
+    (Keyed[date, Decimal, date], Keyed(DAY, (DAY, ONE, DAY), [Line((DAY, ONE, DAY))]), Keyed(DAY, (DAY, ONE), [])),
+    (Patch, {"cells": (DAY, ONE)}, {"cells": (DAY, "text")}),
     (Series, Series((DAY, ONE, ONE)), Series((DAY, "text"))),
 ]
 """

@@ -4,6 +4,7 @@ Damage on one store loses nothing, because `trilogue up` backfills the frames fr
 separately from a lost frame, which no store has. Damage that a store has already recovered from is only a note.
 """
 
+import stat
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -129,7 +130,13 @@ def _open_medium(data: Path, record: ClusterRecord, name: str, opened: ExitStack
         opened.callback(medium.close)
         return medium
     directory = Path(own_directory(record, name, data))
-    if not directory.is_dir():
+    try:
+        is_folder = stat.S_ISDIR(directory.stat().st_mode)  # `is_dir` would take an unreachable store for an absent one.
+    except FileNotFoundError, NotADirectoryError:
+        return None
+    except OSError as error:
+        raise DirectoryUnusable(f"{directory} cannot be read ({error.strerror})") from None
+    if not is_folder:
         return None
     if locks:
         opened.callback(try_lock(directory, allow_tmpfs=True).release)

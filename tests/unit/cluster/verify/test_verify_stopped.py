@@ -14,7 +14,7 @@ from trilogue.actors.journal.media.files import FilesMedium
 from trilogue.actors.journal.media.redis import RedisMedium
 from trilogue.actors.journal.media.redis_address import parse_redis_url
 from trilogue.actors.journal.medium import Medium
-from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.errors import DirectoryUnusable, Unavailable
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, encode_frame
 from trilogue.actors.protocol.format.records import RUN, pack_records
 from trilogue.actors.protocol.ids import partition_of
@@ -109,6 +109,15 @@ def test_an_intact_stopped_system_is_verified_from_its_directories(data: Data) -
     assert report["offline"]
     assert (report["counts"]["messages"], report["counts"]["frames"]) == (FRAMES, FRAMES)
     assert report["stores"] == [*STORES, "store-4"]
+
+
+def test_a_store_whose_directory_cannot_be_reached_is_not_taken_for_absent(data: Data) -> None:
+    store = data.path / "store-1"
+    store.rename(data.path / "elsewhere")
+    store.symlink_to(store)  # Unlike missing permissions, a loop also stops root.
+    assert [(one["kind"], one["where"]) for one in data.verify()["problems"]] == [("unreachable", "store-1")]
+    with pytest.raises(DirectoryUnusable, match="store-1 cannot be read"):
+        replace_lost_frames(data.path, read_record(data.path))
 
 
 @pytest.mark.guarantee("G2")

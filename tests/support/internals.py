@@ -8,6 +8,7 @@ import ast
 import re
 from collections.abc import Collection, Iterator
 from enum import StrEnum
+from functools import cache
 
 
 class Internal(StrEnum):
@@ -35,12 +36,21 @@ _PRIVATE = re.compile(r"_[A-Za-z]\w*")
 _DOTTED = re.compile(r"[A-Za-z]\w*(\.\w+)+")
 _DOCUMENTED = {"_asdict", "_field_defaults", "_fields", "_make", "_replace", "_exit"}  # Of named tuples, and of `os`.
 _LOOKUPS = {"getattr", "hasattr", "setattr", "delattr", "attrgetter"}
+_TELLING = {
+    *(ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Import, ast.ImportFrom),
+    *(ast.Name, ast.Attribute, ast.Call, ast.Constant, ast.Expr),
+}
 
 
-def defined_names(tree: ast.AST) -> set[str]:
+def nodes_of(source: str) -> list[ast.AST]:
+    """Return the nodes of a file that the functions below look at. One walk serves them all, because it is slow."""
+    return [node for node in ast.walk(ast.parse(source)) if type(node) in _TELLING]
+
+
+def defined_names(nodes: list[ast.AST]) -> set[str]:
     """Return the names of the file's functions, classes and variables, and of the attributes that it sets on `self`."""
     names = set()
-    for node in ast.walk(tree):
+    for node in nodes:
         match node:
             case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.ClassDef(name) | ast.Name(name, ast.Store()):
                 names.add(name)
@@ -49,28 +59,34 @@ def defined_names(tree: ast.AST) -> set[str]:
     return names
 
 
-def uses_of_internals(tree: ast.AST, own_names: Collection[str]) -> Iterator[tuple[Internal, str]]:
+def uses_of_internals(nodes: list[ast.AST], own_names: Collection[str]) -> Iterator[tuple[Internal, str]]:
     """Yield each use with its kind. `own_names` are the `defined_names` of the whole source."""
-    imported = _foreign_imports(tree)
+    imported = _foreign_imports(nodes)
     for path in imported.values():
         if (kind := _MODULES.get(path.partition(".")[0])) is not None:
             yield kind, path
-    for name, is_foreign in (*((path, True) for path in imported.values()), *_names_in(tree, imported)):
-        last = name.rpartition(".")[2]
-        if kinds := [kind for kind, pattern in _NAMES.items() if pattern.fullmatch(name) or pattern.fullmatch(last)]:
-            yield kinds[0], name
+    for name, is_foreign in (*((path, True) for path in imported.values()), *_names_in(nodes, imported)):
+        if kind := _kind_of(name):
+            yield kind, name
         elif any(_is_private(part) and (is_foreign or part not in own_names) for part in name.split(".")):
             yield Internal.PRIVATE_NAMES, name
 
 
+@cache
+def _kind_of(name: str) -> Internal | None:
+    last = name.rpartition(".")[2]
+    return next((kind for kind, pattern in _NAMES.items() if pattern.fullmatch(name) or pattern.fullmatch(last)), None)
+
+
+@cache
 def _is_private(name: str) -> bool:
     return bool(_PRIVATE.fullmatch(name)) and not name.endswith("_") and name not in _DOCUMENTED
 
 
-def _foreign_imports(tree: ast.AST) -> dict[str, str]:
+def _foreign_imports(nodes: list[ast.AST]) -> dict[str, str]:
     """Return the full path of each name that is imported from another package."""
     paths = {}
-    for node in ast.walk(tree):
+    for node in nodes:
         if isinstance(node, ast.Import):
             paths |= {alias.asname or alias.name: alias.name for alias in node.names}
         elif isinstance(node, ast.ImportFrom):
@@ -79,10 +95,10 @@ def _foreign_imports(tree: ast.AST) -> dict[str, str]:
     return {name: path for name, path in (packages | paths).items() if path.partition(".")[0] != "trilogue"}
 
 
-def _names_in(tree: ast.AST, imported: dict[str, str]) -> Iterator[tuple[str, bool]]:
+def _names_in(nodes: list[ast.AST], imported: dict[str, str]) -> Iterator[tuple[str, bool]]:
     """Yield the attributes and modules that the code names, also in strings, and whether each is certainly foreign."""
-    docstrings = {node.value for node in ast.walk(tree) if isinstance(node, ast.Expr)}
-    for node in ast.walk(tree):
+    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+    for node in nodes:
         match node:
             case ast.Attribute(owner, name):
                 yield _attribute(owner, name, imported)
@@ -95,6 +111,6 @@ def _names_in(tree: ast.AST, imported: dict[str, str]) -> Iterator[tuple[str, bo
 
 
 def _attribute(owner: ast.expr, name: str, imported: dict[str, str]) -> tuple[str, bool]:
-    first, dot, rest = ast.unparse(owner).partition(".")
+    first, dot, rest = (owner.id if isinstance(owner, ast.Name) else ast.unparse(owner)).partition(".")
     is_foreign = first in imported and (not dot or all(map(str.isidentifier, rest.split("."))))
     return (f"{imported[first]}{dot}{rest}.{name}", True) if is_foreign else (name, False)

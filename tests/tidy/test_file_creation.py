@@ -32,10 +32,12 @@ EXCEPTIONS = {
 
 
 def creations(source: str) -> list[str]:
+    names = r"open|mk\w+|makedirs|write_\w+|create_dir|open_\w+|touch|copy\w*|move|connect|OSFile|\w*FileHandler"
+    if not re.search(rf"\b({names})\(", source):
+        return []
     calls = (node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Call))
     # Without their receivers' and arguments' own calls, which are judged by themselves.
-    names = r"open|mk\w+|makedirs|write_\w+|create_dir|open_\w+|touch|copy\w*|move|connect|OSFile|\w*FileHandler"
-    named = (call for call in calls if re.fullmatch(names, ast.unparse(call.func).rpartition(".")[2]))
+    named = (call for call in calls if re.fullmatch(names, getattr(call.func, "attr", getattr(call.func, "id", ""))))
     return [text for text in map(ast.unparse, named) if CREATES.fullmatch(text)]
 
 

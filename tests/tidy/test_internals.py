@@ -4,13 +4,12 @@ Such code breaks silently with another version. Prefer an explicit option to a n
 or paths what a program means.
 """
 
-import ast
 import re
 from pathlib import Path
 
 import pytest
 
-from internals import Internal, defined_names, uses_of_internals
+from internals import Internal, defined_names, nodes_of, uses_of_internals
 
 pytestmark = pytest.mark.quick
 
@@ -108,9 +107,9 @@ ALLOWED = {
 def used() -> dict[tuple[str, Internal], str]:
     """One example of each kind of use, by file and kind."""
     paths = [path for folder in FOLDERS for path in (ROOT / folder).rglob("*.py")]
-    trees = {str(path.relative_to(ROOT)): ast.parse(path.read_text()) for path in paths}
-    own_names = set().union(*map(defined_names, trees.values()))
-    return {(file, kind): name for file, tree in trees.items() for kind, name in uses_of_internals(tree, own_names)}
+    files = {str(path.relative_to(ROOT)): nodes_of(path.read_text()) for path in paths}
+    own_names = set().union(*map(defined_names, files.values()))
+    return {(file, kind): name for file, nodes in files.items() for kind, name in uses_of_internals(nodes, own_names)}
 
 
 def test_only_the_listed_files_use_internals(used):
@@ -154,4 +153,4 @@ def test_only_one_module_of_the_replay_and_the_worker_looks_into_tasks():
     ],
 )
 def test_each_kind_of_use_is_detected(source, kind):
-    assert {found for found, _ in uses_of_internals(ast.parse(source), {"_own"})} == {kind} - {None}
+    assert {found for found, _ in uses_of_internals(nodes_of(source), {"_own"})} == {kind} - {None}

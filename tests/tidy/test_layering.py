@@ -2,6 +2,7 @@
 
 import ast
 import os
+import re
 import subprocess
 import sys
 import tomllib
@@ -50,9 +51,14 @@ def test_protocol_is_pure(path: Path) -> None:
     assert {name.partition(".")[0] for name in foreign} <= ALLOWED_IN_PROTOCOL | own
 
 
-@pytest.mark.parametrize("path", MODULES, ids=lambda path: str(path.relative_to(ROOT)))
-def test_each_module_has_a_docstring(path: Path) -> None:
-    assert ast.get_docstring(ast.parse(path.read_text()))
+@pytest.fixture(scope="module")
+def bodies() -> dict[Path, list[ast.stmt]]:
+    """The statements of each module."""
+    return {path: ast.parse(path.read_text()).body for path in MODULES}
+
+
+def test_each_module_has_a_docstring(bodies) -> None:
+    assert [str(path) for path, body in bodies.items() if not ast.get_docstring(ast.Module(body))] == []
 
 
 def test_the_checkout_and_the_tests_are_not_packages() -> None:
@@ -94,15 +100,15 @@ def test_the_import_linter_layers_cover_every_module() -> None:
 def test_no_source_imports_a_path_that_only_exports_names():
     """Such an import would reach a higher layer without import-linter seeing it."""
     public = "trilogue.client.agents.", "trilogue.cluster.gateway."
-    assert [str(path) for path in MODULES if any(f"{name}.".startswith(public) for name in imported(path))] == []
+    suspects = [path for path in MODULES if re.search(r"client\.agents|cluster\.gateway|from +\.", path.read_text())]
+    assert [str(path) for path in suspects if any(f"{name}.".startswith(public) for name in imported(path))] == []
 
 
-def test_a_name_means_one_class():
+def test_a_name_means_one_class(bodies):
     """A message's name includes its package, as in `wire.History`, so no source may import it alone."""
     messages = {name for name, one in vars(wire).items() if isinstance(one, type) and issubclass(one, wire.Message)}
     classes = []
-    for path in MODULES:
-        body = ast.parse(path.read_text()).body
+    for path, body in bodies.items():
         names = [node.name for node in body if isinstance(node, ast.ClassDef)]
         classes += [f"wire.{name}" if path in WIRE and name in messages else name for name in names]
         imports = (node for node in body if isinstance(node, ast.ImportFrom) and node.module.startswith("trilogue.wire"))

@@ -13,11 +13,12 @@ SEEDED_LEVELS = ("tests/model/", "tests/simulation/", "tests/fuzz/")
 def pytest_configure(config: pytest.Config) -> None:
     """Make the examples of a property depend only on its own code, or on `--hypothesis-seed` in the profile `explore`.
 
-    Hypothesis also draws the constants of all project modules that are imported at that moment. Its examples would then
-    depend on unrelated code, and on which tests happened to run earlier in the same process. It has no setting for this.
+    Hypothesis also draws the constants of the project's imported modules, which takes it seconds to parse. Its examples would
+    then change with each edit of unrelated code. It has no setting for this.
     """
     patch = pytest.MonkeyPatch()
     patch.setattr(providers, "is_local_module_file", lambda _path: False)
+    patch.setattr(providers, "constants_from_imports", lambda _modules: providers.Constants())
     config.add_cleanup(patch.undo)
     settings.register_profile("explore", settings.get_profile("full"), derandomize=False)
 

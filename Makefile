@@ -14,8 +14,12 @@ COMPILE_SOURCE := $(COMPILE) root wire actors values client cluster data_tools d
 # The tests import few modules from these large packages, so Python compiles those on first use.
 RARELY_IMPORTED := .*/tests|ray/(rllib|train|tune|llm)|moto|mypyc?|openai|fontTools|pip|polars|pygments|playwright
 RARELY_IMPORTED := $(RARELY_IMPORTED)|django|sqlalchemy|psycopg|debugpy|jedi|IPython|prompt_toolkit|tornado
+# Like pip, this ignores files that do not compile: some packages ship templates that are named like modules.
+COMPILE_LIBRARIES := $(COMPILE) -x 'site-packages/($(RARELY_IMPORTED))/' .venv/lib || true
+# For work that runs beside real systems. Ray starts its processes with a low priority, and they must not time out.
+GENTLY := nice -n 19
 
-.PHONY: bench figures servers test quicktests fasttests realtests gate-setup gate-fast gate-real gate-machines release-check ran explore explored check jscheck docs reference shortfaults ci soak fuzz bugs golden versions constraints clean help
+.PHONY: bench figures servers test quicktests fasttests realtests gate-setup gate-imports gate-fast gate-real gate-machines release-check ran explore explored check jscheck docs reference shortfaults ci soak fuzz bugs golden versions constraints clean help
 
 help:            ## list the targets
 	@grep -hE '^[a-z-]+: .*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "%-14s %s\n", $$1, $$2 }'
@@ -35,10 +39,8 @@ $(READY): pyproject.toml setup.py constraints.txt
 		--editable ".[dev]"
 	touch $(RUNTIME) $@
 
-# The dependencies are compiled while the servers are downloaded.
-# Like pip, this ignores files that do not compile: some packages ship templates that are named like modules.
 $(SERVERS): $(READY) tests/support/javascript/package-lock.json
-	tests/support/fetch_servers.sh .venv & $(COMPILE) -x 'site-packages/($(RARELY_IMPORTED))/' .venv/lib; wait $$!
+	$(GENTLY) tests/support/fetch_servers.sh .venv
 	touch $@
 
 servers: $(READY)  ## fetch Redis, Valkey, Prometheus, Chromium and the npm packages for tests and benchmarks, or retry that
@@ -58,8 +60,8 @@ figures: $(READY)  ## measure everything that docs/reference/benchmarks.md shows
 check: $(READY)  ## run ruff, mypy in strict mode, and import-linter
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	$(BIN)/mypy
-	$(BIN)/lint-imports --no-cache
+	$(GENTLY) $(BIN)/mypy
+	$(GENTLY) $(BIN)/lint-imports --no-cache
 
 jscheck: $(SERVERS)  ## check the types of the JavaScript with tsc, and lint it with oxlint
 	tests/support/check_javascript.sh .venv
@@ -100,18 +102,21 @@ QUICK = $(call PYTEST,$(1)) -m "$(IS_QUICK)" --durations=5 $$($(BIN)/python test
 
 quicktests: $(READY)
 	$(call QUICK,quick-fast,$(FAST_LEVELS))
-
-# The checks and mkdocs use one core, so they run in parallel with the fast tests. The real tests run alone: Ray starts its
-# processes with a low priority, and they time out beside other work.
-test: $(READY)   ## run the checks, the quick tests, and a real system with a real kill
-	$(MAKE) --no-print-directory --jobs=2 --output-sync check quicktests
 	$(call QUICK,quick-real,$(REAL_LEVELS) tests/fault)
 
-# These are the gate's stages after `test`.
-gate-setup: $(SERVERS)
-	$(COMPILE_SOURCE)
-	$(MAKE) --no-print-directory --jobs=2 --output-sync docs jscheck
+# The checks and the tests use one core each. The gate sets BESIDE, so that its downloads take no time of their own.
+test: $(READY)   ## run the checks, the quick tests, and a real system with a real kill
+	$(MAKE) --no-print-directory --jobs=3 --output-sync check quicktests $(BESIDE)
 
+gate-setup: $(SERVERS)
+	$(GENTLY) $(MAKE) --no-print-directory gate-imports docs jscheck
+
+# A collection compiles the tests and what they import, which each process of the next stages would otherwise do by itself.
+gate-imports:
+	$(COMPILE_SOURCE)
+	$(BIN)/pytest --collect-only -qqq --disable-warnings --part gate tests
+
+# These are the gate's stages after `test`.
 gate-fast: $(SERVERS)
 	$(call FAST,gate-fast) $(WATCHDOG) --part gate -m "not $(IS_QUICK)" $(FAST_LEVELS)
 
@@ -136,10 +141,12 @@ release-check:   ## run all that the gate leaves out, or some parts of it: make 
 
 part-core part-programs part-web: part-%: $(SERVERS)
 	$(COMPILE_SOURCE)
+	$(COMPILE_LIBRARIES)
 	$(call REAL,part-$*) --part $* tests
 
 part-clusters: $(SERVERS)
 	$(COMPILE_SOURCE)
+	$(COMPILE_LIBRARIES)
 	$(call ALONE,part-clusters) --part clusters tests
 
 part-dependencies: $(READY)
@@ -153,6 +160,7 @@ MINUTES ?= 20
 # With `exec`, a signal that make passes on reaches the runner.
 explore: $(SERVERS)  ## run the other long tests, and new seeds of every simulation, for a time: make explore MINUTES=20
 	$(COMPILE_SOURCE)
+	$(COMPILE_LIBRARIES)
 	exec $(BIN)/python tests/explore.py --minutes="$(MINUTES)"
 
 explored: $(READY)  ## print what exploration has found, and what it has not run yet

@@ -34,9 +34,10 @@ def files_that_start_nodes():
 
 def test_the_stages_of_the_gate_together_run_every_level():
     levels = {f"tests/{path.relative_to(TESTS).parts[0]}" for path in TESTS.rglob("test_*.py")}
-    first, *others = re.findall(r"^stage make ([\w-]+)$", (TESTS.parent / ".ci" / "run").read_text(), re.MULTILINE)
-    assert first == "test"
-    quick, rest = commands_of(first), commands_of(*others)
+    first, *others = re.findall(r"^stage make (.+)$", (TESTS.parent / ".ci" / "run").read_text(), re.MULTILINE)
+    assert first == "test BESIDE=gate-setup"
+    assert {"fetch_servers", "mkdocs", "check_javascript"} <= {*re.findall(r"\w+", "".join(commands_of(*first.split())))}
+    quick, rest = commands_of("test"), commands_of(*others)
     assert {*re.findall(r"tests/\w+(?![\w/.])", "".join(line for line in quick if f'-m "{IS_QUICK}"' in line))} == levels
 
     def levels_of(condition):

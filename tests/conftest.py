@@ -8,6 +8,7 @@ import functools
 import gc
 import signal
 import sys
+from collections import defaultdict
 from collections.abc import Generator
 from pathlib import Path
 from typing import Any, NoReturn
@@ -16,7 +17,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from guarantees import GUARANTEES
-from places import ENVIRONMENTS, PARTS, part_of_level, places_of
+from places import ENVIRONMENTS, GATE, PARTS, part_of_level, places_of
 from ray_home import quiet_home
 from redis_server import new_server, redis_binary  # noqa: F401  (fixtures for all test levels)
 from sizes import CI_EXAMPLES, FULL_EXAMPLES
@@ -61,8 +62,8 @@ def pytest_configure() -> None:
 
 @pytest.hookimpl(wrapper=True, optionalhook=True)
 def pytest_xdist_auto_num_workers() -> Generator[None, int, int]:
-    """Give `-n auto` one process more than there are cores, because the fast tests wait for a quarter of their time."""
-    return (yield) + 1
+    """Give `-n auto` two processes more than there are cores, because the fast tests wait for a third of their time."""
+    return (yield) + 2
 
 
 @pytest.hookimpl(wrapper=True)
@@ -128,6 +129,29 @@ def add_implied_markers(item: pytest.Item) -> None:
     item.add_marker(pytest.mark.xdist_group(group_of(item)))
 
 
+def covering(cases: list[pytest.Item]) -> list[pytest.Item]:
+    """Return a few cases of a test that together have each value of each of its parameters."""
+    values = {case: {*enumerate(case.callspec._idlist)} for case in cases}
+    missing, chosen = set().union(*values.values()), []
+    while missing:
+        gains = {case: len(values[case] & missing) for case in cases}
+        chosen.append(max(gains, key=gains.get))
+        missing -= values[chosen[-1]]
+    return chosen
+
+
+def apply_samples(items: list[pytest.Item]) -> None:
+    """Give the cases that the marker `sampled` takes out of the gate to the part that it names."""
+    tests = defaultdict[str, list[pytest.Item]](list)
+    for item in items:
+        if item.get_closest_marker("sampled") and part_of(item) == GATE and not item.get_closest_marker("long"):
+            tests[item.nodeid.partition("[")[0]].append(item)
+    for cases in tests.values():
+        mark = cases[0].get_closest_marker("sampled")
+        for case in {*cases}.difference(covering(cases)[:: mark.kwargs.get("every", 1)]):
+            case.add_marker(pytest.mark.part(*mark.args), append=False)
+
+
 def check_places(item: pytest.Item) -> None:
     """Refuse a marker that no run would act on, because the test would silently drop out of CI."""
     parts, environments = {part_of(item)}, arguments_of(item, "environments")
@@ -155,6 +179,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     """Complete and check the markers, apply the options, and order the tests for `--dist loadgroup`."""
     for item in items:
         add_implied_markers(item)
+    apply_samples(items)
+    for item in items:
         check_places(item)
     if unwanted := {item for item in items if not is_wanted(item)}:
         config.hook.pytest_deselected(items=[*unwanted])

@@ -16,7 +16,8 @@ import releases
 from node_tests import DEADLINE_S, NODE
 from redis_server import missing
 
-pytestmark = pytest.mark.part("gate")
+pytestmark = [pytest.mark.part("gate"), pytest.mark.case(*{*releases.MIDDLE} - {releases.V0_4}, marks=pytest.mark.part("web"))]
+"""The client of 0.4.0 is the oldest."""
 
 RELEASES = sorted({path.parent.name for path in golden_javascript.FILES})
 TSC = Path(sys.prefix) / "javascript_checks/node_modules/.bin/tsc"

@@ -1,5 +1,6 @@
 """Make the simulation packages importable for this test level, and provide a process pool for seeded runs."""
 
+import gc
 import os
 import sys
 from collections.abc import Iterator
@@ -25,5 +26,5 @@ def pool() -> Iterator[ProcessPoolExecutor]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", os.pathsep.join(sys.path))  # Before Python 3.12.8, the server ignores our `sys.path`.
         forkserver.ensure_running()
-    with ProcessPoolExecutor(PROCESSES, mp_context=context, max_tasks_per_child=1) as pool:
+    with ProcessPoolExecutor(PROCESSES, context, gc.set_threshold, (200_000,), max_tasks_per_child=1) as pool:  # As in a soak.
         yield pool

@@ -14,8 +14,8 @@ pytestmark = pytest.mark.part("gate")
 
 HERE = Path(__file__).parent
 SCRIPTED_RUNS = {"real_shells.sync_counts:CountingRun"}
-FIXED_SEEDS = {"methods": 5}
-"""CI plays seed 1 of each simulation, except of these. The method of seed 5 is small."""
+FIXED_SEEDS = {"methods": 5, "fuzz": 7}
+"""CI plays seed 1 of each simulation, except of these. The method of seed 5 is small, and the target of seed 7 is fast."""
 
 
 def assert_passes(pool: ProcessPoolExecutor, name: str, seed: int) -> None:

@@ -46,7 +46,7 @@ def part_of_file(file: Path, text: str) -> str:
 def places_of(file: Path) -> set[str]:
     """Return the parts and the environments in which some test of this file may run, and `quick` if it has that marker."""
     text = file.read_text()
-    arguments = "".join(re.findall(r"\.mark\.(?:part|environments)\(([^)]*)\)", text))
+    arguments = "".join(re.findall(r"\.mark\.(?:part|sampled|environments)\(([^)]*)\)", text))
     places = {part_of_file(file, text), *re.findall(r'"([^"]+)"', arguments)}
     return places | {"quick"} if ".mark.quick" in text else places
 

@@ -34,8 +34,8 @@ LATEST = "845416a9"
 """The latest release, whose user docs and surface the current code must honour."""
 ALL = (FIRST, PREVIOUS, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9)
 """The releases whose data must open, the oldest first."""
-MIDDLE = (*ALL[3:-2], V0_4_GOLDEN, V0_5_WITHOUT_BUNDLES)
-"""All but the three oldest and the two newest releases. The gate omits most of their cases, to keep its length."""
+MIDDLE = (*ALL[1:-1], V0_4_GOLDEN, V0_5_WITHOUT_BUNDLES)
+"""All but the oldest and the newest release. The gate omits most of their cases, to keep its length."""
 PROGRAMS = {
     PREVIOUS: ("make_agent_threads",),
     **dict.fromkeys(

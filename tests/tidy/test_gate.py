@@ -138,7 +138,7 @@ def collect_text(tmp_path):
         shutil.copy(TESTS.parent / name, tmp_path / name)
 
     def collect(text, *options):
-        (tmp_path / "tests/unit").mkdir()
+        (tmp_path / "tests/unit").mkdir(exist_ok=True)
         (tmp_path / "tests/unit/test_it.py").write_text("import pytest\n" + re.sub(r"\bm\.", "pytest.mark.", text))
         return collection(tmp_path, "-o", f"pythonpath=tests/support {TESTS / 'support'}", *options)
 
@@ -155,6 +155,20 @@ def test_by_case(a): ...
 def test_by_function(a): ...
 """
     assert ids_in(collect_text(text, "--part", "web")) == ["unit/test_it.py::test_by_case[1]"]
+
+
+def test_the_gate_has_a_sample_of_a_sampled_test_and_its_part_has_the_rest(collect_text):
+    text = """
+@m.sampled("web", every=2)
+@m.parametrize("a", [1, 2, 3])
+def test_every(a): ...
+@m.sampled("web")
+@m.parametrize("b", [1, 2])
+@m.parametrize("a", ["x", "y", "z", pytest.param("full", marks=m.long)])
+def test_it(a, b): ...
+"""
+    found = [re.findall(r"\[(.*?)\]", "".join(ids_in(collect_text(text, "--part", part)))) for part in (GATE, "web")]
+    assert found == [["1", "3", "x-1", "y-2", "z-1"], ["2", "x-2", "y-1", "z-2"]]
 
 
 @pytest.mark.parametrize(

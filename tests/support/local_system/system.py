@@ -254,9 +254,9 @@ class LocalSystem:
         for pid in list(self._stopped):
             with contextlib.suppress(OSError, AssertionError):
                 self.signal(pid, signal.SIGCONT)
+        self.kill_everything()  # An orderly stop takes seconds. `down` then only removes what lies outside `root`.
         with contextlib.suppress(subprocess.TimeoutExpired):
             self.run("down")
-        self.kill_everything()
         for store in self.stores:
             if store.is_mount():
                 subprocess.run(["umount", str(store)], check=True, timeout=COMMAND_TIMEOUT_S)

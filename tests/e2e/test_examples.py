@@ -145,6 +145,7 @@ def test_the_batch_job_sends_each_sample_once(checkout):
     assert {path.name for path in checkout.folder.iterdir() if path.name.startswith("texts-")} == set()
 
 
+@pytest.mark.part("programs")
 def test_the_agent_streams_and_keeps_its_question_through_a_kill(checkout, http):
     def events_until(text: str) -> str:
         seen = ""

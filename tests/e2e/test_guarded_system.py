@@ -230,6 +230,7 @@ def test_each_alert_fires_for_an_unhealthy_system_and_not_for_a_healthy_one(
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.part("programs")
 def test_the_alert_for_an_unresponsive_system_fires_until_it_recovers(tmp_path: Path) -> None:
     assert cli.run(["metrics", "--grafana", str(tmp_path)]) == 0
     series = [{"series": 'ray_trilogue_partition_open{system="s"}', "values": "1x5 stale _x429 1x20"}]  # down for three days

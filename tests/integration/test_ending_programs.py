@@ -77,6 +77,7 @@ def check(system: Cluster, folder: Path, ending: str, rng: random.Random, fault:
     assert fault != "none" or (ended.returncode, reported) == (0, 0), story
 
 
+@pytest.mark.sampled("programs", every=2)
 @pytest.mark.parametrize("ending", ENDINGS)
 @sizes("runs", ci=2, long=13)
 def test_no_post_is_lost_in_silence(system: Cluster, tmp_path: Path, ending: str, runs: int) -> None:

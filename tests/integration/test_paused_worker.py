@@ -59,6 +59,7 @@ class Order:
     async def place(self, has_steps: bool) -> str: ...
 
 
+@pytest.mark.sampled("programs", every=2)
 @pytest.mark.parametrize("pause", ["in the method", "before the ack is read"])
 def test_a_worker_that_has_lost_its_actor_during_a_pause_runs_no_further_step(tmp_path, monkeypatch, pause):
     def start(name, pause):

@@ -139,9 +139,9 @@ def _close(system):
             raise
 
 
-@pytest.mark.case("range(0, 10)", marks=pytest.mark.part("gate"))
+@pytest.mark.case("range(0, 3)", marks=pytest.mark.part("gate"))
 @pytest.mark.guarantee("G12")
-@pytest.mark.parametrize("seeds", [range(10), range(10, 50), full_size(range(50, 500))], ids=str)
+@pytest.mark.parametrize("seeds", [range(3), range(3, 50), full_size(range(50, 500))], ids=str)
 def test_random_edits_neither_repeat_nor_skip_nor_end_a_call(seeds):
     for seed in seeds:
         outcome = Run(seed).play()

@@ -98,7 +98,7 @@ def test_each_call_takes_effect_once_and_under_one_key(seeds, caplog):
         explore(seed)
 
 
-@pytest.mark.part("gate")
+@pytest.mark.case("3", marks=pytest.mark.part("gate"))
 @pytest.mark.parametrize("seed", [3, 6, 10])
 def test_no_history_of_the_agency_ends_wrong_or_stuck(seed, caplog):
     caplog.set_level(logging.CRITICAL)

@@ -49,6 +49,7 @@ def test_the_reference_lists_exactly_the_names_of_the_root():
     assert set(re.findall(r"`(\w+)`", table)) == set(trilogue.__all__)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("first", ["pass", "import trilogue"])
 def test_pytest_uses_the_cached_bytecode_of_trilogue_and_warns_of_nothing(tmp_path, first):
     test = "import trilogue.client\ndef test_it(): assert type(trilogue.client.__loader__).__name__ == 'SourceFileLoader'"

@@ -31,6 +31,7 @@ def by_session(messages):
     return bodies
 
 
+@pytest.mark.sampled("core")
 @each_growth
 @pytest.mark.parametrize("has_file", [False, True])
 @in_system
@@ -53,6 +54,7 @@ async def test_posted_messages_are_stored_once_and_in_order(system, counts, has_
         assert client.state.standing == "online"
 
 
+@pytest.mark.case("twice", marks=pytest.mark.part("core"))
 @each_growth
 @pytest.mark.parametrize("has_file", [False, True])
 @in_system
@@ -72,6 +74,7 @@ async def test_each_message_of_a_bulk_post_gets_its_own_ack(system, counts, has_
             assert await system.bodies(session) == numbers(2 * count)
 
 
+@pytest.mark.case("twice", marks=pytest.mark.part("core"))
 @each_growth
 @in_system
 async def test_writes_batches_and_edits_take_effect_once(system, counts):
@@ -131,6 +134,7 @@ async def check_retention(client):
 CHECKS = [value for name, value in globals().items() if name.startswith("check_")]
 
 
+@pytest.mark.case("twice", marks=pytest.mark.part("core"))
 @each_growth
 @in_system
 async def test_reads_are_whole(system, counts):
@@ -145,6 +149,7 @@ async def test_reads_are_whole(system, counts):
         await client.close()
 
 
+@pytest.mark.sampled("core")
 @each_growth
 @pytest.mark.parametrize("delay_s", [0, 0.002], ids=["live", "lagging"])
 @pytest.mark.parametrize("how", ["subscribe", "follow"])
@@ -168,6 +173,7 @@ async def test_readers_get_each_message_once(system, counts, how, delay_s):
     assert by_session(got) == dict.fromkeys(SESSIONS, numbers(2 * rounds))
 
 
+@pytest.mark.case("twice", marks=pytest.mark.part("core"))
 @each_growth
 @in_system
 async def test_cursors_inside_frames_continue(system, counts):
@@ -197,6 +203,7 @@ async def test_a_cursor_with_more_partitions_than_the_system_is_refused(system):
         await anext(system.client.follow("*", cursor_text("c", [(0, 0)] * 4)))
 
 
+@pytest.mark.case("twice", marks=pytest.mark.part("core"))
 @each_growth
 @in_system
 async def test_named_cursors_and_deleted_sessions_continue(system, counts):

@@ -107,6 +107,7 @@ def without_marks(cursor: str) -> str:
 # ---------------------------------------------------------------------- cursors of patterns and datasets
 
 
+@pytest.mark.sampled("core", every=2)
 @GROWN
 @in_system
 async def test_a_cursor_continues_only_if_the_backup_has_all_that_it_read(system: System, folder: Path, count: int) -> None:
@@ -121,6 +122,7 @@ async def test_a_cursor_continues_only_if_the_backup_has_all_that_it_read(system
             await assert_refused(again, cursor)
 
 
+@pytest.mark.part("core")
 @in_system
 async def test_two_restores_of_one_backup_are_told_apart(system: System, folder: Path) -> None:
     """Both have the same epochs, and even the same bodies at the same seqs."""
@@ -193,6 +195,7 @@ async def test_a_cursor_without_marks_is_refused_only_if_it_lies_after_a_restore
 # ---------------------------------------------------------------------- cursors of subscriptions
 
 
+@pytest.mark.sampled("core", every=2)
 @GROWN
 @in_system
 async def test_a_saved_subscription_cursor_notices_a_restore(system: System, folder: Path, count: int) -> None:
@@ -259,6 +262,7 @@ async def test_an_export_continues_only_if_the_backup_has_all_of_it(
     assert {path: path.read_bytes() for path in (folder / "later").rglob("*.parquet")} == files
 
 
+@pytest.mark.sampled("core", every=2)
 @pytest.mark.parametrize("change", ["erase", "delete"])
 @in_system
 async def test_an_export_is_refused_if_a_restore_took_back_only_a_change(system: System, folder: Path, change: str) -> None:
@@ -273,6 +277,7 @@ async def test_an_export_is_refused_if_a_restore_took_back_only_a_change(system:
             await export_to(again, folder / "export")
 
 
+@pytest.mark.part("core")
 @in_system
 async def test_an_export_without_marks_gets_edits_at_frames_that_a_restore_reused(system: System, folder: Path) -> None:
     await say(system, "kept", 1)
@@ -285,6 +290,7 @@ async def test_an_export_without_marks_gets_edits_at_frames_that_a_restore_reuse
         assert await export_to(again, folder / "export") == [None]
 
 
+@pytest.mark.part("core")
 @in_system
 async def test_an_export_without_marks_and_data_files_is_judged_by_its_frames(system: System, folder: Path) -> None:
     await back_up(system, folder)

@@ -104,6 +104,7 @@ def counts(system):
     return [state(system, f"Stock/{name}").count for name in SERVICES]
 
 
+@pytest.mark.part("programs")
 @at_every_crash_point
 def test_the_saga_books_everything(system):
     system.client.actor(page.Trip, 1).book()
@@ -130,11 +131,13 @@ def test_the_basket_reserves_its_item_once(system):
     assert system.client.actor(page.Stock, "tea").left() == 1
 
 
+@pytest.mark.part("programs")
 @at_every_crash_point
 def test_the_fan_out_calls_each_actor_once(system):
     fan_out(system, 3)
 
 
+@pytest.mark.sampled("programs", every=4)
 @pytest.mark.parametrize("at", ["before_send", "after_send", "before_commit", "after_commit"])
 def test_a_fan_out_to_500_actors_survives_a_crash_halfway(system, at):
     system.crash(at, nth=250)
@@ -258,6 +261,7 @@ def test_a_replay_sends_the_stored_summary(system):
     assert (page.model.summarize.call_count, page.mail.send.call_args_list) == (1, [mock.call("New: TEA")])
 
 
+@pytest.mark.part("programs")
 @at_every_crash_point
 def test_the_digest_has_each_summary(system):
     assert system.client.actor(page.Digest, 1).build(["a", "b", "a"]) == ["A", "B", "A"]

@@ -116,6 +116,7 @@ def test_a_client_signals_one_child_and_a_signal_to_the_parent_does_not_reach_it
     assert (approved.result(), other.result()) == ("paid", "expired")
 
 
+@pytest.mark.part("programs")
 @at_every_crash_point
 def test_a_parent_signals_its_child(system):
     handle = begin_return(system, "17")
@@ -180,6 +181,7 @@ def test_a_client_stops_one_child(system):
     assert hotel_calls() == {"reserve": 2, "release": 1}
 
 
+@pytest.mark.part("programs")
 @at_every_crash_point
 def test_a_parent_stops_its_child_at_the_deadline(system):
     stopping.hotel.reset_mock()
@@ -199,6 +201,7 @@ def test_a_parent_keeps_a_child_that_ends_in_time(system):
     assert hotel_calls() == {"reserve": 1}
 
 
+@pytest.mark.part("programs")
 def test_a_digest_downloads_a_hundred_pages_in_each_minute():
     limits.web = mock.AsyncMock(**{"get_text.return_value": "text"})
     limits.llm = mock.AsyncMock(**{"summarize.return_value": "summary"})

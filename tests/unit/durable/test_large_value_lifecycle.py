@@ -198,6 +198,7 @@ async def test_after_its_lease_a_value_is_kept_by_a_committed_send_and_then_by_a
     assert await after_review(system) == 0
 
 
+@pytest.mark.sampled("programs")
 @pytest.mark.parametrize("is_handled", [True, False])
 @pytest.mark.parametrize("how", ["forget", "erase"])
 @in_system
@@ -254,6 +255,7 @@ async def test_a_removed_group_loses_its_results_and_its_successor_finds_the_arg
         assert await system.client.actor(Box, "b").count() == 1
 
 
+@pytest.mark.sampled("programs", every=2)
 @pytest.mark.parametrize("id", ["b", LONG], ids=["short", "long"])
 @in_system
 async def test_values_follow_their_actor_into_added_partitions(system, id):

@@ -2,12 +2,15 @@
 
 from functools import partial
 
+import pytest
+
 from asgi import AsgiRequest, producer
 from division_load import SESSIONS, each_growth, under_load, until
 from in_process_system import in_system
 from trilogue.cluster.gateway import Gateway
 
 
+@pytest.mark.case("twice", marks=pytest.mark.part("web"))
 @each_growth
 @in_system
 async def test_producers_and_live_streams_continue(system, counts):

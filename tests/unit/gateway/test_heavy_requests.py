@@ -14,6 +14,7 @@ from typing import Annotated, Any
 
 import psutil
 import pydantic
+import pytest
 
 from asgi import AsgiRequest
 from in_process_system import System, in_system
@@ -116,6 +117,7 @@ async def test_a_member_occupies_only_one_process_even_if_it_disconnects(system)
         assert [(await one).status for one in queued[1:]] == [204] * 4
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_a_pattern_that_backtracks_is_stopped_and_charged_to_its_member(system):
     async with system.working(app), serving(system) as (ann, bob):

@@ -189,6 +189,7 @@ async def test_every_stored_call_continues_the_trace_of_its_request_and_no_other
     assert [one.get("tracestate") for one in headers[:3]] == ["a=b"] * 3
 
 
+@pytest.mark.sampled("web")
 @pytest.mark.parametrize(("method", "route"), [("POST", "stream/s"), ("PUT", "stream/new"), ("POST", "batch/s")])
 @pytest.mark.parametrize(
     ("spare_bytes", "own", "kept"),

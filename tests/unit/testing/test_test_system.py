@@ -324,6 +324,7 @@ def test_a_crash_that_is_invalid_or_never_reached_fails_the_test():
         system.close()
 
 
+@pytest.mark.sampled("programs", every=2)
 @pytest.mark.parametrize("is_async", [False, True])
 def test_a_test_runs_once_for_each_crash_point(system, is_async):
     crashes = []

@@ -65,6 +65,7 @@ def booking_test(system, choose):
     return books_one_taxi
 
 
+@pytest.mark.sampled("programs", every=2)
 @pytest.mark.parametrize("is_async", [False, True])
 def test_an_unrecorded_race_is_found_only_with_varied_orders(system, is_async):
     test = booking_test(system, lambda ctx: fastest())
@@ -81,6 +82,7 @@ def test_an_unrecorded_race_is_found_only_with_varied_orders(system, is_async):
     assert "order number 1" in note
 
 
+@pytest.mark.part("programs")
 def test_a_race_within_a_step_passes(system):
     at_every_crash_point(orders=1)(booking_test(system, lambda ctx: ctx.once("choose", fastest)))(system)
 
@@ -141,6 +143,7 @@ def test_the_orders_are_repeatable(system):
     assert first == second
 
 
+@pytest.mark.part("programs")
 def test_no_order_adds_a_timeout_or_lets_a_long_sleep_escape_one(system):
     async def limited(*delays_s):
         try:

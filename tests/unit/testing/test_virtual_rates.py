@@ -96,6 +96,7 @@ def test_a_new_worker_neither_ends_nor_extends_the_period(system, restart):
     assert len(served) == 3
 
 
+@pytest.mark.part("programs")
 @at_every_crash_point
 def test_the_rates_apply_at_every_crash_point(system):
     served.clear()

@@ -119,6 +119,7 @@ class Traffic(Log):
         assert index.keys.exist(session) == bool(known)
 
 
+@pytest.mark.sampled("core", every=4)
 @pytest.mark.guarantee("G3", "G5")
 @pytest.mark.parametrize("seed", range(24))
 def test_answers_match_the_records_in_memory_on_disk_after_merges_and_after_restarts(seed, tmp_path, monkeypatch):

@@ -36,6 +36,7 @@ def written(data: bytes) -> int:
 # ---------------------------------------------------------------------- damage at any offset of any log
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.guarantee("G2")
 def test_a_bit_flip_anywhere_leaves_a_hole_that_can_be_backfilled(log: Store) -> None:
     files = log.whole()
@@ -47,6 +48,7 @@ def test_a_bit_flip_anywhere_leaves_a_hole_that_can_be_backfilled(log: Store) ->
                 log.compact_damaged()
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("rest", [b"", b"\0"], ids=["gone", "zeros"])
 @pytest.mark.guarantee("G2")
 def test_a_segment_truncated_anywhere_keeps_its_remaining_records(log: Store, rest: bytes) -> None:
@@ -69,6 +71,7 @@ def test_loss_of_any_segment_is_detected_including_the_last(log: Store) -> None:
         log.compact_damaged()
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.guarantee("G2")
 def test_a_misdirected_write_over_another_record_is_detected(log: Store) -> None:
     files = log.whole()
@@ -81,6 +84,7 @@ def test_a_misdirected_write_over_another_record_is_detected(log: Store) -> None
         log.open_damaged(with_bytes(files, at, record, number), strays=True)
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.guarantee("G2")
 def test_any_mix_of_damage_leaves_a_correct_log(log: Store) -> None:
     files = log.whole()
@@ -104,6 +108,7 @@ def test_any_mix_of_damage_leaves_a_correct_log(log: Store) -> None:
     check()
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.guarantee("G2")
 def test_summaries_of_intact_segments_stay_correct_next_to_a_damaged_segment(log: Store) -> None:
     log.open()

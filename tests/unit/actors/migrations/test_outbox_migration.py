@@ -146,6 +146,7 @@ for limit in itertools.count():
 """
 
 
+@pytest.mark.part("core")
 @pytest.mark.parametrize("state", ["1-closed", "2-crashed"])
 def test_killing_the_migration_before_any_sql_statement_loses_no_data(old, state):
     number, tables = inspect(old / state / "outbox.db")

@@ -264,6 +264,7 @@ def test_the_reads_of_a_busy_store_are_not_repeated_on_the_others(tmp_path, stor
     assert (reads_of_three_stores(tmp_path, stores, lambda _: 0.01, waves=1) == 1) == is_bounded
 
 
+@pytest.mark.part("core")
 @fails_without(ReplicatedLog, "ask", "> now_s", "< 0")
 def test_a_store_whose_read_was_overtaken_is_asked_last(tmp_path, stores):
     assert 1 < reads_of_three_stores(tmp_path, stores, lambda store: 0.0 if store else 0.7, waves=20) < 1.1

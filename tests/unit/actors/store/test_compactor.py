@@ -200,6 +200,7 @@ def test_a_restart_does_not_rewrite_compacted_segments(
     again.journal.close()
 
 
+@pytest.mark.part("core")
 def test_a_small_trim_after_a_restart_does_not_compact_a_segment_again(tmp_path: Path, rewritten: list[int]) -> None:
     store = small_messages(tmp_path / "store")
     store.catch_up()
@@ -255,6 +256,7 @@ def test_space_is_freed_without_a_restart_even_if_the_trim_reaches_the_index_fil
     assert store.disk_bytes() < before - 300_000
 
 
+@pytest.mark.part("core")
 def test_trimmed_data_is_counted_correctly_if_index_segments_merge_during_the_count(tmp_path: Path) -> None:
     """Regression: counting continued in deleted index segments, which caused the whole index to be discarded."""
     store = Store(tmp_path / "store")

@@ -38,6 +38,7 @@ def first_seqs(store: Store) -> list[int]:
     return found
 
 
+@pytest.mark.sampled("core", every=3)
 @pytest.mark.parametrize(
     ("records", "expected"),
     [

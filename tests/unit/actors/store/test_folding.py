@@ -129,7 +129,7 @@ def fold_everything(log, store):
 
 
 @pytest.mark.guarantee("G5")
-@pytest.mark.parametrize("seed", [0, 1, *map(full_size, range(2, 40))])
+@pytest.mark.parametrize("seed", [0, *map(full_size, range(1, 40))])
 def test_stores_that_fold_at_different_times_give_the_answers_of_the_whole_log(new_store, seed):
     log = Log([new_store(), new_store()], seed)
     rng, away = log.rng, []
@@ -176,6 +176,7 @@ def test_a_session_is_folded_although_each_of_its_frames_begins_with_a_skip(new_
     assert problems_of(log, {"store": store.frames(1, log.last)}) == []
 
 
+@pytest.mark.part("core")
 def test_ten_times_the_messages_leave_a_few_bytes_for_each_change_of_sender(new_store):
     log = Log([store := new_store()])
     sizes = []

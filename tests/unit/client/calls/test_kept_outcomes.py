@@ -67,6 +67,7 @@ async def pause_until_expired(system, id: str, sample: str):
     return handle
 
 
+@pytest.mark.part("core")
 @pytest.mark.parametrize(("id", "sample", "partitions"), [("ann", "blood", 2), ("long" * 50, "spoilt", 4)], ids=["a", "b"])
 @in_system
 async def test_a_paused_caller_gets_an_expired_outcome_and_holds_no_others(system, id, sample, partitions):

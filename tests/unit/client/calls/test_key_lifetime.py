@@ -80,6 +80,7 @@ MEANWHILE = {
 }
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("hours", [0, 0.1, 5, 60])
 @pytest.mark.parametrize("meanwhile", MEANWHILE)
 def test_a_key_holds_for_a_day_after_its_call_has_ended(system, meanwhile, hours):

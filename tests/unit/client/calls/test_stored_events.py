@@ -98,6 +98,7 @@ async def test_a_former_worker_that_still_emits_adds_nothing_that_counts(system,
     assert await values_of(events, shown) == await values_of(handle.events()) == text
 
 
+@pytest.mark.sampled("core", every=2)
 @fails_without(EventWriter, "_store", "actions = self._history", "actions = actions if records else self._history")
 @pytest.mark.parametrize(("words", "pause_s"), [(1, 30), (2, 20)], ids=["after its last event", "between its events"])
 @in_system

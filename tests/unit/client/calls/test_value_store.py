@@ -69,6 +69,7 @@ def test_arguments_come_back_from_pieces_of_any_size(arguments, piece_bytes):
         assert arrived(other_value, piece_bytes) is None
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("has_crc", [True, False])
 @pytest.mark.parametrize("data", [DATA[:1_500_000], HUGE], ids=len)
 @pytest.mark.parametrize("damage", ["none", "one bit", "swapped", "short", "long"])

@@ -102,6 +102,7 @@ async def until_at_most(client, size_bytes):
         await asyncio.sleep(0.01)
 
 
+@pytest.mark.sampled("core", every=2)
 @pytest.mark.parametrize("kind", [DurableList[Turn], list[Turn]], ids=["durable", "plain"])
 @in_system
 async def test_a_call_writes_about_as_much_as_it_changes(system, kind):
@@ -121,6 +122,7 @@ async def test_a_call_writes_about_as_much_as_it_changes(system, kind):
     assert [turn.text for turn in (await app.state(system.client, "Chat/a")).turns] == [*map(text_of, range(1042))]
 
 
+@pytest.mark.sampled("core", every=2)
 @pytest.mark.parametrize("kind", [DurableList[Turn], list[Turn]], ids=["durable", "plain"])
 @in_system
 async def test_what_a_state_no_longer_holds_is_trimmed(system, kind):
@@ -216,6 +218,7 @@ async def test_forgetting_or_removing_deletes_the_chunks(system, how):
     assert len((await app.state(system.client, "Chat/a")).turns) == (0 if how == "group" else 50)
 
 
+@pytest.mark.sampled("core", every=2)
 @pytest.mark.parametrize(("kind", "count"), [(DurableList[Turn], 5000), (DurableList[Turn], 1), (list[Turn], 500)])
 @in_system
 async def test_a_rebuild_replaces_a_state_only_if_it_differs(system, kind, count):

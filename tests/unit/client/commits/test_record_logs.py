@@ -233,6 +233,7 @@ async def test_schedules_whose_chunks_are_missing_park_their_actor(system):
         assert await jobs.job.fire(2) == [2]
 
 
+@pytest.mark.part("core")
 @in_system
 async def test_steps_are_written_about_once_and_survive_a_crash_and_a_division(system, written):
     jobs = Jobs(system)
@@ -263,6 +264,7 @@ async def test_cancelling_a_later_call_repeats_no_logged_step(system):
         assert (jobs.runs, await jobs.job.fire(2)) == ([*range(10)], [2])
 
 
+@pytest.mark.sampled("core", every=2)
 @pytest.mark.parametrize("how", ["skip", "forget", "remove", "damage"])
 @in_system
 async def test_the_chunks_of_steps_are_deleted_with_their_call(system, how):

@@ -59,6 +59,7 @@ def change(dice, table, model, grows):
     return [one for one in model if one[0] != name]
 
 
+@pytest.mark.sampled("core", every=3)
 @pytest.mark.parametrize("seed", range(6))
 def test_timers_keep_their_contents_and_order_in_every_form(seed, monkeypatch):
     monkeypatch.setattr(sorted_tree, "NODE_ITEMS_MAX", 4)

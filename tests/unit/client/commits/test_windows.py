@@ -112,6 +112,7 @@ class Log:
         return reader.stored()
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("rows", [2_000, 12_000])
 @pytest.mark.parametrize("shape", SHAPES)
 def test_a_window_writes_about_what_it_adds(shape, rows):

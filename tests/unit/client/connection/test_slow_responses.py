@@ -59,6 +59,7 @@ async def test_a_slow_write_is_sent_once(system, heard):
     assert outcome.seq == 2
 
 
+@pytest.mark.part("core")
 @fails_without(PartitionLink, "ask", "self._abandoned.add(connection)", "pass")
 @in_system
 async def test_callers_that_time_out_and_repeat_their_reads_leave_a_bounded_backlog(system, heard):

@@ -91,6 +91,7 @@ async def read(client, pattern, cursor, count, rng):
     return got, gaps
 
 
+@pytest.mark.sampled("core", every=3)
 @pytest.mark.parametrize("seed", range(6))
 @in_system
 async def test_any_mix_of_tables_batches_and_resumptions_returns_each_message_once_in_its_current_form(system, seed, pages):

@@ -84,6 +84,7 @@ async def pattern_command(system, since):
     return seqs
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("read", [history, history_before, subscription, pattern, changes, http, command, pattern_command])
 @pytest.mark.parametrize("is_compacted", [False, True])
 @in_system

@@ -36,6 +36,7 @@ def all_once(last):
     return {name: [*range(1, last + 1)] for name in ORDERS}
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("shares", [1, 2, 3, 7])
 @pytest.mark.parametrize("start", [None, "now"])
 @in_system
@@ -64,6 +65,7 @@ async def test_each_session_goes_whole_to_one_share_and_no_other_is_sent(system,
     assert sum(len(run.bodies) for page in sent for *_, run in pattern_pages.unpacked_entries(page)) == 4 * len(ORDERS)
 
 
+@pytest.mark.sampled("core", every=2)
 @pytest.mark.parametrize("seed", range(4))
 @in_system
 async def test_each_message_arrives_once_while_the_numbers_of_shares_and_partitions_change(system, seed):

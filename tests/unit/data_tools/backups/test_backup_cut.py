@@ -103,6 +103,7 @@ def delay_requests(monkeypatch: pytest.MonkeyPatch, address: str, delayed: type,
     monkeypatch.setattr(Connection, "request", slowly)
 
 
+@pytest.mark.sampled("core", every=2)
 @pytest.mark.parametrize("delay_s", [0.05, 0.7])
 @pytest.mark.parametrize("delayed", [wire.Hold, wire.EndHold])
 @in_system

@@ -80,6 +80,7 @@ def run_command(system: TestSystem, *arguments: object) -> int:
 # ---------------------------------------------------------------------- deletions
 
 
+@pytest.mark.sampled("core")
 @pytest.mark.parametrize("how", ["delete", "forget"])
 @pytest.mark.parametrize("case", ["all rights", "restricted token"])
 def test_deleted_messages_leave_the_export_and_trimmed_ones_stay(system, tmp_path, how, case) -> None:
@@ -285,6 +286,7 @@ def test_no_report_or_file_has_the_secret_of_a_url(system, tmp_path, capsys) -> 
 # ---------------------------------------------------------------------- calls
 
 
+@pytest.mark.sampled("core", every=2)
 @pytest.mark.parametrize("source", ["export", "export of format 5", "parquet", "csv"])
 def test_calls_are_json_in_the_column_text_and_their_export_verifies_and_imports(system, tmp_path, source) -> None:
     system.start(app)

@@ -51,6 +51,7 @@ async def problems(system):
     return [one["kind"] for one in (await compare(system.known, str(system.root / "export"), mock.Mock()))["problems"]]
 
 
+@pytest.mark.case("twice", marks=pytest.mark.part("core"))
 @each_growth
 @in_system
 async def test_an_export_continues_with_edits_and_deletions(system, counts):
@@ -119,6 +120,7 @@ async def rows_in(blocks):
     return [tuple(row.values()) async for block in blocks for row in block.select(["session", "seq", "body"]).to_pylist()]
 
 
+@pytest.mark.sampled("core")
 @each_growth
 @pytest.mark.parametrize("has_cursor", [False, True])
 @in_system

@@ -523,6 +523,7 @@ def test_verifying_an_export_describes_unexpected_columns(damage: str, trimmed: 
     noticed()
 
 
+@pytest.mark.part("core")
 @in_loop
 async def test_verifying_an_export_completes_whichever_byte_of_a_file_is_corrupted(tmp_path: Path) -> None:
     async with system({"s": 20}) as (known, _):

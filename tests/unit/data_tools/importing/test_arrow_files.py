@@ -243,6 +243,7 @@ for path in sys.argv[1:]:
 """
 
 
+@pytest.mark.part("core")
 def test_memory_does_not_grow_with_the_size_that_an_encoding_hides(tmp_path, monkeypatch) -> None:
     """Each file has 200 MB in consecutive rows, after many small ones."""
     # Arrow's own allocator keeps freed pages for a time, so with it the peak would depend on how the threads are scheduled.

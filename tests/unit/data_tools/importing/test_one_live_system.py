@@ -77,6 +77,7 @@ def assert_takes_no_writes(system, reason: str) -> None:
         assert client.history("room") == before != []
 
 
+@pytest.mark.part("core")
 def test_only_one_system_takes_writes_and_an_outbox_waits_for_the_last_round(old, new, tmp_path) -> None:
     assert move(old, new, tmp_path).move == "unfinished"
     waiting = new.client.post("room", b"early")

@@ -54,6 +54,7 @@ def close(system):
     with_mutations(system, lambda mutations: mutations.once(Mutation("room", APPEND, closes=True), "ann"))
 
 
+@pytest.mark.part("core")
 def test_each_round_repeats_the_edits_and_trims_and_the_last_one_closes_sessions(old, new, move) -> None:
     for seq in (1, 2, 3):
         old.client.replace("room", seq, b"first")

@@ -108,6 +108,7 @@ def test_it_does_not_matter_how_the_call_ends(system, ending):
     assert reported(system) == [("Claim/a", handle.seq, "other", 1, ENDED)]
 
 
+@pytest.mark.part("programs")
 @at_every_crash_point
 def test_no_crash_loses_or_repeats_a_report(system):
     handle = begin(system)

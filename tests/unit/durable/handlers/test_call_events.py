@@ -270,6 +270,7 @@ CRASHES = [(at, nth) for at in ("before_step", "after_step") for nth in range(1,
 CRASHES += [(at, nth) for at in ("before_commit", "after_commit") for nth in (1, 2)]
 
 
+@pytest.mark.sampled("programs", every=3)
 @pytest.mark.parametrize(("at", "nth"), CRASHES)
 def test_parallel_and_nested_steps_and_a_sleep_show_each_event_once_after_any_crash(system, at, nth):
     system.crash(at, nth=nth)

@@ -65,6 +65,7 @@ def charging(charges: list[str]) -> App:
     return app_of(order)
 
 
+@pytest.mark.sampled("programs", every=3)
 @pytest.mark.parametrize(("steps", "overlap_s"), [(b"9", 0), (b"2 2 2", 0), (b"14", 6)])
 @in_system
 async def test_a_deploy_neither_repeats_steps_nor_delays_other_sessions(system: System, steps: bytes, overlap_s: float) -> None:

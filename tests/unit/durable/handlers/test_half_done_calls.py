@@ -435,6 +435,7 @@ def test_a_deploy_tries_a_parked_call_once_more_however_old_it_is(system, form):
     assert (system.failures, done) == ([], ["charge"])
 
 
+@pytest.mark.sampled("programs")
 @pytest.mark.parametrize("hours", [0, 2])
 @pytest.mark.parametrize("method", ["pay", "pay_with_bug"])
 def test_a_stop_ends_a_stalled_call(system, method, hours):

@@ -295,6 +295,7 @@ async def cancelled(event: Event, ctx: Context) -> None:
     raise asyncio.CancelledError
 
 
+@pytest.mark.sampled("programs", every=3)
 @pytest.mark.parametrize(
     ("function", "state", "reason"),
     [

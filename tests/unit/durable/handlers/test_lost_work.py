@@ -310,6 +310,7 @@ def test_a_send_may_follow_the_last_wait(system):
     assert effects == ["first", "last"]
 
 
+@pytest.mark.sampled("programs")
 @pytest.mark.parametrize("undo", [*SENDS.values(), charge, lambda ctx: ctx.actor(ctx.state).pay.schedule(after=1)()])
 @pytest.mark.parametrize("ending", ["raise", "refuse", "stop"])
 def test_a_compensation_that_raise_would_discard_fails_the_call(system, undo, ending):

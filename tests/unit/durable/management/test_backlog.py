@@ -210,6 +210,7 @@ async def test_more_obsolete_alarms_than_a_status_reads_do_not_hide_that_the_wor
 # ---------------------------------------------------------------------- a handler's unfinished messages
 
 
+@pytest.mark.sampled("programs", every=3)
 @pytest.mark.parametrize("wait", ["limit", "permit", "steps", "sleep", "sleeping actor"])
 @in_system
 async def test_a_handlers_messages_count_with_their_ages_whatever_they_wait_for(system, wait):

@@ -86,6 +86,7 @@ def sessions_in(report):
     return {session for reason in report.reasons for session in reason.calls}
 
 
+@pytest.mark.sampled("programs", every=2)
 @pytest.mark.parametrize(
     ("edit", "amounts"), [({}, ()), ({"fee": 1}, (100,)), ({"charges": False}, (10, 100)), ({"bug": True}, (10, 100))]
 )
@@ -120,6 +121,7 @@ def last_seqs(system):
     return with_client(system.client, read)
 
 
+@pytest.mark.sampled("programs", every=2)
 @pytest.mark.parametrize("is_deployed", [False, True])
 def test_an_accepted_reason_lets_all_its_calls_go_on(is_deployed):
     (old, order), (new, _) = shop(), shop(fee=1)

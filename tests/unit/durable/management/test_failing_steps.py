@@ -182,6 +182,7 @@ async def test_a_failing_step_is_shown_everywhere_and_is_not_hung(system, caplog
     assert all(text in caplog.messages[-1] for text in ("in work", ERROR))
 
 
+@pytest.mark.sampled("programs", every=2)
 @pytest.mark.parametrize("kind", ["actor", "scheduled", "retried method", "plain"])
 @in_system
 async def test_retry_ends_the_delay_and_repeats_nothing_else(system, kind):
@@ -295,6 +296,7 @@ async def test_any_error_is_reported_within_bounds(system, caplog, capsys, kind)
     assert "\x1b[2J" not in capsys.readouterr().out + caplog.messages[-1]
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_rapid_retries_write_few_commits_and_log_lines(system, caplog):
     async with system.working(app):

@@ -128,6 +128,7 @@ async def test_sessions_that_were_parked_after_the_last_checkpoint_are_counted_o
         assert len(found["parked"]) + found["parked_more"] == 120
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_resumed_sessions_do_not_crowd_out_parked_ones(system):
     async def parked(most):

@@ -106,6 +106,7 @@ def test_a_rebuild_replays_a_chain_once_with_the_key_and_the_time_of_its_origin(
     assert world.charges == [key] * (method == "pay")
 
 
+@pytest.mark.part("programs")
 def test_a_rebuild_with_more_chains_than_a_commit_lists_never_counts_one_twice(system):
     system.start(app)
     for _ in range(20):
@@ -128,6 +129,7 @@ def test_a_rebuild_compares_the_reply_of_a_continuation(system):
     assert "replied 1 to 'Shop/1', but would now reply 2" in app.rebuild(system.client, Order).refused["Order/1"]
 
 
+@pytest.mark.sampled("programs")
 @pytest.mark.filterwarnings("ignore:an imported continuation")
 @pytest.mark.parametrize("failures", [0, 1, 2])
 @pytest.mark.parametrize("method", ["add", "pay"])

@@ -202,6 +202,7 @@ def answering(hint, value, step):
     return app, Concert
 
 
+@pytest.mark.sampled("programs")
 @pytest.mark.parametrize("is_json", [False, True])
 @pytest.mark.parametrize(
     ("old", "new", "is_same"),

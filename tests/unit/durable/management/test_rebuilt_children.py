@@ -106,6 +106,7 @@ SCRIPTS = {
 }
 
 
+@pytest.mark.sampled("programs", every=3)
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda one: one.__name__)
 @in_system
 async def test_a_call_that_has_awaited_others_is_rebuilt_and_shown(system, script):

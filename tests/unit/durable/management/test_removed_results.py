@@ -95,6 +95,7 @@ async def test_a_worker_that_starts_slowly_keeps_the_results_of_a_faster_one(sys
     assert await system.client.actor(cls, "1").answer.result(1) == "new"
 
 
+@pytest.mark.sampled("programs", every=2)
 @pytest.mark.parametrize("begins_now", [False, True])
 @in_system
 async def test_results_that_an_earlier_release_left_in_the_archive_are_never_returned(system: System, begins_now: bool) -> None:

@@ -130,6 +130,7 @@ async def test_neither_a_suspended_call_nor_the_work_behind_it_is_a_backlog(syst
     assert await troubles(system) == (2, [])
 
 
+@pytest.mark.sampled("programs", every=2)
 @pytest.mark.parametrize("padding", [0, 100_000], ids=["in the commit", "in a log"])
 @in_system
 async def test_callers_of_a_sleeping_call_are_hung_only_by_their_own_work(system, padding):
@@ -359,6 +360,7 @@ async def test_a_removed_group_begins_its_suspended_call_again_without_its_signa
         assert (await handle.result(), shop.steps) == ("new", ["reserve"] * 2)
 
 
+@pytest.mark.sampled("programs", every=2)
 @pytest.mark.parametrize("way", ["unschedule", "console", "skip"])
 @in_system
 async def test_a_sleeping_scheduled_call_outlasts_its_schedule_unless_it_is_skipped(system, way):

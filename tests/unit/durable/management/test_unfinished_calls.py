@@ -152,6 +152,7 @@ async def test_without_a_worker_the_list_follows_new_calls_signals_cancellations
     ]
 
 
+@pytest.mark.sampled("programs", every=2)
 @pytest.mark.parametrize("lifetime_s", [0.3, 5])
 @in_system
 async def test_the_list_survives_a_killed_worker_and_a_division(system, lifetime_s):
@@ -169,6 +170,7 @@ async def test_the_list_survives_a_killed_worker_and_a_division(system, lifetime
     assert await commits_read_by(ids(system, waits_for=APPROVAL)) == ([*KEYS, "new"], len(KEYS) + 1)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_actors_that_have_a_schedule_or_once_waited_cost_nothing(system):
     async with system.working(app):
@@ -202,6 +204,7 @@ async def test_calls_that_an_earlier_release_has_suspended_are_listed_and_soon_w
 # ---------------------------------------------------------------------- progress
 
 
+@pytest.mark.sampled("programs", every=2)
 @pytest.mark.parametrize("plans", [[[3] * 10 + [100]], [[100], *([k] for k in range(3, 31, 3))]], ids=["steps", "calls"])
 @in_system
 async def test_a_job_is_hung_only_once_its_progress_has_ended(system, plans):

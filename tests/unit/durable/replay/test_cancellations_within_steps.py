@@ -247,6 +247,7 @@ def test_the_timeout_of_an_inner_step_does_not_cancel_the_outer_one(job):
     assert ran == ["outer"] * 3
 
 
+@pytest.mark.sampled("programs", every=3)
 @pytest.mark.parametrize("mishap", [*MISHAPS, "in an expired scope"])
 def test_the_step_does_not_outlive_its_failed_call(job, mishap):
     with pytest.raises(LookupError):

@@ -350,6 +350,7 @@ def test_a_step_after_a_long_pause_is_recorded_before_it_begins(system, monkeypa
     assert (ending(system, handle), ran[-1]) == ("CallCancelled", "refund")
 
 
+@pytest.mark.sampled("programs", every=2)
 @fails_without(Attempt, "deliver", "0 if absorbed is None else absorbed.value", "0")
 @pytest.mark.parametrize("how", ["returns", "uncancels", "raises", "task"])
 def test_a_stop_that_a_step_has_absorbed_does_not_recur(system, how):

@@ -78,11 +78,13 @@ def result_after_swap(system, handle, *signals):
     return handle.result()
 
 
+@pytest.mark.part("programs")
 def test_branches_that_wait_for_one_name_keep_their_signals_if_they_arrive_in_another_order(system):
     handle = system.client.actor(Agent, "1").tools.start()
     assert result_after_swap(system, handle, ("approval", "for a"), ("approval", "for b")) == ["for a", "for b"]
 
 
+@pytest.mark.part("programs")
 def test_a_wait_keeps_its_signal_if_a_pool_gives_it_to_another_branch(system):
     handle = system.client.actor(Agent, "1").pool.start()
     assert result_after_swap(system, handle, ("y", "for y"), ("x", "for x")) == {"x": "for x", "y": "for y"}

@@ -101,6 +101,7 @@ def test_a_delay_of_less_than_a_second_takes_no_time(trilogue_system):
     assert (carrier.asked_s, handle.done()) == (30 * [0], True)
 
 
+@pytest.mark.part("programs")
 @at_every_crash_point(orders=1)
 def test_the_delay_passes_at_every_crash_point_and_in_every_order(trilogue_system):
     system = trilogue_system

@@ -73,6 +73,7 @@ async def slow(log):
     await asyncio.sleep(30)
 
 
+@pytest.mark.sampled("programs", every=3)
 @pytest.mark.parametrize("start", STARTS)
 def test_a_step_that_has_timed_out_runs_once(start, caplog):
     log = []

@@ -149,6 +149,7 @@ async def gathers_100_steps(depot, ctx):
     await asyncio.gather(*(ctx.once(f"pay {k}", depot._pay, k) for k in range(100)))
 
 
+@pytest.mark.sampled("programs", every=2)
 @pytest.mark.parametrize(
     "body",
     [

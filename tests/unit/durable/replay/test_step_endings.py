@@ -310,6 +310,7 @@ def test_a_call_that_returns_beside_its_running_step_fails_after_that_step(job):
     assert has_ended.is_set()
 
 
+@pytest.mark.sampled("programs", every=2)
 @pytest.mark.usefixtures("threads_end_when_awaited")
 @pytest.mark.parametrize(("step", "runs"), [("async", 2), ("plain", 1)])
 def test_a_retry_runs_a_cancelled_step_only_after_its_end_and_if_it_has_no_result(system, job, step, runs):

@@ -76,6 +76,7 @@ def test_a_stop_holds_if_a_new_bug_fails_the_replay_before_it(trilogue_system):
     assert effects == ["charge", "refund"]
 
 
+@pytest.mark.sampled("programs")
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 @pytest.mark.parametrize("kind", ["step", "child"])
 @pytest.mark.parametrize("order", ["stop anyway", "anyway stop"])

@@ -136,6 +136,7 @@ def assert_stopped(handle):
     assert caught.value.type_name == "CallCancelled"
 
 
+@pytest.mark.sampled("programs")
 @pytest.mark.parametrize("crash_at", [None, "undo", "tell"])
 @pytest.mark.parametrize("how", ["sleep", "step", "plain", "spin"])
 def test_a_stopped_call_compensates_once_and_never_continues(system, how, crash_at):

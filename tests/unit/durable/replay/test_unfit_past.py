@@ -636,6 +636,7 @@ def test_a_removed_step_that_the_replay_has_gone_by_keeps_no_wait_from_beginning
     assert (world.effects, app.calls(system.client)) == (["remind", "charge"], [])
 
 
+@pytest.mark.sampled("programs")
 @pytest.mark.parametrize("failing", ["charge", "after charge"])
 @pytest.mark.parametrize("failed_resumptions", [0, 1])
 def test_a_removed_step_before_a_continued_child_keeps_no_later_wait_from_beginning(system, failing, failed_resumptions):

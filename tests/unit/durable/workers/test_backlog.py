@@ -151,6 +151,7 @@ async def test_a_new_message_overtakes_what_was_sent_while_no_worker_ran(system:
     assert ran.index(("s1499", 1)) < ran.index(("s1499", 2)) < 300
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_an_old_backlog_advances_beside_a_flood_that_never_ends(system: System) -> None:
     ran: list[Any] = []

@@ -180,6 +180,7 @@ async def test_a_queue_times_out_only_behind_a_stuck_actor(system):
     assert {name: one and one.type_name for name, one in zip(expected, outcomes, strict=True)} == expected
 
 
+@pytest.mark.sampled("programs", every=2)
 @pytest.mark.usefixtures("small_bounds")
 @pytest.mark.parametrize(("step_s", "journal_bytes"), [(40, 0), (10_000, 0), (0, 100_000)])
 @in_system

@@ -75,6 +75,7 @@ def bank(concurrency=None):
     return app, Account, outside
 
 
+@pytest.mark.sampled("programs")
 @each_growth
 @pytest.mark.parametrize("workers", [1, 2])
 @in_system
@@ -123,6 +124,7 @@ async def test_running_steps_finish_and_run_once(system, counts):
         assert await system.bodies(f"ledger/{name}") == numbers(2)
 
 
+@pytest.mark.case("twice", marks=pytest.mark.part("programs"))
 @each_growth
 @in_system
 async def test_the_cap_on_concurrent_calls_holds(system, counts):
@@ -186,6 +188,7 @@ async def test_timers_fire_once_and_later_ones_continue_their_numbers(system, co
         assert await system.bodies(f"fired/{session}") == [b"1", b"0"]
 
 
+@pytest.mark.case("twice", marks=pytest.mark.part("programs"))
 @each_growth
 @in_system
 async def test_parked_sessions_are_listed_once_and_can_be_retried(system, counts):

@@ -213,6 +213,7 @@ async def test_a_timeout_counts_the_work_between_several_waits(system):
     assert ended_s - service.times_s[-1] == pytest.approx(0.5, abs=0.01)
 
 
+@pytest.mark.sampled("programs", every=2)
 @pytest.mark.parametrize("is_table_lost", [False, True])
 @in_system
 async def test_what_a_killed_worker_has_spent_still_counts(system, permits, is_table_lost):
@@ -228,6 +229,7 @@ async def test_what_a_killed_worker_has_spent_still_counts(system, permits, is_t
     assert (len(service.names), service.most_within(15), service.peak) == (50, 20, 3)
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_the_limit_holds_while_connections_are_lost_and_a_worker_is_silent(system, permits):
     service = Service(rate=6, per=2, concurrency=3)

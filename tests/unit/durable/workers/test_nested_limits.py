@@ -109,6 +109,7 @@ def step_of(provider, blocks, costs, gap_s=0, takes_s=0):
     return request
 
 
+@pytest.mark.sampled("programs")
 @pytest.mark.parametrize("orders", [["rt"], ["tr"], ["rt", "tr"], ["rtq", "qrt", "tqr"]], ids="-".join)
 @pytest.mark.parametrize("per", [1, 3])
 @in_system
@@ -203,6 +204,7 @@ async def test_a_wait_in_a_block_pauses_the_timeout_only_if_the_whole_call_waits
                 await asker.hang(is_step)
 
 
+@pytest.mark.sampled("programs")
 @pytest.mark.parametrize("shape", ["in a step", "around steps", "without steps"])
 @pytest.mark.parametrize(("calls", "pages"), [(1, 8), (8, 1)])
 @in_system

@@ -98,6 +98,7 @@ def forget(session):
         client.forget(session)
 
 
+@pytest.mark.sampled("programs", every=2)
 @pytest.mark.parametrize(("cls", "hours"), [(Order, 0.1), (Plain, 0.1), (Plain, 24)])
 def test_calls_that_an_outdated_worker_cannot_run_wait_for_the_deploy(system, cls, hours):
     system.allow_failures()

@@ -130,6 +130,7 @@ def test_a_method_cannot_catch_its_way_past_what_it_cannot_read(shop):
     assert (outer.result(), shop.paid) == (30, ["quote", "invoice"])
 
 
+@pytest.mark.sampled("programs")
 @pytest.mark.parametrize("is_rolled_back", [True, False], ids=["rollback", "skip"])
 @pytest.mark.parametrize("edit", ["a renamed parameter", "a step's result", "a signal"])
 def test_a_stopped_call_stays_parked_until_it_can_compensate_or_is_skipped(shop, edit, is_rolled_back):

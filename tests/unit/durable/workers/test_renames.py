@@ -58,6 +58,7 @@ def rename(fields):
     return fields
 
 
+@pytest.mark.sampled("programs")
 @pytest.mark.parametrize("place", ["field", "items"])
 @pytest.mark.parametrize("kind", ["dataclass", "model", "serialized"])
 def test_a_renamed_field_needs_its_migration(system, kind, place):
@@ -178,6 +179,7 @@ def test_apps_handle_waiting_messages_that_no_app_has_handled(system):
     assert handled == [("orders", "order-1"), ("mails", "mail-1")]
 
 
+@pytest.mark.sampled("programs")
 @pytest.mark.parametrize(("begin", "again"), [("first", 1), ("now", 0)])
 @pytest.mark.parametrize(("name", "removes"), [("billing", False), ("billing", True), ("shop", True)])
 @pytest.mark.parametrize("pattern", ["order-*", "order-1"])

@@ -99,6 +99,7 @@ async def assert_only_compensates(handle):
     assert world.printed == ["cover", "apology"]
 
 
+@pytest.mark.sampled("programs", every=2)
 @pytest.mark.parametrize(("kind", "depth"), [("limit", 0), ("limit", 2), ("step", 0), ("cap", 0), ("one actor", 0)])
 @in_system
 async def test_only_shielded_and_compensating_calls_work_after_a_stop(system, kind, depth):

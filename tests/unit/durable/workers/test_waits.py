@@ -103,6 +103,7 @@ async def trips(system: System, cls: type, count: int) -> list[int]:
     return [(await app.state(system.client, f"{cls.__name__}/{k}")).trips for k in range(count)]
 
 
+@pytest.mark.sampled("programs")
 @pytest.mark.parametrize("is_scheduled", [False, True], ids=["sent", "scheduled"])
 @pytest.mark.parametrize(
     ("cls", "wait"), [pytest.param(Ship, "refuse", marks=pytest.mark.long), (Ship, "step"), (Barge, "step")]

@@ -31,6 +31,7 @@ def generate(document: dict[str, Any], folder: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_the_generated_client_has_every_operation_and_its_calls_work(system: System) -> None:
     if not GENERATOR.exists():

@@ -102,6 +102,7 @@ async def test_a_token_with_rights_gets_only_the_text_of_a_refusal(system, kind)
                 assert "only an operator" in str(error)
 
 
+@pytest.mark.sampled("web", every=2)
 @pytest.mark.parametrize("kind", KINDS)
 @in_system
 async def test_a_member_gets_only_the_text_of_a_refusal(system, kind):

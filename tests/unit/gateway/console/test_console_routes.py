@@ -182,6 +182,7 @@ async def test_a_failing_call_shows_its_steps_and_attempts_and_keeps_them_after_
         assert {one["name"]: one["result"] for one in done["steps"]}["charge"] == {"json": "receipt"}
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_pages_cover_a_long_history_once_and_never_call_a_skipped_call_a_success(system: System) -> None:
     order = system.client.actor(Order, "17")
@@ -264,6 +265,7 @@ async def test_large_and_malformed_arguments_are_omitted_and_pages_stay_small(sy
         assert (await console.whole(large["arguments"]["text"])).json == "x" * 600_000
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_every_value_that_is_left_out_opens_whole_but_only_for_a_member_that_may_see_it(system: System) -> None:
     order, text, huge = system.client.actor(Order, "17"), "t" * 6_000, "h" * 3_000_000

@@ -94,6 +94,7 @@ async def test_a_session_without_messages_loses_its_grants_too(system):
     assert await system.client.grants("ann") == {}
 
 
+@pytest.mark.part("web")
 @in_system
 async def test_compacted_later_and_divided_grants_all_end(system):
     client, names = system.client, [f"member-{k}" for k in range(600)]

@@ -154,6 +154,7 @@ async def test_an_actor_changes_grants_with_its_commit_and_a_rebuild_changes_non
     assert (await client.grants("ann"), await client.grants("bob")) == ({}, {"a": "write"})
 
 
+@pytest.mark.sampled("web", every=2)
 @pytest.mark.parametrize("writers", ["clients", "actors", "all"])
 @in_system
 async def test_the_stored_grants_stay_proportional_to_the_live_ones_under_concurrent_writers(system, writers):

@@ -76,6 +76,7 @@ async def reads(ask: Ask, session: str) -> dict[str, Any]:
     }
 
 
+@pytest.mark.sampled("web", every=2)
 @pytest.mark.parametrize("editor", PARTIES)
 @in_system
 async def test_an_edit_reads_like_a_new_message_of_its_editor(system: System, editor: str) -> None:

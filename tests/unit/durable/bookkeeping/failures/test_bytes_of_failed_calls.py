@@ -82,6 +82,7 @@ def test_a_list_that_needs_less_leaves_its_room_to_the_others(sizes, room, share
     assert even_share(sizes, room) == share
 
 
+@pytest.mark.part("programs")
 @in_system
 async def test_a_flood_keeps_to_half_of_the_limit_and_every_error_is_kept_or_reported(system):
     limit(system, 1_000_000)

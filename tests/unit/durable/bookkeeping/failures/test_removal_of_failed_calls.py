@@ -198,6 +198,7 @@ def restricted(system) -> Client:
 # ---------------------------------------------------------------------- forgetting
 
 
+@pytest.mark.sampled("programs", every=2)
 @pytest.mark.parametrize("by_itself", [False, True])
 @in_system
 async def test_forgetting_deletes_both_shelves_and_creates_no_sessions(system, by_itself):
@@ -220,6 +221,7 @@ async def test_forgetting_deletes_both_shelves_and_creates_no_sessions(system, b
         assert await (await later.resume()).result() == 3
 
 
+@pytest.mark.sampled("programs")
 @pytest.mark.parametrize("is_scheduled", [False, True])
 @pytest.mark.parametrize("write", ["keep_work", "publish"])
 @in_system
@@ -245,6 +247,7 @@ async def test_a_worker_erases_what_it_writes_after_the_actor_was_forgotten(syst
             await until_off_disk(system, SECRET, b"the receipt")
 
 
+@pytest.mark.sampled("programs", every=2)
 @pytest.mark.parametrize("has_numbers", [True, False], ids=["this worker", "worker of 0.7.0"])
 @in_system
 async def test_a_scheduled_call_is_gone_after_a_forgetting_that_knows_no_failed_calls(system, has_numbers):
@@ -290,6 +293,7 @@ async def test_removing_a_group_frees_its_notes_work_and_lists(system):
 # ---------------------------------------------------------------------- erasing
 
 
+@pytest.mark.sampled("programs", every=2)
 @pytest.mark.parametrize("how", ["erase", "replace"])
 @in_system
 async def test_removing_the_message_needs_no_worker_and_takes_the_kept_copies(system, how):
@@ -332,6 +336,7 @@ async def remove_over_http(system, how: str) -> None:
     assert response.status == 204, response.body
 
 
+@pytest.mark.sampled("programs", every=3)
 @pytest.mark.parametrize(
     ("removing", "how"),
     [
@@ -401,6 +406,7 @@ async def test_a_call_that_was_replaced_before_it_ran_is_kept_with_its_new_argum
         assert await (await handle.resume()).result() == 3
 
 
+@pytest.mark.sampled("programs", every=2)
 @pytest.mark.parametrize("seq", [1, 2])
 @in_system
 async def test_erasing_any_message_of_a_chain_erases_its_continuations_and_none_runs(system, seq):
@@ -608,6 +614,7 @@ async def test_erasing_a_failed_call_frees_its_large_arguments(system):
     await until_off_disk(system, LARGE[1000:1040])
 
 
+@pytest.mark.sampled("programs", every=2)
 @pytest.mark.parametrize("by_parent", [False, True])
 @in_system
 async def test_a_call_whose_body_is_just_under_the_limit_is_continued(system, by_parent):
@@ -673,6 +680,7 @@ async def kept_outcomes(system) -> bytes:
     return await kept(system, lambda names: names.all_kept_outcomes)
 
 
+@pytest.mark.sampled("programs", every=2)
 @pytest.mark.parametrize(("id", "is_large"), [("1", False), ("long" * 50, True)], ids=["small", "large"])
 @in_system
 async def test_a_failed_parent_holds_the_outcomes_of_its_outstanding_children_and_no_others(system, id, is_large):

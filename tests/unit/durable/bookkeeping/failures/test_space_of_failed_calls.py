@@ -156,6 +156,7 @@ def test_refusals_are_bounded_by_their_size_and_the_newest_stays(system, monkeyp
     assert stored(system)["rd"] <= 2 * kept
 
 
+@pytest.mark.part("programs")
 def test_refusals_that_arrive_at_once_leave_nothing_that_no_list_has(system, monkeypatch):
     monkeypatch.setattr(failure_eviction, "LISTED_REFUSALS_MAX", 2)
     system.start(app)

@@ -393,6 +393,7 @@ def test_a_resumed_parent_does_not_make_a_stopped_child_again(system):
     assert effects == ["hold b", "label b", "release b"]
 
 
+@pytest.mark.sampled("programs")
 @pytest.mark.parametrize("state", ["retrying", "parked", "failed"])
 @pytest.mark.parametrize("form", ["awaited", "started", "grandchild"])
 def test_a_stop_reaches_the_failed_children_of_a_parent(system, state, form):
@@ -423,6 +424,7 @@ def test_a_stop_reaches_the_failed_child_of_a_sleeping_parent(system):
     assert (effects, failures(system)) == (RELEASED, [])
 
 
+@pytest.mark.sampled("programs")
 @pytest.mark.parametrize("method", ["ship", "refuse"])
 @pytest.mark.parametrize("then", ["returns", "sleeps", "gathers", "raises"])
 def test_a_parent_that_acts_on_a_failure_closes_it(system, then, method):

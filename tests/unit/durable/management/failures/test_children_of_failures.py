@@ -124,6 +124,7 @@ async def asks_later(ctx):
     await handle.result()
 
 
+@pytest.mark.sampled("programs")
 @pytest.mark.parametrize("id", ["1", "x" * 240])
 @pytest.mark.parametrize("scenario", [handles_a_grandchild, handles_a_group, handles_a_group_and_sleeps, refuses])
 def test_a_child_is_closed_once_its_parent_has_gone_on(system, scenario, id):
@@ -163,6 +164,7 @@ def test_a_closed_grandchild_can_be_selected(system):
     assert effects == ["charge a"]
 
 
+@pytest.mark.sampled("programs")
 @pytest.mark.parametrize("include_closed", [False, True])
 @pytest.mark.parametrize("scenario", [awaits, awaits_a_grandchild])
 def test_a_family_that_starts_afresh_charges_once(system, scenario, include_closed):

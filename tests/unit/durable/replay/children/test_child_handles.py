@@ -125,6 +125,7 @@ def test_three_children_are_started_signalled_stopped_and_awaited_once(system):
     assert three_children.app.state(system.client, "Ledger/main").tours == 1
 
 
+@pytest.mark.part("programs")
 @at_every_crash_point
 def test_sent_started_and_awaited_calls_keep_their_order(system):
     async def scenario(ctx):
@@ -159,6 +160,7 @@ def test_a_result_can_be_awaited_again_after_timeouts(system):
     assert handle.result() == [[4], [4]]
 
 
+@pytest.mark.part("programs")
 def test_more_signals_than_an_actor_remembers_count_once_through_a_crash(system):
     async def scenario(ctx):
         handle = await child(ctx).collect.start(81)
@@ -171,6 +173,7 @@ def test_more_signals_than_an_actor_remembers_count_once_through_a_crash(system)
     assert len(system.crashes) == 1
 
 
+@pytest.mark.part("programs")
 @at_every_crash_point
 def test_a_method_reaches_a_call_that_a_client_has_started(system):
     async def scenario(ctx):
@@ -322,6 +325,7 @@ def test_a_retry_that_sends_a_new_signal_before_a_recorded_one_is_parked(system,
     assert len(app.calls(system.client, Child)) == 1  # It still waits for its second number.
 
 
+@pytest.mark.sampled("programs", every=2)
 @pytest.mark.parametrize(
     ("before", "after", "expected"),
     [([], [2], [1, 2]), ([3, 1], [2], [1, 3, 2]), ([1, 3], [2], [1, 3, 2]), ([4], [2], [1, 2])],
@@ -480,6 +484,7 @@ AT_ONCE = ORDER.format(first='amount = await (await ctx.actor(Wallet, "1").charg
 FORMS = {"awaited": AWAITED, "started": STARTED, "at once": AT_ONCE, "dearer": STARTED.replace("(5)", "(6)")}
 
 
+@pytest.mark.sampled("programs")
 @pytest.mark.parametrize("after", FORMS)
 @pytest.mark.parametrize("before", ["awaited", "started", "at once"])
 def test_a_deploy_may_change_the_form_of_a_call(system, monkeypatch, before, after):

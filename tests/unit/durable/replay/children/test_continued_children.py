@@ -225,6 +225,7 @@ def collect(ctx, cents, name="", **arguments):
     return payment(ctx).collect.options(name=name or None)(cents, **arguments)
 
 
+@pytest.mark.sampled("programs")
 @pytest.mark.parametrize("names", [("", ""), ("payment", "payment"), ("", "payment"), ("payment", "")], ids=str)
 @pytest.mark.parametrize("wrap", [lambda call: call, asyncio.ensure_future], ids=["same task", "new task"])
 def test_a_child_continues_with_the_arguments_of_a_fixed_parent_once_they_are_accepted(system, names, wrap):

@@ -56,6 +56,7 @@ def numbers_on(system, shelf):
     return app.state(system.client, f"Shelf/{shelf}").numbers
 
 
+@pytest.mark.part("programs")
 def test_more_calls_or_bytes_than_a_commit_holds():
     with TestSystem(app) as system:
         assert system.client.actor(Job, "many").double(4_500) == 4_500 * 4_499

@@ -204,6 +204,7 @@ def result_of(system, handle):
     return handle.result()
 
 
+@pytest.mark.sampled("programs")
 @pytest.mark.parametrize("then", ["step", "return"])
 @pytest.mark.parametrize("how", WAYS)
 def test_the_child_has_compensated_before_its_parent_goes_on(system, trip, how, then):
@@ -232,6 +233,7 @@ def test_the_task_gets_a_late_result_and_is_cancelled_after_it(system, trip, how
     assert effects == ["reserve hotel", "fallback"]
 
 
+@pytest.mark.sampled("programs")
 @pytest.mark.parametrize("insists", [False, True])
 @pytest.mark.parametrize("how", ["wait_for", "cancel", "gather refusal", "group refusal"])
 @pytest.mark.parametrize("seconds", [7, 30])
@@ -346,6 +348,7 @@ def test_a_method_goes_on_only_after_the_thread_of_a_cancelled_step(system, trip
     assert (result_of(system, handle), effects) == (outcome, ["charge", "invoice"])
 
 
+@pytest.mark.sampled("programs", every=2)
 @pytest.mark.parametrize("how", ["wait_for", "policy"])
 def test_the_late_result_of_a_thread_counts(system, trip, how):
     assert (result_of(system, trip.pay_in_time.start(how)), effects) == ("receipt", ["charge"])

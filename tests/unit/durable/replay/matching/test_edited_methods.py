@@ -169,6 +169,7 @@ DIFFERENCES = {  # The former code, the new code, the reason, and the payments i
 }
 
 
+@pytest.mark.sampled("programs", every=2)
 @pytest.mark.parametrize("edit", DIFFERENCES)
 def test_a_difference_parks_the_call_before_new_work_until_a_rollback(shop, edit):
     old, new, reason, _ = DIFFERENCES[edit]
@@ -236,6 +237,7 @@ def test_the_former_code_fits_a_call_whose_difference_was_accepted(shop):
     assert (handle.result(), choices, shop.paid) == ([2], 1, [1, 2])
 
 
+@pytest.mark.sampled("programs", every=3)
 @pytest.mark.parametrize(
     ("bodies", "paid"),
     [
@@ -296,6 +298,7 @@ def test_a_later_call_may_have_the_former_arguments_of_a_started_one(shop):
     assert (handle.done(), choices, shop.paid) == (True, 1, [5, 5])
 
 
+@pytest.mark.sampled("programs", every=2)
 @pytest.mark.parametrize(
     ("old", "new", "paid", "got"),
     [
@@ -320,6 +323,7 @@ def test_a_replay_that_reaches_all_its_records_in_another_way_goes_on(shop, old,
     assert (handle.result(), shop.paid) == (got, paid)
 
 
+@pytest.mark.sampled("programs", every=3)
 @pytest.mark.parametrize(
     "body",
     [
@@ -353,6 +357,7 @@ def test_a_failure_that_the_method_has_acted_on_holds_only_for_its_arguments(sho
     assert "step 'split' has other arguments" in shop.reason()
 
 
+@pytest.mark.sampled("programs", every=2)
 @pytest.mark.parametrize("fix", ["await ctx.once('split', divmod, 1, 1)", "await step('other')", "pass"])
 def test_a_fix_may_change_or_remove_the_step_that_has_failed(shop, fix):
     shop.deploy(method("await call(1); await ctx.once('split', divmod, 1, 0)"))

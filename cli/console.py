@@ -50,15 +50,15 @@ class OutputConsole(Console):
 
 
 @contextmanager
-def progress_lines(describe: Callable[[], str]) -> Iterator[None]:
-    """If standard error is no terminal, print the text of `describe` there every `PROGRESS_LINE_S` during the block.
+def progress_lines(describe: Callable[[], str], interval_s: float = PROGRESS_LINE_S) -> Iterator[None]:
+    """If standard error is no terminal, print the text of `describe` there every `interval_s` during the block.
 
     Short work thus prints nothing. A thread prints the lines, so they continue while the work is blocked.
     """
     errors, started_s, ended = OutputConsole(stderr=True), time.monotonic(), threading.Event()
 
     def print_lines() -> None:
-        while not errors.is_terminal and not ended.wait(PROGRESS_LINE_S):
+        while not errors.is_terminal and not ended.wait(interval_s):
             errors.write_line(f"[{timedelta(seconds=round(time.monotonic() - started_s))}] {describe()}")
 
     thread = threading.Thread(target=print_lines, name="trilogue-progress", daemon=True)

@@ -54,6 +54,7 @@ class StateCodec:
 
     __slots__ = (
         "_base",
+        "_bytes_max",
         "_is_strict",
         "_kind",
         "_loaded",
@@ -66,7 +67,8 @@ class StateCodec:
         "has_drawn",
     )
 
-    def __init__(self, kind: type, is_strict: bool = False, splits: bool = False) -> None:
+    def __init__(self, kind: type, is_strict: bool = False, splits: bool = False, bytes_max: int = STATE_BYTES_MAX) -> None:
+        self._bytes_max = bytes_max
         self.has_drawn = False  # True once a loaded state has lacked a field whose default may differ at the next load.
         self._splits = splits
         self._base: SplitState | None = None  # The last loaded or saved state, if it has collections.
@@ -138,7 +140,7 @@ class StateCodec:
         except Exception:
             pass  # Fall back to the full codec, which also reports errors.
         packed, following = saved or self._save(state, is_last)
-        self._base = None if isinstance(packed, bytes) else _within_limit(packed)
+        self._base = None if isinstance(packed, bytes) else _within_limit(packed, self._bytes_max)
         if self._watch is not None:
             self._watch.check_classes()
         if self._is_strict and saved is None and self._memory is not None and self._memory.has_attributes:
@@ -174,7 +176,7 @@ class StateCodec:
         dump, _, marker = _shortcut_of(self._kind)
         separator = Separator(self._base)
         checked_size(data := dump(state), VALUE_BOUND_BYTES)
-        packed = separator.state(join(data, marker and marker.mark_of(state), pack=separator.pack), STATE_BYTES_MAX)
+        packed = separator.state(join(data, marker and marker.mark_of(state), pack=separator.pack), self._bytes_max)
         return packed, self._load_quickly(packed)
 
     def _save(self, state: Any, is_last: bool) -> tuple[State, Any]:
@@ -188,10 +190,10 @@ class StateCodec:
 
                 pass_on_unknown_fields(self._owners or self._views_by_path(), state, memory)
             root = _codec_of(self._kind).dump(state, memory, VALUE_BOUND_BYTES if self._splits else STATE_BOUND_BYTES)
-            packed = root if separator is None else separator.state(root, STATE_BYTES_MAX)
+            packed = root if separator is None else separator.state(root, self._bytes_max)
             return packed, None if is_last and self._is_loadable(packed, memory) else self._load(packed)
         except CollectionsTooLarge as error:
-            raise _too_large(error.size_bytes) from None
+            raise _too_large(error.size_bytes, self._bytes_max) from None
         except FarTooLarge:
             raise
         except (BadValue, RecursionError) as error:
@@ -250,14 +252,14 @@ def _split(root: bytes, split: Callable[[bytes], tuple[Any, Mark]]) -> tuple[Any
     return split(root) if len(root) < IN_PLACE_BYTES_MIN else split_in_place(root, split)
 
 
-def _within_limit(state: SplitState) -> SplitState:
-    if state.size_bytes > STATE_BYTES_MAX:
-        raise _too_large(state.size_bytes)
+def _within_limit(state: SplitState, bytes_max: int) -> SplitState:
+    if state.size_bytes > bytes_max:
+        raise _too_large(state.size_bytes, bytes_max)
     return state
 
 
-def _too_large(size_bytes: int) -> MessageTooLarge:
-    text = f"the state would take {size_bytes:,} bytes, but the limit is {STATE_BYTES_MAX >> 20} MiB"
+def _too_large(size_bytes: int, bytes_max: int) -> MessageTooLarge:
+    text = f"the state would take {size_bytes:,} bytes, but the limit is {bytes_max >> 20} MiB"
     return MessageTooLarge(f"{text}: remove items, or divide them among several actors")
 
 

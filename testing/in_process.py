@@ -16,6 +16,7 @@ from trilogue.actors.journal.journal import Journal
 from trilogue.actors.net import in_memory
 from trilogue.actors.net.dialling import connect
 from trilogue.actors.protocol.layout import Layout, Layouts
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.runtime.clocks import use_clock
 from trilogue.actors.runtime.loop_thread import LoopThread
 from trilogue.actors.runtime.process import embed
@@ -61,13 +62,14 @@ class InProcessActors:
         directory: Path | None = None,
         generation: int = 0,
         salt: int = 0,
+        limits: Limits = DEFAULT_LIMITS,
     ) -> None:
         self.store_address = ""
         self.addresses: list[str] = []  # The SessionActors' addresses, by partition.
         self.layouts = Layouts(generation, Layout(partitions, generation), None, generation)
         self._token = token
         self._cluster = cluster
-        self._salt = salt
+        self._salt, self._limits = salt, limits
         self._listen, self._directory = f"{host}:0", directory
         self._actors: list[StoreActor | SessionActor] = []
 
@@ -97,6 +99,7 @@ class InProcessActors:
             "layouts": self.layouts.numbers if self.layouts.step else (),
             "token": self._token,
             "listen": self._listen,
+            "limits": self._limits,
         }
 
     async def address_of(self, name: str) -> str:
@@ -121,7 +124,9 @@ class MemoryBackend:
     If an actor must exit, its reason is added to `errors`. Raises `NotSettled` if the actors do not start within `timeout_s`.
     """
 
-    def __init__(self, partitions: int, now_us: Callable[[], int], errors: list[str], timeout_s: float, salt: int = 0) -> None:
+    def __init__(
+        self, partitions: int, now_us: Callable[[], int], errors: list[str], timeout_s: float, salt: int, limits: Limits
+    ) -> None:
         def end(reason: str) -> NoReturn:
             errors.append(reason)
             raise SystemExit(reason)
@@ -131,7 +136,7 @@ class MemoryBackend:
             embed(end)
 
         self.token = uuid.uuid4().hex
-        self._actors = InProcessActors(partitions, self.token, cluster=uuid.uuid4().hex, salt=salt)
+        self._actors = InProcessActors(partitions, self.token, cluster=uuid.uuid4().hex, salt=salt, limits=limits)
         self._thread = LoopThread("trilogue-test-actors", ActorLoop(), prepare)
         try:
             starting = self._thread.submit(self._actors.start())

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.protocol.errors import InvalidRange, UsageError
 from trilogue.actors.protocol.ids import check_session
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND, use_clock
 from trilogue.actors.runtime.green_threads import require_real_threads
@@ -43,8 +44,6 @@ if TYPE_CHECKING:
 LAST_START: Final = datetime(2200, 1, 1, tzinfo=UTC)
 SENDER: Final = "test"
 PARTITIONS_MAX: Final = 16
-BLOCKED_S: Final = 1.0
-"""After a `TestSystem` method has waited this long, it checks that the workers' loop still responds."""
 LAST_SETTLE_S: Final = 1.0
 
 
@@ -72,6 +71,7 @@ class TestSystem:
     __test__ = False  # Stops pytest from collecting this class.
 
     _salt = 0  # A twin has that of its original.
+    _limits = DEFAULT_LIMITS  # Likewise. Our own tests have subclasses with smaller bounds.
 
     def __init__(
         self,
@@ -121,7 +121,7 @@ class TestSystem:
     def _open(self) -> None:
         loop, cleanup = WorkerLoop(), self._cleanup
         cleanup.callback(lambda: None if loop.is_running() else loop.close())  # Close the loop if its thread never starts.
-        self._workers = WorkerRunner(loop, self._clock, self._new_client, self._timeout_s or math.inf)
+        self._workers = WorkerRunner(loop, self._clock, self._new_client, self._timeout_s or math.inf, self._limits)
         self._workers.seen.applies_rates = self._rates
         self._workers.seen.replays.on_difference = self._fail_calls
         self._backend: MemoryBackend | RayBackend
@@ -131,7 +131,7 @@ class TestSystem:
             self._backend, self._workers.seen.virtual_us = on_ray.RayBackend(self._partitions), {}
         else:
             self._backend = MemoryBackend(
-                self._partitions, self._clock, self._workers.errors, self._workers.start_s_max, self._salt
+                self._partitions, self._clock, self._workers.errors, self._workers.start_s_max, self._salt, self._limits
             )
         cleanup.callback(self._backend.close)
         cleanup.enter_context(discovery.testing_with(self._backend.addresses, self.token))
@@ -200,7 +200,9 @@ class TestSystem:
         """An open `SyncClient` with the sender "test"."""
         self._check_open()
         if self._client is None:
-            self._client = self._cleanup.enter_context(SyncClient(SENDER, address=self.address, token=self.token))
+            self._client = self._cleanup.enter_context(
+                SyncClient(SENDER, address=self.address, token=self.token, limits=self._limits)
+            )
         return self._client
 
     def async_client(self, sender: str = SENDER) -> Client:
@@ -210,7 +212,7 @@ class TestSystem:
         return self._async_clients[-1]
 
     def _new_client(self, sender: str | None = None, **options: Any) -> Client:
-        return Client(sender, address=self.address, token=self.token, **options)
+        return Client(sender, address=self.address, token=self.token, **{"limits": self._limits, **options})
 
     @property
     def address(self) -> str:
@@ -394,7 +396,7 @@ class TestSystem:
     def _twin(self, apps: list[App], order: int) -> TestSystem:
         """Return a new, empty system with the same settings. Unless `order` is 0, it seeds the order of concurrent work."""
         twin = TestSystem.__new__(TestSystem)
-        twin._salt = self._salt
+        twin._salt, twin._limits = self._salt, self._limits
         TestSystem.__init__(
             twin, real=self._real, partitions=self._partitions, timeout_s=self._timeout_s, now=self._start, rates=self._rates
         )
@@ -450,10 +452,11 @@ class TestSystem:
             work.close()
             raise
         future = self._thread.submit(work)
+        blocked_s = self._limits.test_blocked_ms / 1000
         try:
-            while not concurrent.futures.wait([future], BLOCKED_S).done:
+            while not concurrent.futures.wait([future], blocked_s).done:
                 self._check_responds()
-                self._thread.loop.call_soon_threadsafe(self._workers.note_wait, BLOCKED_S)
+                self._thread.loop.call_soon_threadsafe(self._workers.note_wait, blocked_s)
             result = future.result()
         except (HandlerFailed, NotSettled) as error:
             self._has_raised = True

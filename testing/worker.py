@@ -17,6 +17,7 @@ from trilogue.actors.protocol.errors import ClientClosed, TrilogueError
 from trilogue.actors.protocol.format.grants import GRANTS
 from trilogue.actors.protocol.format.records import SESSION, Run
 from trilogue.actors.protocol.ids import RESERVED
+from trilogue.actors.protocol.limits import FixedLimits
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
 from trilogue.actors.runtime.clocks import wall_us
@@ -32,7 +33,7 @@ from trilogue.client.commits.partition_io import PartitionAccess, partition_for,
 from trilogue.client.commits.signals import Suspension
 from trilogue.client.parts import ClientParts
 from trilogue.cluster.steps.ray_steps import own_ray_work
-from trilogue.durable.bookkeeping.failures.failure_review import PAUSE_S, review_failures
+from trilogue.durable.bookkeeping.failures.failure_review import review_failures
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.limit_host import GrantedUse, waiting_thread
 from trilogue.durable.handlers.resources import Resources
@@ -341,7 +342,7 @@ class ProbedPartition(_PartitionWorker):
 
     async def review_failures(self) -> None:
         """Free the expired failures, if that is due by the virtual clock."""
-        if self.now_us() >= self._reviewed_us + 1e6 * PAUSE_S:
+        if self.now_us() >= self._reviewed_us + 1000 * FixedLimits.failures_review_ms:
             self._reviewed_us = self.now_us()
             with contextlib.suppress(ClientClosed):  # The worker has crashed or stopped meanwhile.
                 await review_failures(self._access, self._names)

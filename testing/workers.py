@@ -8,7 +8,7 @@
 4. A retry also runs without `advance`: once its delay has passed in real time, the clock jumps to the retry's due time.
    The same holds for the timeout of an awaited call.
 5. After `vary_order`, held work is released whenever nothing else can happen, also while the workers are not settling.
-6. A test that blocks on a call which waits for the clock or for a signal gets a hint after `HINT_AFTER_S` without progress.
+6. A test that blocks on a call which waits for the clock or for a signal gets a hint after `test_hint_ms` without progress.
 7. A worker's start has a time limit, which does not count the time of its resources. The test's thread measures that time,
    because no timer of this loop fires if the test has frozen `time.monotonic`.
 """
@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Final
 
-from trilogue.actors.protocol.limits import tuned
+from trilogue.actors.protocol.limits import Limits, tuned
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.client import Client
 from trilogue.client.commits.failures.notes import Shelf
@@ -42,7 +42,7 @@ from trilogue.testing.worker import Observations, ProbedPartition, ProbedWorker
 
 logger = logging.getLogger(__name__)
 
-LIMITS: Final = tuned(call_tries_max=1, checkpoint_ms=7 * 86_400_000)
+WORKER_BOUNDS: Final = {"call_tries_max": 1, "checkpoint_ms": 7 * 86_400_000}
 """The limits of a test's workers. Each failed attempt is committed, so that all retries follow the virtual clock.
 
 Checkpoints are a week apart, so that moving the clock rarely causes one to be written.
@@ -54,7 +54,6 @@ HOLD_S_MAX: Final = 1.0
 SOCKET_HOLD_S_MAX: Final = 0.02
 """How long held work waits while a handler has a socket open. A pool's socket never closes."""
 SESSIONS_DESCRIBED_MAX: Final = 10
-HINT_AFTER_S: Final = 2.0
 START_S_MIN: Final = 5.0
 """A start may take this long even if `timeout_s` is shorter, because a test chooses that for its handlers."""
 
@@ -82,7 +81,10 @@ class _Start:
 class WorkerRunner:
     """Runs one worker for each app, and replaces it after a crash."""
 
-    def __init__(self, loop: WorkerLoop, clock: VirtualClock, new_client: Callable[..., Client], timeout_s: float) -> None:
+    def __init__(
+        self, loop: WorkerLoop, clock: VirtualClock, new_client: Callable[..., Client], timeout_s: float, limits: Limits
+    ) -> None:
+        self._limits = tuned(limits, **WORKER_BOUNDS)
         self.seen = Observations(self._retry_due_at)
         self.errors: list[str] = []  # Why workers or actors have stopped.
         self._loop = loop
@@ -159,7 +161,9 @@ class WorkerRunner:
     async def _keep_running(self, group: Group, resources: Resources, ready: asyncio.Future[None]) -> None:
         try:
             while True:
-                worker = self._workers[group.name] = ProbedWorker(group, self._new_client(limits=LIMITS), self.seen, resources)
+                worker = self._workers[group.name] = ProbedWorker(
+                    group, self._new_client(limits=self._limits), self.seen, resources
+                )
                 with contextlib.suppress(Crashed):
                     async with worker.client:
                         await worker.run(lambda: None if ready.done() else ready.set_result(None))
@@ -240,10 +244,10 @@ class WorkerRunner:
         async def watch() -> None:
             while True:
                 before = self.seen.effects, self._clock.us
-                await asyncio.sleep(HINT_AFTER_S)
+                await asyncio.sleep(hint_s := self._limits.test_hint_ms / 1000)
                 is_still = before == (self.seen.effects, self._clock.us) and not self._moving.locked()
                 if is_still and not self._loop.is_busy and self._all(lambda one: one.only_waits):
-                    tell(self._reasons_to_wait(), HINT_AFTER_S)
+                    tell(self._reasons_to_wait(), hint_s)
 
         self._tasks.spawn(watch(), "the watch for blocked calls")
 

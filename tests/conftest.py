@@ -190,6 +190,16 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         items.sort(key=start_rank)
 
 
+@pytest.fixture
+def bounds(request: pytest.FixtureRequest) -> Any:
+    """The `Limits` with the changes of the test's markers `bounds`. The closest marker wins."""
+    from trilogue.actors.protocol.limits import DEFAULT_LIMITS, tuned
+
+    marks = reversed([*request.node.iter_markers("bounds")])
+    changes = {name: value for mark in marks for name, value in mark.kwargs.items()}
+    return tuned(**changes) if changes else DEFAULT_LIMITS
+
+
 @pytest.fixture(scope="session", autouse=True)
 def own_home(tmp_path_factory: pytest.TempPathFactory) -> Generator[None]:
     """Keep the tests out of the user's home directory, and keep Ray from contacting other hosts."""

@@ -1,7 +1,7 @@
 """Finds one sender's messages in a session, including trimmed ones, whose bodies may still be in files and exports."""
 
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Any
 
 import msgpack
 
@@ -13,8 +13,6 @@ from trilogue.actors.protocol.format.folds import FoldedNumbers
 from trilogue.actors.protocol.format.records import SENDER_ID, SESSION
 from trilogue.actors.protocol.ids import sender_of
 
-PAGE_MESSAGES_MAX: Final = 1_024
-
 
 def sent_by(
     index: PartitionIndex, session: str, sender: str, after: int, may_continue: MayContinue, read: ReadRecord
@@ -22,15 +20,16 @@ def sent_by(
     """Build the SENT_BY response: the sender's next seqs that are neither erased nor deleted, and the next `after` or None."""
     after = max(after, index.deleted_upto(session))
     own: list[int] = []
+    most = index.limits.sent_by_messages_max
     is_cut = False
     for sender_id, seqs in _runs_from(index, session, after + 1, read):
         if seqs.stop <= after + 1:
             continue
         if sender_of(sender_id) == sender:
-            seqs = range(max(seqs.start, after + 1), seqs.stop)[: PAGE_MESSAGES_MAX - len(own)]
+            seqs = range(max(seqs.start, after + 1), seqs.stop)[: most - len(own)]
             own += seqs
         after = seqs[-1]
-        if is_cut := len(own) == PAGE_MESSAGES_MAX or not may_continue(0):
+        if is_cut := len(own) == most or not may_continue(0):
             break
     left = [seq for seq in own if (edit := index.edit_in_force(session, seq)) is None or not edit.erases]
     return [left, after if is_cut else None]

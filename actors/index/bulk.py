@@ -26,9 +26,6 @@ from trilogue.actors.index.recent_sessions import (
 )
 from trilogue.actors.index.run_columns import Column, RunColumns
 
-SLICE_ENTRIES = 4096
-"""A flush handles about this many entries in one step, or one longer session."""
-
 _ENTRY: Final = np.dtype("<u8, <u8, <u8, <u4, <u4, <u4, <u4")
 _PACKED_ENTRY: Final = np.dtype(f"V{ENTRY_BYTES}")
 assert _ENTRY.itemsize == ENTRY_BYTES
@@ -134,11 +131,11 @@ def _add_keys(sessions: RecentSessions, runs: RunColumns, owners: Column) -> Non
     sessions.size_bytes += KEY_BYTES * len(keys)
 
 
-def ranked(sessions: RecentSessions, names: Sequence[str]) -> Generator[None, None, tuple[Column, Column]]:
+def ranked(sessions: RecentSessions, names: Sequence[str], slice_entries: int) -> Generator[None, None, tuple[Column, Column]]:
     """Return the number of each session in `names`, and the position of each number there: its *rank*."""
     numbers = np.empty(len(names), np.int64)
-    for first in range(0, len(names), SLICE_ENTRIES):
-        some = names[first : first + SLICE_ENTRIES]
+    for first in range(0, len(names), slice_entries):
+        some = names[first : first + slice_entries]
         numbers[first : first + len(some)] = np.fromiter(map(sessions.numbers.__getitem__, some), np.int64, len(some))
         yield
     ranks = np.full(len(names) + 1, len(names), np.int32)  # The last one is that of `NONE`.
@@ -161,11 +158,11 @@ def slices_by_rank(ranks: Column, ranks_end: int, slice_items: int) -> Iterator[
 
 
 def in_name_order(
-    sessions: RecentSessions, names: Sequence[str], numbers: Column, ranks: Column
+    sessions: RecentSessions, names: Sequence[str], numbers: Column, ranks: Column, slice_entries: int
 ) -> Iterator[dict[str, tuple[Any, ...]]]:
     """Yield a few sessions at a time, each with the fields of `SessionEntries`. `names` has all names, in order."""
     sender_ids = np.array(sessions.sender_ids, object)
-    for first, end, rows, cuts in slices_by_rank(ranks[view(sessions.owners)], len(names), SLICE_ENTRIES):
+    for first, end, rows, cuts in slices_by_rank(ranks[view(sessions.owners)], len(names), slice_entries):
         own = numbers[first:end]
         packed = np.frombuffer(sessions.entries, _PACKED_ENTRY)[rows].tobytes()
         ends = (cuts * ENTRY_BYTES).tolist()

@@ -1,6 +1,6 @@
 """Bundles: rows of the on-disk index that each hold a range of a sorted map. A row for each name would be far slower.
 
-1. The table `bundles` has the *small* sessions: those with at most `BUNDLED_ENTRIES_MAX` entries in a segment. The table
+1. The table `bundles` has the *small* sessions: those with at most `index_bundled_entries_max` entries in a segment. The table
    `key_bundles` has all idempotency keys (``disk_keys``).
 2. In one segment, a session is either in a bundle or in the tables `parts` and `senders`, never in both.
 3. The bundles of a segment cover disjoint ranges of names. A range stays the same when a name is taken out.
@@ -21,13 +21,10 @@ import msgspec
 from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.index.rows import DiskIndexDamaged, Job, add_tables, has_table, insert, segments_in
+from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.name_filter import just_after
 
 FORMAT_WITH_BUNDLES: Final = 11
-BUNDLED_ENTRIES_MAX = 64
-BUNDLE_BYTES_MAX = 3800
-"""Two bundles of about this size share a page."""
-SLICE_BUNDLES = 32
 _COLUMNS: Final = (
     "segment INTEGER NOT NULL, first TEXT NOT NULL, last TEXT NOT NULL, sessions BLOB NOT NULL, crc INTEGER NOT NULL"
 )
@@ -64,8 +61,9 @@ class BundleRow:
 class BundleTable[Content]:
     """One table of bundles in an index file, whose rows `unpack` decodes."""
 
-    def __init__(self, database: sqlite3.Connection, table: str, unpack: Callable[[bytes], Content]) -> None:
+    def __init__(self, database: sqlite3.Connection, table: str, unpack: Callable[[bytes], Content], limits: Limits) -> None:
         self._database = database
+        self._limits, self._step_bundles = limits, limits.index_step_bundles_max
         self._table = table
         self._unpack = unpack
         self._select = f"SELECT first, last, sessions, crc FROM {table} WHERE segment = ? AND last >= ? ORDER BY last LIMIT 1"
@@ -75,16 +73,16 @@ class BundleTable[Content]:
         self._searched: dict[int, tuple[str, BundleRow | None]] = {}
 
     def end_of_slice(self, segments: Sequence[int], after: str) -> str | None:
-        """Return the name that lies `SLICE_BUNDLES` bundles of these segments past `after`, or None if fewer remain."""
+        """Return the name that lies one step's bundles of these segments past `after`, or None if fewer remain."""
         query = f"SELECT last FROM {self._table} WHERE segment = ? AND last > ? ORDER BY last LIMIT ?"
-        found = (self._database.execute(query, (one, after, SLICE_BUNDLES)).fetchall() for one in segments)
+        found = (self._database.execute(query, (one, after, self._step_bundles)).fetchall() for one in segments)
         lasts: list[str] = sorted(last for rows in found for (last,) in rows)
-        return lasts[SLICE_BUNDLES - 1] if len(lasts) >= SLICE_BUNDLES else None
+        return lasts[self._step_bundles - 1] if len(lasts) >= self._step_bundles else None
 
     def sweep(self, segment: int) -> Job:
         """Delete the bundles of a segment that is not live."""
         delete = f"DELETE FROM {self._table} WHERE rowid IN (SELECT rowid FROM {self._table} WHERE segment = ? LIMIT ?)"
-        while segment in self.segments and self._database.execute(delete, (segment, SLICE_BUNDLES)).rowcount:
+        while segment in self.segments and self._database.execute(delete, (segment, self._step_bundles)).rowcount:
             yield
         self.segments.discard(segment)
         self._searched.pop(segment, None)
@@ -133,8 +131,8 @@ class BundleTable[Content]:
 class DiskBundles(BundleTable[Bundle]):
     """The small sessions of an index file."""
 
-    def __init__(self, database: sqlite3.Connection) -> None:
-        super().__init__(database, "bundles", partial(msgpack.unpackb, use_list=False))
+    def __init__(self, database: sqlite3.Connection, limits: Limits) -> None:
+        super().__init__(database, "bundles", partial(msgpack.unpackb, use_list=False), limits)
 
     def find(self, segment: int, name: str) -> Any:
         """Return the name's value, or None if no bundle of the segment has it."""
@@ -156,7 +154,7 @@ class DiskBundles(BundleTable[Bundle]):
         items, pack, rows = zip(names, values, strict=True), msgspec.msgpack.encode, []
         first = 0
         while first < len(names):
-            end = max(first + 1, bisect_right(ends, ends[first] + BUNDLE_BYTES_MAX) - 1)
+            end = max(first + 1, bisect_right(ends, ends[first] + self._limits.index_bundle_bytes_max) - 1)
             rows.append(BundleRow(names[first], names[end - 1], pack(dict(islice(items, end - first)))))
             first = end
         if rows:

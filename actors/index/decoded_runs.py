@@ -14,7 +14,6 @@ from typing import Final, NamedTuple
 from trilogue.actors.index.entries import RecordLocation
 from trilogue.actors.protocol.format.records import BODIES, RUN_FIELDS, Run, run_of, size_of
 
-KEPT_BYTES_MAX: Final = 16 * 1024 * 1024
 RUN_BYTES_MIN: Final = 8 * 1024
 """Decoding a smaller run costs less than the request for it."""
 DECODED_MESSAGE_BYTES: Final = 96
@@ -29,7 +28,8 @@ class _KeptRun(NamedTuple):
 class DecodedRuns:
     """The most recently used runs of one store's partitions."""
 
-    def __init__(self) -> None:
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_max = bytes_max
         self._kept = OrderedDict[tuple[int, RecordLocation], _KeptRun]()
         self._size_bytes = 0
 
@@ -52,6 +52,6 @@ class DecodedRuns:
             self._size_bytes -= former.size_bytes
         kept = self._kept[key] = _KeptRun(run, needs_bodies, size_of(run) + overhead_bytes)
         self._size_bytes += kept.size_bytes
-        while self._size_bytes > KEPT_BYTES_MAX:
+        while self._size_bytes > self._bytes_max:
             _, oldest = self._kept.popitem(last=False)
             self._size_bytes -= oldest.size_bytes

@@ -22,7 +22,7 @@
     identity  mark: a string that identifies the store, incarnation, log and format (rule 1)
     segments  id -> partition, level, upto, frame_crc (of the frame at `upto`), last_stored_at_us, leaps (jumps of the log
               clock, as msgpack), floor and expiries (the fields of `Watermarks`; the latter as msgpack)
-    parts     (segment, session, first_seq, at) -> last_seq, entries: up to `PART_ENTRIES` packed entries (``entries``).
+    parts     (segment, session, first_seq, at) -> last_seq, entries: a few packed entries (``entries``).
               Since format 8, a session's last row in a flush has 8 more bytes after its entries: the time of `last_seq`
     senders   (segment, session, sender_id, first_n) -> last_n, and the `parts` row that holds `first_n`. The other numbers
               may be in the next rows, unless another sender in those rows has the same CRC
@@ -63,6 +63,7 @@ from trilogue.actors.index.rows import crc_of
 from trilogue.actors.protocol.errors import NewerFormat
 from trilogue.actors.protocol.format.records import NO_PROPERTIES, Properties
 from trilogue.actors.protocol.format.watermarks import Watermarks
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES, just_after
 from trilogue.actors.protocol.timing.log_clock import Times
 from trilogue.actors.runtime.sqlite import FileKind, OtherFile, open_sqlite
@@ -71,8 +72,6 @@ FILE: Final = "index.db"
 EMPTY_LIST: Final = msgpack.packb([])
 PAGE_BYTES: Final = 8192
 CACHE_KIB: Final = 8192
-PART_ENTRIES: Final = 40
-"""The number of index entries per row of the table `parts`: as many as fit in one SQLite page together with the row's key."""
 CACHED_SENDERS_MAX: Final = 32_768
 CACHED_QUERIES_MIN: Final = 4
 
@@ -206,12 +205,13 @@ class Segment(NamedTuple):
 class DiskIndex:
     """An open on-disk index. Create it with `DiskIndex.open`."""
 
-    def __init__(self, path: Path | None, database: sqlite3.Connection) -> None:
+    def __init__(self, path: Path | None, database: sqlite3.Connection, limits: Limits) -> None:
         self.path = path
+        self.limits = limits
         self.database = database
         self.folds = DiskFolds(database)
-        self.bundles = DiskBundles(database)
-        self.keys = DiskKeys(database)
+        self.bundles = DiskBundles(database, limits)
+        self.keys = DiskKeys(database, limits)
         self.segments: list[Segment] = []  # The live segments, oldest first.
         # Bloom filters, oldest first. A partition's filters cover its newest segments, without gaps.
         self.filters: list[Filter] = []
@@ -222,22 +222,22 @@ class DiskIndex:
         self._cached_senders = 0
 
     @classmethod
-    def open(cls, path: Path | None, mark: str) -> DiskIndex:
+    def open(cls, path: Path | None, mark: str, limits: Limits = DEFAULT_LIMITS) -> DiskIndex:
         """Open the index at `path`, or in memory if `path` is None.
 
         The file is recreated if it is damaged, or if its stored identity differs from `mark`.
         """
         if path is not None:
             with contextlib.suppress(sqlite3.Error, DiskIndexDamaged, OtherFile, NewerFormat):
-                return cls._opened(path, mark)
+                return cls._opened(path, mark, limits)
             remove(path)
-        return cls._opened(path, mark)
+        return cls._opened(path, mark, limits)
 
     @classmethod
-    def _opened(cls, path: Path | None, mark: str) -> DiskIndex:
+    def _opened(cls, path: Path | None, mark: str, limits: Limits) -> DiskIndex:
         database = open_sqlite(path, _KIND, ("INSERT INTO identity VALUES (?)", (mark,)))
         try:
-            disk_index = cls(path, database)
+            disk_index = cls(path, database, limits)
             disk_index._load(mark)
             return disk_index
         except BaseException:

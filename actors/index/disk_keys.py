@@ -2,7 +2,7 @@
 
 1. A block's `first` and `last` are the positions of keys. Keys with the same position share a block.
 2. A segment that is searched gets a Bloom filter of its keys. Building it reads one block for each key that has been
-   searched, so a rare search never waits for it. The filters take at most `FILTERS_BYTES_MAX`.
+   searched, so a rare search never waits for it. The filters take at most `index_key_filters_bytes_max`.
 3. A segment of an earlier format is converted before its keys are searched or merged (``old_keys``).
 """
 
@@ -20,14 +20,11 @@ from trilogue.actors.index.filters import add_key_hashes, empty_words, key_probe
 from trilogue.actors.index.keys import STORED_KEY_BYTES, KeyBlock, key_position, key_range, unpack_block
 from trilogue.actors.index.rows import Job, segments_in, transaction
 from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES, just_after
 
 if TYPE_CHECKING:
     from trilogue.actors.index.key_columns import KeyColumns
-
-FILTERS_BYTES_MAX = 64 << 20
-"""That is enough for 32 million keys."""
-AWAITED_CONVERSION_STEPS = 64
 
 
 class _KeyFilter:
@@ -44,8 +41,8 @@ class _KeyFilter:
 class DiskKeys(BundleTable[KeyBlock]):
     """The keys of an index file."""
 
-    def __init__(self, database: sqlite3.Connection) -> None:
-        super().__init__(database, "key_bundles", unpack_block)
+    def __init__(self, database: sqlite3.Connection, limits: Limits) -> None:
+        super().__init__(database, "key_bundles", unpack_block, limits)
         self.unconverted = {*segments_in(database, "keys")}
         self._filters: dict[int, _KeyFilter] = {}
 
@@ -97,7 +94,7 @@ class DiskKeys(BundleTable[KeyBlock]):
         """Return those of the segments that may have keys. Raises `Unavailable` if converting them takes too long."""
         if not self.unconverted.isdisjoint(segments):
             try:
-                for _ in islice(self.convert(segments), AWAITED_CONVERSION_STEPS):
+                for _ in islice(self.convert(segments), self._limits.index_conversion_steps_max):
                     pass
             except sqlite3.OperationalError as error:
                 raise Unavailable(f"this store cannot convert its index of idempotency keys: {error}") from None
@@ -110,29 +107,31 @@ class DiskKeys(BundleTable[KeyBlock]):
         if (made := self._filters.get(segment)) is None:
             made = self._filters[segment] = _KeyFilter()
         made.searches += searches
-        while made.following is not None and made.searches >= bundles.SLICE_BUNDLES:
-            made.searches -= bundles.SLICE_BUNDLES
+        while made.following is not None and made.searches >= self._step_bundles:
+            made.searches -= self._step_bundles
             if not made.words:
                 [(blocks,)] = self._database.execute("SELECT count(*) FROM key_bundles WHERE segment = ?", (segment,))
-                words = empty_words(blocks * bundles.BUNDLE_BYTES_MAX // STORED_KEY_BYTES, self._filter_room_bytes())
+                words = empty_words(blocks * self._limits.index_bundle_bytes_max // STORED_KEY_BYTES, self._filter_room_bytes())
                 if not words:
                     made.following = None
                     break
                 made.words = words
-            rows = [*islice(self._rows_between(segment, made.following, ABOVE_ALL_NAMES), bundles.SLICE_BUNDLES)]
+            rows = [*islice(self._rows_between(segment, made.following, ABOVE_ALL_NAMES), self._step_bundles)]
             add_key_hashes(made.words, b"".join([self._content_of(row).hashes for row in rows]))
-            made.following = just_after(rows[-1].last) if len(rows) == bundles.SLICE_BUNDLES else None
+            made.following = just_after(rows[-1].last) if len(rows) == self._step_bundles else None
         return made.words if made.following is None else ()
 
     def _filter_room_bytes(self) -> int:
-        return FILTERS_BYTES_MAX - sum(len(one.words) * one.words.itemsize for one in self._filters.values())
+        return self._limits.index_key_filters_bytes_max - sum(
+            len(one.words) * one.words.itemsize for one in self._filters.values()
+        )
 
     # ------------------------------------------------------------------ writing
 
     def add(self, segment: int, keys: KeyColumns) -> Job:
         """Write keys that follow those that the segment has."""
-        blocks = keys.blocks(bundles.BUNDLE_BYTES_MAX)
-        while rows := [BundleRow(*block) for block in islice(blocks, 2 * bundles.SLICE_BUNDLES)]:
+        blocks = keys.blocks(self._limits.index_bundle_bytes_max)
+        while rows := [BundleRow(*block) for block in islice(blocks, 2 * self._step_bundles)]:
             self._insert(segment, rows)
             yield
 
@@ -152,7 +151,7 @@ class DiskKeys(BundleTable[KeyBlock]):
             while segment in self.unconverted:
                 bundles.add_bundle_tables(self._database)
                 with transaction(self._database):
-                    keys, has_more = old_keys.take_first(self._database, segment)
+                    keys, has_more = old_keys.take_first(self._database, segment, self._limits.index_step_rows_max)
                     for _ in self.add(segment, keys):
                         pass
                 if not has_more:

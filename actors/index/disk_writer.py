@@ -8,23 +8,21 @@ from typing import Any, Final
 import msgpack
 from zlib_ng.zlib_ng import crc32
 
-from trilogue.actors.index.bundles import BUNDLED_ENTRIES_MAX, Bundle, add_bundle_tables
-from trilogue.actors.index.disk_index import PART_ENTRIES, DiskIndex, Segment, part_crc
+from trilogue.actors.index.bundles import Bundle, add_bundle_tables
+from trilogue.actors.index.disk_index import DiskIndex, Segment, part_crc
 from trilogue.actors.index.entries import ENTRY_BYTES, POSITION_BITS, SessionEntries, sender_crc, seq_at, unpack_entry
 from trilogue.actors.index.filters import Filter
 from trilogue.actors.index.folds import CountedFold
 from trilogue.actors.index.recent import Recent
 from trilogue.actors.index.recent_sessions import RecentSessions
-from trilogue.actors.index.rows import SLICE_ROWS, Job, crc_of, insert, segments_in, transaction
+from trilogue.actors.index.rows import Job, crc_of, insert, segments_in, transaction
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES, just_after
 from trilogue.actors.protocol.timing.log_clock import expiry_cutoff_us
 from trilogue.actors.runtime.clocks import wall_us
 
 LEVELS_MAX: Final = 3
-MERGE_ROWS: Final = 1024
 RELEASES_AT_ONCE: Final = 8
-SORTED_AT_ONCE: Final = 4096
 SPANNED_PARTS_MAX: Final = 64
 """A row of `senders` spans one row of `parts` for each sender of the session, up to this many."""
 BUNDLED_SESSION_BYTES: Final = 110
@@ -52,9 +50,7 @@ class DiskIndexWriter:
     ) -> None:
         self._keys_released_upto = keys_released_upto
         self._disk_index = disk_index
-        self._merge_at_once = limits.index_merge_segments_max
-        self._filters_max = limits.index_filters_max
-        self._key_kept_us = limits.key_kept_us
+        self._limits = limits
         self._database = disk_index.database
         self._bundles = disk_index.bundles
         self._keys = disk_index.keys
@@ -81,7 +77,7 @@ class DiskIndexWriter:
         before = self._disk_index.newest(partition)
         made = Filter.empty(partition, before.upto if before else 0, segment.upto, len(recent.sessions))
         names: list[str] = []
-        for some in _sorted(recent.sessions):
+        for some in _sorted(recent.sessions, self._limits.index_step_entries_max):
             made.add(some)
             names += some
             yield
@@ -96,7 +92,7 @@ class DiskIndexWriter:
         folds = [(name, entry) for name, entries in sorted(recent.folds.items()) for entry in entries]
         yield from self._disk_index.folds.write(partition, folds)
         self._register(segment, [])
-        self._disk_index.add_filter(made, self._filters_max)
+        self._disk_index.add_filter(made, self._limits.index_filters_max)
 
     def merge(self) -> Job | None:
         """Return the job for the next merge, or None if no merge is due."""
@@ -104,13 +100,13 @@ class DiskIndexWriter:
         for partition in {segment.partition for segment in segments}:
             for level in range(LEVELS_MAX):
                 same = [one for one in segments if (one.partition, one.level) == (partition, level)]
-                if len(same) >= self._merge_at_once:
-                    return self._merge(same[: self._merge_at_once])
+                if len(same) >= self._limits.index_merge_segments_max:
+                    return self._merge(same[: self._limits.index_merge_segments_max])
         return None
 
     def _merge(self, old: list[Segment]) -> Job:
         new = self._merged = old[-1]._replace(id=self._new_id(), level=old[0].level + 1)
-        keys_over_us = expiry_cutoff_us(new.jumps, new.last_stored_at_us, wall_us(), self._key_kept_us)
+        keys_over_us = expiry_cutoff_us(new.jumps, new.last_stored_at_us, wall_us(), self._limits.key_kept_us)
         ids = [segment.id for segment in old]
         yield from self._keys.convert(ids)
         # The bundles come first, because a purge may move a session from a bundle into the tables at any step.
@@ -211,26 +207,29 @@ class DiskIndexWriter:
     # ------------------------------------------------------------------ statements
 
     def _insert(self, table: str, rows: Iterator[tuple[Any, ...]]) -> Job:
-        while some := list(islice(rows, SLICE_ROWS)):
+        while some := list(islice(rows, self._limits.index_insert_rows_max)):
             insert(self._database, f"INSERT INTO {table}", some)
             yield
 
     def _insert_sessions(self, segment: int, names: list[str], sessions: RecentSessions) -> Job:
         from trilogue.actors.index import bulk, key_columns
 
-        numbers, ranks = yield from bulk.ranked(sessions, names)
-        for keys in key_columns.in_name_order(sessions.keyed, names, ranks) if sessions.keyed else ():
+        step_entries, part_entries = self._limits.index_step_entries_max, self._limits.index_part_entries_max
+        numbers, ranks = yield from bulk.ranked(sessions, names, step_entries)
+        for keys in key_columns.in_name_order(sessions.keyed, names, ranks, 2 * step_entries) if sessions.keyed else ():
             yield from self._keys.add(segment, keys)
         tables: dict[str, list[tuple[Any, ...]]] = {"parts": [], "senders": []}
-        most_bytes = BUNDLED_ENTRIES_MAX * ENTRY_BYTES
-        for small in bulk.in_name_order(sessions, names, numbers, ranks):
+        most_bytes = self._limits.index_bundled_entries_max * ENTRY_BYTES
+        for small in bulk.in_name_order(sessions, names, numbers, ranks, step_entries):
             for name in [name for name, fields in small.items() if len(fields[0]) > most_bytes]:
                 entry = SessionEntries._make(small.pop(name))
                 for table, build in ("parts", _part_rows), ("senders", _sender_rows):
                     rows = tables[table]
-                    for row in build(segment, name, entry):
+                    for row in build(segment, name, entry, part_entries):
                         rows.append(row)
-                        if len(rows) >= SLICE_ROWS:  # Each other length would need its own prepared statement.
+                        if (
+                            len(rows) >= self._limits.index_insert_rows_max
+                        ):  # Each other length would need its own prepared statement.
                             insert(self._database, f"INSERT INTO {table}", rows)
                             rows.clear()
                             yield
@@ -248,7 +247,8 @@ class DiskIndexWriter:
         """Write rows of `parts` and `senders` for small sessions, which are given with their names."""
         entries = [(name, SessionEntries._make(fields)) for name, fields in sessions]
         for table, build in ("parts", _part_rows), ("senders", _sender_rows):
-            insert(self._database, f"INSERT OR IGNORE INTO {table}", [row for one in entries for row in build(segment, *one)])
+            rows = [row for one in entries for row in build(segment, *one, self._limits.index_part_entries_max)]
+            insert(self._database, f"INSERT OR IGNORE INTO {table}", rows)
 
     def _copy_bundles(self, old: list[int], new: int, after: str) -> str | None:
         """Like `_copy`, for the bundles. The entries of a session in several segments are joined, if it stays small."""
@@ -264,7 +264,7 @@ class DiskIndexWriter:
             joined = {}
             for name in bundle.keys() & small.keys():
                 earlier, later = SessionEntries._make(small[name]), SessionEntries._make(bundle[name])
-                is_small = len(earlier.entries) + len(later.entries) <= BUNDLED_ENTRIES_MAX * ENTRY_BYTES
+                is_small = len(earlier.entries) + len(later.entries) <= self._limits.index_bundled_entries_max * ENTRY_BYTES
                 if is_small and seq_at(later.entries, 0) == earlier.last_seq + 1:  # Folding can leave a gap.
                     joined[name] = earlier.followed_by(later)
                 else:
@@ -294,13 +294,13 @@ class DiskIndexWriter:
         return end
 
     def _end_of_slice(self, table: str, segments: list[int], after: str) -> str | None:
-        """Return the session name that lies about `MERGE_ROWS` rows past the name `after`, or None if fewer rows remain."""
+        """Return the session name that lies about one step's rows past the name `after`, or None if fewer rows remain."""
         ends = [
             session
             for segment in segments
             for (session,) in self._database.execute(
                 f"SELECT session FROM {table} WHERE segment = ? AND session > ? ORDER BY session LIMIT 1 OFFSET ?",
-                (segment, after, MERGE_ROWS // len(segments)),
+                (segment, after, self._limits.index_step_rows_max // len(segments)),
             )
         ]
         return min(ends, default=None)
@@ -319,18 +319,18 @@ class DiskIndexWriter:
         self._disk_index.use([segment for segment in self._disk_index.segments if segment not in gone])
 
 
-def _sorted(names: Iterable[str]) -> Iterator[list[str]]:
+def _sorted(names: Iterable[str], at_once: int) -> Iterator[list[str]]:
     """Yield the names in order, a few at a time. Each step is short, so the first ones yield nothing.
 
     Inserting in sorted order writes each page of the file only once.
     """
     all_names = iter(names)
     parts: list[list[str]] = []
-    while part := sorted(islice(all_names, SORTED_AT_ONCE)):
+    while part := sorted(islice(all_names, at_once)):
         parts.append(part)
         yield []
-    # About `SORTED_AT_ONCE` names lie between two limits, and at most twice as many.
-    stride = max(1, SORTED_AT_ONCE // max(1, len(parts)))
+    # About `at_once` names lie between two limits, and at most twice as many.
+    stride = max(1, at_once // max(1, len(parts)))
     samples = sorted(chain.from_iterable(part[stride - 1 :: stride] for part in parts))
     starts = [0] * len(parts)
     for limit in (*samples[len(parts) :: max(1, len(parts))], None):
@@ -343,10 +343,10 @@ def _list(ids: Iterable[int]) -> str:
     return ", ".join(map(str, ids))
 
 
-def _part_rows(segment: int, session: str, entry: SessionEntries) -> Iterator[tuple[Any, ...]]:
+def _part_rows(segment: int, session: str, entry: SessionEntries, part_entries: int) -> Iterator[tuple[Any, ...]]:
     entries = entry.entries
-    for start in range(0, len(entries), PART_ENTRIES * ENTRY_BYTES):
-        end = start + PART_ENTRIES * ENTRY_BYTES
+    for start in range(0, len(entries), part_entries * ENTRY_BYTES):
+        end = start + part_entries * ENTRY_BYTES
         some = bytearray(entries[start:end])  # SQLite binds a bytearray faster than bytes.
         if end < len(entries):
             last_seq = seq_at(entries, end) - 1
@@ -358,12 +358,12 @@ def _part_rows(segment: int, session: str, entry: SessionEntries) -> Iterator[tu
         yield segment, session, first_seq, at, last_seq, some, part_crc(session, first_seq, at, last_seq, some)
 
 
-def _sender_rows(segment: int, session: str, entry: SessionEntries) -> Iterator[tuple[Any, ...]]:
+def _sender_rows(segment: int, session: str, entry: SessionEntries, part_entries: int) -> Iterator[tuple[Any, ...]]:
     """Yield one row for each sender in each span of rows of `parts`, so that many senders do not mean a row for each entry."""
     entries, sender_ids = entry.entries, entry.sender_ids
     distinct = {entry.senders} if isinstance(entry.senders, str) else {*sender_ids}
     is_ambiguous = len({*map(sender_crc, distinct)}) < len(distinct)
-    span = PART_ENTRIES * (1 if is_ambiguous else min(len(distinct), SPANNED_PARTS_MAX))
+    span = part_entries * (1 if is_ambiguous else min(len(distinct), SPANNED_PARTS_MAX))
     name = repr(session)
     for start in range(0, len(sender_ids), span):
         some = sender_ids[start : start + span]
@@ -371,7 +371,7 @@ def _sender_rows(segment: int, session: str, entry: SessionEntries) -> Iterator[
         firsts = dict(zip(reversed(some), reversed(positions), strict=True))
         for sender_id, last in sorted(dict(zip(some, positions, strict=True)).items()):
             first, end = firsts[sender_id], (last + 1) * ENTRY_BYTES
-            first_seq, _, frame_index, offset, _, _, _ = unpack_entry(entries, (first - first % PART_ENTRIES) * ENTRY_BYTES)
+            first_seq, _, frame_index, offset, _, _, _ = unpack_entry(entries, (first - first % part_entries) * ENTRY_BYTES)
             _, first_n, _, _, _, _, _ = unpack_entry(entries, first * ENTRY_BYTES)
             seq, n, _, _, _, _, _ = unpack_entry(entries, end - ENTRY_BYTES)
             messages = (seq_at(entries, end) if end < len(entries) else entry.last_seq + 1) - seq

@@ -94,7 +94,10 @@ class FoldSearch:
             return None, False
         fold = Fold(FOLD, session, newest.upto_frame if newest else 0, 0, dead[0].first_seq, 0, b"", 0)
         numbers = FoldedNumbers()
-        if newest is not None and not (earlier := FoldedNumbers.of(extended := read_fold(session, newest, self._read))).is_full:
+        pieces_max = self._index.limits.fold_pieces_max
+        if newest is not None and not (earlier := FoldedNumbers.of(extended := read_fold(session, newest, self._read))).is_full(
+            pieces_max
+        ):
             if len(dead) * REWRITTEN_BYTES_MAX < len(extended.packed) and not has_more:
                 return None, False
             fold = extended

@@ -7,8 +7,6 @@ from trilogue.actors.protocol.errors import Corrupt, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import is_compacted
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, payload_bytes_in
 
-BATCH_BYTES = 256 << 10
-"""A batch ends once it has this size. Indexing it takes about as long as one slice of a store's background work."""
 BATCH_FRAMES_MAX: Final = 512
 INDEXED_BYTES_PER_BYTE_MAX: Final = 4
 """The memory of the index for a byte of a frame, if each short message begins a session."""
@@ -28,14 +26,14 @@ class FrameLayout(NamedTuple):
 
 
 def next_frames(
-    first: int, last: int, read_frame: Callable[[int], bytes], memory_bytes: float
+    first: int, last: int, read_frame: Callable[[int], bytes], batch_bytes: int, memory_bytes: float
 ) -> tuple[list[FrameLayout], bytes | None]:
     """Read some of these frames: at least the first, and no more than can be indexed in about this much memory.
 
     Return a batch, and the frame after it if that must be indexed alone.
     """
     frames: list[FrameLayout] = []
-    room_bytes = min(BATCH_BYTES, memory_bytes / INDEXED_BYTES_PER_BYTE_MAX)
+    room_bytes = min(batch_bytes, memory_bytes / INDEXED_BYTES_PER_BYTE_MAX)
     for index in range(first, min(last + 1, first + BATCH_FRAMES_MAX)):
         try:
             frame = read_frame(index)

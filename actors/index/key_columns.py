@@ -16,8 +16,6 @@ from trilogue.actors.index.keys import STORED_KEY_BYTES, KeyBlock, key_position,
 from trilogue.actors.index.recent_keys import RecentKeys
 from trilogue.actors.index.run_columns import Column
 
-SLICE_KEYS = 8192
-"""A flush handles about this many keys in one step, or one session that has more."""
 _HASH_BITS: Final = 32
 _SESSION_BYTES: Final = 6  # Apart from its name.
 
@@ -115,9 +113,9 @@ def of_lists(sessions: list[str], hashes: list[int], seqs: Sequence[int], times_
     return KeyColumns.of(sessions, [1] * len(sessions), *columns)
 
 
-def in_name_order(keys: RecentKeys, names: Sequence[str], ranks: Column) -> Iterator[KeyColumns]:
+def in_name_order(keys: RecentKeys, names: Sequence[str], ranks: Column, slice_keys: int) -> Iterator[KeyColumns]:
     """Yield the keys of a few sessions at a time. `ranks` has the position in `names` for each session's number."""
     owners, hashes, seqs, times_us = (np.frombuffer(one, one.typecode) for one in keys.columns)
-    for first, end, rows, _ in slices_by_rank(key_ranks := ranks[owners], len(names), SLICE_KEYS):
+    for first, end, rows, _ in slices_by_rank(key_ranks := ranks[owners], len(names), slice_keys):
         codes = (key_ranks[rows] - first).astype(np.int64) << _HASH_BITS | hashes[rows]
         yield KeyColumns(names[first:end], codes, seqs[rows], times_us[rows])

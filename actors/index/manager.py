@@ -74,18 +74,18 @@ class IndexManager:
 
     def _opened(self) -> DiskIndex:
         try:
-            return DiskIndex.open(self._path, self._mark)
+            return DiskIndex.open(self._path, self._mark, self._limits)
         except (sqlite3.Error, OSError) as error:
             self.write_error = f"no {FILE}: {error}"
             logger.warning("the index is kept only in memory until the store restarts: %s", error)
-            return DiskIndex.open(None, self._mark)
+            return DiskIndex.open(None, self._mark, self._limits)
 
     def begin_with(self, disk_index: DiskIndex) -> None:
         """Switch to this on-disk index and discard all in-memory state."""
         self.disk_index = disk_index
         self._segments = DiskIndexWriter(disk_index, self._limits, self.keys_released_upto)
         self._call_keys: CallKeys | None = None
-        self._decoded = DecodedRuns()
+        self._decoded = DecodedRuns(self._limits.index_decoded_bytes_max)
         self._writing: PartitionIndex | None = None
         self._flush: Job | None = None
         self._tidying: Job | None = None

@@ -15,16 +15,15 @@ from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES
 if TYPE_CHECKING:
     from trilogue.actors.index.key_columns import KeyColumns
 
-TAKEN_ROWS = 1024
 _END: Final = "SELECT session FROM keys WHERE segment = ? ORDER BY session LIMIT 1 OFFSET ?"
 _UP_TO: Final = "FROM keys WHERE segment = ? AND session <= ?"
 
 
-def take_first(database: sqlite3.Connection, segment: int) -> tuple[KeyColumns, bool]:
+def take_first(database: sqlite3.Connection, segment: int, rows_min: int) -> tuple[KeyColumns, bool]:
     """Delete all keys of the segment's first few sessions. Return them, and whether there may be more."""
     from trilogue.actors.index.key_columns import of_lists
 
-    end = database.execute(_END, (segment, TAKEN_ROWS)).fetchone()
+    end = database.execute(_END, (segment, rows_min)).fetchone()
     bounds = segment, end[0] if end else ABOVE_ALL_NAMES
     sessions, hashes, seqs, times_us = [], list[int](), [], []
     for *row, crc in database.execute(f"SELECT session, key, seq, stored_at_us, digest, crc {_UP_TO}", bounds):

@@ -95,10 +95,14 @@ class PartitionIndex:
 
     def __init__(self, partition: int, disk_index: DiskIndex, decoded: DecodedRuns, read: ReadRecord) -> None:
         self.partition = partition
+        self.limits = limits = disk_index.limits
         self._decoded = decoded
         self._disk_index = disk_index
         newest = disk_index.newest(partition)
-        self.recent = Recent(newest.upto, newest.last_stored_at_us, newest.watermarks, newest.jumps) if newest else Recent(0, 0)
+        start = (
+            (newest.upto, newest.last_stored_at_us, newest.watermarks, newest.jumps) if newest else (0, 0, NO_WATERMARKS, ())
+        )
+        self.recent = Recent(*start, limits)
         self.leaving: Recent | None = None  # The entries that are being flushed to disk.
         self.folds = SessionFolds(partition, disk_index.folds, lambda: filter(None, (self.leaving, self.recent)))
         self.keys = SessionKeys(self, disk_index, read)
@@ -144,7 +148,7 @@ class PartitionIndex:
     def take_some(self, upto: int, read_frame: ReadFrame, memory_bytes: float = inf) -> None:
         """Like `catch_up`, but stop after one batch of frames, which takes about `memory_bytes` at most."""
         recent = self.recent
-        frames, compacted = next_frames(recent.upto + 1, upto, read_frame, memory_bytes)
+        frames, compacted = next_frames(recent.upto + 1, upto, read_frame, self.limits.index_batch_bytes, memory_bytes)
         recent.take_all(frames, self.last_seq, self.trimmed)
         if compacted is not None:
             recent.take(compacted, self.last_seq, self.trimmed)

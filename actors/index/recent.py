@@ -47,6 +47,7 @@ from trilogue.actors.protocol.format.records import (
 from trilogue.actors.protocol.format.spans import last_index_of
 from trilogue.actors.protocol.format.watermarks import NO_WATERMARKS, Rules, Watermarks
 from trilogue.actors.protocol.invariants import violated
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES
 from trilogue.actors.protocol.timing.log_clock import Times
@@ -55,10 +56,8 @@ from trilogue.actors.protocol.timing.log_clock import Times
 TRIM_BYTES = 200
 EDIT_BYTES = 400  # A session's properties are counted at this size too.
 
-BULK_RECORDS_MIN = 320
-"""From this many records on, the fixed cost of columns is less than what they save."""
 BULK_KEYED_BYTES_MIN = 64 << 10
-"""Fewer runs are enough if they have keys and this size, because they probably have many messages."""
+"""Columns pay for few runs if they have keys and this size, because they probably have many messages."""
 PAST_WATERMARKS_MAX = 256
 INSERTED_NAMES_MAX = 256
 """Up to this many new names are inserted into the sorted list one by one, which is faster than sorting it again."""
@@ -90,6 +89,7 @@ class Recent:
     __slots__ = (
         "_is_first",
         "_last_trim",
+        "_limits",
         "_other_bytes",
         "_sorted_names",
         "changes",
@@ -109,13 +109,21 @@ class Recent:
         "whole_from",
     )
 
-    def __init__(self, after: int, last_stored_at_us: int, watermarks: Watermarks = NO_WATERMARKS, jumps: Times = ()) -> None:
+    def __init__(
+        self,
+        after: int,
+        last_stored_at_us: int,
+        watermarks: Watermarks = NO_WATERMARKS,
+        jumps: Times = (),
+        limits: Limits = DEFAULT_LIMITS,
+    ) -> None:
+        self._limits = limits
         self.upto = after
         self._is_first = after == 0  # True if there are no earlier frames.
         self.frame_crc = 0  # The CRC of the frame at `upto`.
         self.last_stored_at_us = last_stored_at_us
         self.jumps = jumps  # Jumps of the log clock.
-        self.sessions = RecentSessions()
+        self.sessions = RecentSessions(limits)
         self.trims: dict[str, int] = {}  # session -> the seq below which its messages are trimmed
         self.properties: dict[str, Properties] = {}
         self.edits: dict[str, list[EditEntry]] = {}  # Each list is sorted.
@@ -137,7 +145,7 @@ class Recent:
 
     def successor(self) -> Recent:
         """Return an empty index of the following frames. It takes over what the compactor has not consumed yet."""
-        following = Recent(self.upto, self.last_stored_at_us, self.watermarks, self.jumps)
+        following = Recent(self.upto, self.last_stored_at_us, self.watermarks, self.jumps, self._limits)
         following.whole_from = self.whole_from
         following.omitting = self.omitting
         following.newest_expiry = self.newest_expiry
@@ -173,7 +181,7 @@ class Recent:
 
     def take_all(self, frames: Sequence[FrameLayout], last_seq_before: LastSeq, trimmed_before: TrimmedBefore) -> None:
         """Index the next frames. None may be compacted."""
-        if not (_are_worth_columns(frames) and self._take_columns(frames, trimmed_before)):
+        if not (_are_worth_columns(frames, self._limits.index_bulk_records_min) and self._take_columns(frames, trimmed_before)):
             for one in frames:
                 self.take(one.frame, last_seq_before, trimmed_before)
 
@@ -347,8 +355,8 @@ class Recent:
         return self._raise_trim(session, before)
 
 
-def _are_worth_columns(frames: Sequence[FrameLayout]) -> bool:
-    if sum(one.records for one in frames) >= BULK_RECORDS_MIN:
+def _are_worth_columns(frames: Sequence[FrameLayout], records_min: int) -> bool:
+    if sum(one.records for one in frames) >= records_min:
         return True
     keyed = (end - start for frame, records, start, end in frames if records and frame[start + 1 + KIND] == KEYED)
     return sum(keyed) >= BULK_KEYED_BYTES_MIN

@@ -12,7 +12,6 @@ from trilogue.actors.index.chains import Chains
 
 KEY_BYTES: Final = 40
 """The memory of a key, with its links."""
-BULK_LINKS_MIN = 128
 KEYS_IN_A_BUCKET_MAX: Final = 2
 """Above this average, the keys are spread over four times as many buckets."""
 
@@ -20,9 +19,10 @@ KEYS_IN_A_BUCKET_MAX: Final = 2
 class RecentKeys:
     """The keys of some frames. Sessions are given by their numbers in ``recent_sessions``."""
 
-    __slots__ = ("_by_hash", "_by_session", "hashes", "owners", "seqs", "times_us")
+    __slots__ = ("_bulk_min", "_by_hash", "_by_session", "hashes", "owners", "seqs", "times_us")
 
-    def __init__(self) -> None:
+    def __init__(self, bulk_min: int) -> None:
+        self._bulk_min = bulk_min
         self.owners = array("i")
         self.hashes = array("I")
         self.seqs = array("Q")
@@ -43,7 +43,7 @@ class RecentKeys:
         if not self.owners:
             return []
         self._by_session.make_room(sessions)
-        _link(self._by_session, self.owners, sys.maxsize)
+        _link(self._by_session, self.owners, sys.maxsize, self._bulk_min)
         return [*map(self.seqs.__getitem__, self._by_session.last(session, count))]
 
     def matches(self, session: int, hashes: Iterable[int]) -> Iterator[tuple[int, int]]:
@@ -54,7 +54,7 @@ class RecentKeys:
             self._by_hash = Chains()
             self._by_hash.make_room(1 << len(self.owners).bit_length())
         newest, previous, known = self._by_hash.newest, self._by_hash.previous, self.hashes
-        _link(self._by_hash, known, mask := len(newest) - 1)
+        _link(self._by_hash, known, mask := len(newest) - 1, self._bulk_min)
         for wanted in hashes:
             row = newest[wanted & mask]
             while row >= 0:
@@ -63,10 +63,10 @@ class RecentKeys:
                 row = previous[row]
 
 
-def _link(chains: Chains, column: array[int], mask: int) -> None:
+def _link(chains: Chains, column: array[int], mask: int, bulk_min: int) -> None:
     """Link the column's new items. An item's owner is what the mask leaves of it."""
     new = column[len(chains.previous) :]
-    if len(new) < BULK_LINKS_MIN:
+    if len(new) < bulk_min:
         for item in new:
             chains.append(item & mask)
     else:

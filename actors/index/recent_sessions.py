@@ -18,6 +18,7 @@ from trilogue.actors.index.chains import NONE, Chains
 from trilogue.actors.index.entries import ENTRY_BYTES, IndexPart, RecordLocation, pack_entry, sender_crc, seq_at, unpack_entry
 from trilogue.actors.index.keys import key_hashes
 from trilogue.actors.index.recent_keys import KEY_BYTES, RecentKeys
+from trilogue.actors.protocol.limits import Limits
 
 # Memory per item, without its name, measured with tracemalloc on CPython 3.11.
 SESSION_BYTES: Final = 160
@@ -27,11 +28,8 @@ PAIR_BYTES: Final = 130
 COLLECTED_BYTES: Final = 400
 COLLECTED_ENTRY_BYTES: Final = ENTRY_BYTES + 16
 
-FIRST_ENTRIES = 32
 GROWTH: Final = 4
-"""A query collects `FIRST_ENTRIES` entries, and then this many times as many, until it has enough."""
-KEPT_ENTRIES_MIN = 16
-"""Fewer entries are collected again for each query."""
+"""A query collects `index_first_entries_max` entries, and then this many times as many, until it has enough."""
 SENDER_BITS: Final = 32
 """A pair's code has the session's number above this many bits, and the sender's below."""
 _FIRST_N_FIELD: Final = RecordLocation._fields.index("first_n")
@@ -53,7 +51,8 @@ class _Collected:
 class RecentSessions(Mapping[str, "RecentSession"]):
     """The sessions of some frames, by name."""
 
-    def __init__(self) -> None:
+    def __init__(self, limits: Limits) -> None:
+        self.limits = limits
         self.size_bytes = 0
         # For each session:
         self.numbers: defaultdict[str, int] = defaultdict()
@@ -76,7 +75,7 @@ class RecentSessions(Mapping[str, "RecentSession"]):
         self.owners = array("i")  # A session's number, or `NONE` if the entry is dropped.
         self.senders = array("i")
         self.entry_chains = Chains()
-        self.keyed = RecentKeys()
+        self.keyed = RecentKeys(limits.index_bulk_links_min)
         self.collected: dict[int, _Collected] = {}
 
     def __len__(self) -> int:
@@ -266,13 +265,13 @@ class RecentSession:
         sessions, number, chains = self._all, self._number, self._all.entry_chains
         own = kept = sessions.collected.get(number)
         if own is None:
-            own = _Collected(chains.last(number, FIRST_ENTRIES))
+            own = _Collected(chains.last(number, sessions.limits.index_first_entries_max))
         elif own.rows[-1] != chains.newest[number]:
             own.rows.extend(new := chains.last(number, after=own.rows[-1]))
             sessions.size_bytes += COLLECTED_ENTRY_BYTES * len(new)
         while chains.previous[own.rows[0]] != NONE and not is_enough(own):
             own = _Collected(chains.last(number, GROWTH * len(own.rows)))
-        if own is not kept and len(own.rows) >= KEPT_ENTRIES_MIN:
+        if own is not kept and len(own.rows) >= sessions.limits.index_kept_entries_min:
             sessions.collected[number] = own
             sessions.size_bytes += COLLECTED_ENTRY_BYTES * len(own.rows)
             sessions.size_bytes += COLLECTED_BYTES if kept is None else -COLLECTED_ENTRY_BYTES * len(kept.rows)

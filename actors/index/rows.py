@@ -8,7 +8,9 @@ from typing import Any, Final
 
 from zlib_ng.zlib_ng import crc32
 
-SLICE_ROWS: Final = 128
+from trilogue.actors.protocol.limits import FixedLimits
+
+SLICE_ROWS: Final = FixedLimits.index_insert_rows_max
 
 type Job = Iterator[None]
 """A long task, written as a generator so that the thread can do other work at each `yield`."""

@@ -26,10 +26,9 @@ from trilogue.actors.protocol.errors import Corrupt, Unavailable
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey, digest_of
 from trilogue.actors.protocol.format.records import Run, TrimmedRun, keys_of, unpack_record
 
-KEYS_WHOLE = 16
 WHOLE_BYTES_MAX: Final = 256 << 10
-"""If a session has at most `KEYS_WHOLE` keys, and their records have at most this size, a STATES response lists all of them.
-The writer then knows that any unlisted key is new."""
+"""If a session has at most `index_whole_keys_max` keys, and their records have at most this size, a STATES response lists
+all of them. The writer then knows that any unlisted key is new."""
 PASSED_MESSAGES_MAX: Final = 32
 """Passing the entries of this many messages is cheaper than a new search."""
 
@@ -67,7 +66,8 @@ class SessionKeys:
 
     def look_up(self, session: str, segments: list[int], asked: list[str]) -> tuple[dict[str, KnownKey], bool]:
         """Return at least those of the keys that are known, and whether these are all of the session's keys."""
-        if len(seqs := self._seqs(session, segments, KEYS_WHOLE + 1)) <= KEYS_WHOLE:
+        most = self._disk_index.limits.index_whole_keys_max
+        if len(seqs := self._seqs(session, segments, most + 1)) <= most:
             located = [*self._located(session, segments, sorted(seqs))]
             if sum(location.size for location, _ in located) <= WHOLE_BYTES_MAX:
                 with contextlib.suppress(Corrupt, Unavailable):  # The damage may concern only keys that are not asked for.

@@ -1,11 +1,12 @@
 """Limits, timeouts and intervals, and the constraints between them. Each name includes its unit.
 
 The comments in `Limits` become the settings reference: a comment after an empty line is the title of a section, and any other
-comment explains the field on its line or below it. A new bound that concerns one module is a constant in that module.
+comment explains the field on its line or below it. A bound that concerns one module is a constant in that module,
+unless a test needs another value: then it is a parameter, or a field of `FixedLimits`.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from functools import partial
 from itertools import pairwise
 from typing import Final
@@ -114,6 +115,8 @@ class FixedLimits:
     loads_at_once_max: int = 8  # Maximum number of requests that may each wait for several uncached sessions to load.
     states_names_max: int = 8_192  # Maximum number of session and sender names in outstanding state lookups.
     states_wait_ms: int = 1_000  # Timeout for loading session states. The waiting requests are then refused temporarily.
+    grants_kept_max: int = 8_000_000  # Maximum number of grants that a SessionActor keeps in memory.
+    result_waiters_max: int = 65_536  # Maximum number of calls that one connection waits for in a partition.
 
     # A partition's writer and its stores
     tick_ms: int = 50  # Interval at which a writer checks its replicas.
@@ -135,6 +138,13 @@ class FixedLimits:
     takeover_tick_ms: int = 10  # Tick interval that replaces `tick_ms` during a takeover.
     refill_again_ms: int = 1_000  # Minimum interval between backfills of one store's damaged frames.
     fill_frames_max: int = 16  # Maximum number of frames per backfill batch.
+    reads_at_once_max: int = 32  # Maximum number of a writer's reads that are in flight to its stores.
+
+    # A division
+    division_frames_max: int = 256  # A child copies this many of its parent's frames at a time.
+    division_names_max: int = 256  # A child compares this many sessions with its parent at a time.
+    division_look_ms: int = 20  # Interval at which a child that has caught up looks for new frames.
+    division_switch_look_ms: int = 2  # Replaces `division_look_ms` during the switch.
 
     # Stores
     journal_file_bytes: int = 64 * MIB  # Size of a journal segment on disk.
@@ -150,6 +160,29 @@ class FixedLimits:
     # covers.
     index_filters_max: int = 64
     senders_answered_max: int = 64  # A store's STATES response lists all senders of a session if there are at most this many.
+    store_check_ms: int = 1_000  # Interval at which a store checks its directory and its threads.
+    store_look_ms: int = 100  # Interval at which a store that was recently busy looks for background work.
+    compaction_deferred_ms: int = 20_000  # A busy store defers a compaction for at most this long.
+    fold_pieces_max: int = 32_768  # A fold is full at this many pieces.
+    sent_by_messages_max: int = 1_024  # Maximum number of seqs in a SENT_BY response.
+
+    # A store's index
+    index_batch_bytes: int = 256 * KIB  # Indexing a batch of frames of this size takes about one slice of background work.
+    index_bulk_records_min: int = 320  # From this many records on, columns save more than their fixed cost.
+    index_bulk_links_min: int = 128  # From this many new keys on, numpy links them.
+    index_first_entries_max: int = 32  # A query first collects this many of a session's entries in memory.
+    index_kept_entries_min: int = 16  # Fewer entries are collected again for each query.
+    index_step_entries_max: int = 4_096  # One step of a flush handles about this many names or entries, or twice as many keys.
+    index_step_rows_max: int = 1_024  # One step of a merge or a conversion handles about this many rows.
+    index_step_bundles_max: int = 32  # One step handles about this many bundles.
+    index_insert_rows_max: int = 128  # One statement inserts this many rows.
+    index_part_entries_max: int = 40  # Maximum number of entries in a row of the table `parts`.
+    index_bundled_entries_max: int = 64  # A session with more entries in a segment gets rows of its own.
+    index_bundle_bytes_max: int = 3_800  # Two bundles of about this size share a page.
+    index_key_filters_bytes_max: int = 64 * MIB  # Memory for the Bloom filters of keys, which is enough for 32 million.
+    index_conversion_steps_max: int = 64  # A search waits for this many steps of the conversion of keys.
+    index_whole_keys_max: int = 16  # A STATES response lists all keys of a session that has at most this many.
+    index_decoded_bytes_max: int = 16 * MIB  # Memory for decoded long runs.
 
     # Retention
     retention_look_ms: int = 10_000  # Interval at which a writer checks for messages beyond the age or size limit.
@@ -162,6 +195,8 @@ class FixedLimits:
     http_body_ms: int = 30_000  # Timeout for receiving a request body.
     http_idle_ms: int = 75_000  # Keep-alive timeout between requests. It exceeds the idle timeouts of load balancers.
     http_refused_bytes_per_s: int = 16 * MIB  # Rate at which the rest of a refused request body is read and discarded.
+    http_lingering_spare_max: int = 64  # How far lingering connections may exceed the connection limit.
+    member_rooms_max: int = 200_000  # Maximum number of rooms in all sync streams of one member.
     gateway_report_ms: int = 5_000  # Interval of a gateway's reports to the Supervisors.
     gateway_listed_ms: int = 600_000  # How long a gateway stays listed after a report.
     gateways_listed_max: int = 1_024  # Maximum number of gateways that a Supervisor lists.
@@ -193,10 +228,15 @@ class FixedLimits:
 
     # The work in one event loop iteration: heartbeats and all other connections wait for that work
     turn_states_max: int = 512  # Maximum number of session lookup results that are processed per loop iteration.
+    balance_busy_poll_ms: int = 1_000  # Interval at which the balancer polls the stores while replicas move.
+    balance_idle_poll_ms: int = 10_000  # The same, at other times.
+    balance_patience_ms: int = 60_000  # How long the balancer waits for a missing store, and keeps a leftover.
 
     # Reading
     records_pages_at_once_max: int = 8  # Maximum number of concurrent RECORDS requests to one store.
     page_again_ms: int = 200  # If no store returns a subscription's page, the read is retried after this delay.
+    returned_items_max: int = 1_000_000  # Maximum number of messages or sessions that one call of a client returns.
+    returned_bytes_max: int = 256 * MIB  # Maximum size of the bodies that a read without a limit returns.
 
     # A partition's feed
     feed_bytes_max: int = 32 * MIB  # Size of the newest runs that a SessionActor keeps in memory for workers.
@@ -204,6 +244,8 @@ class FixedLimits:
     feed_silent_ms: int = 3_000  # A worker loses its partition if it sends no new feed request for this long.
     # Interval at which a SessionActor checks its feed for timeouts. A paused worker sends heartbeats at the same interval.
     feed_tick_ms: int = 500
+    feed_commits_behind_max: int = 4_096  # A pattern reader that lags by more batches of frames reads from a store.
+    feed_chunk_runs_max: int = 256  # Maximum number of runs that are packed together for pattern readers.
 
     # A handler worker, per partition
     call_ms: int = 20  # After running this long, a handler call takes no further messages and commits its work.
@@ -226,10 +268,93 @@ class FixedLimits:
     checkpoint_overdue_ms: int = 3_000  # If the last checkpoint is this old, the feed pauses until a new one can be written.
     operator_ms: int = 300  # How long a worker pauses a busy session, so that an operator's commit can be written first.
     worker_turn_ms: int = 25  # A worker writes its commits and yields to its event loop after running for this long.
+    commit_results_max: int = 32  # A commit's results are archived when they reach this count.
+    state_bytes_max: int = 256 * MIB  # Maximum size of a state, with its collections.
+    cached_states_bytes_max: int = 512 * MIB  # Memory of a worker for the states and timers that have logs.
+    timers_max: int = 250_000  # Maximum number of one session's timers.
+    timers_bytes_max: int = 256 * MIB  # Maximum total size of one session's timers.
+    inline_timers_bytes_max: int = 16 * KIB  # Larger timers move from the commit to a log. They return at half this size.
+    held_pool_bytes: int = 64 * MIB  # Size of each pool for the large arguments and results of read-only calls.
+    held_tick_ms: int = 1_000  # Interval at which those values age.
+    transfers_bytes_max: int = 96 * MIB  # Size of the large values that a worker reads or waits to write at a time.
+    unqueued_bytes_max: int = 256 * KIB  # Such a value was detached only because its commit was full, and is read at once.
+    call_sweep_ms: int = 500  # A call that runs longer claims its session. A former owner renews claims at this interval.
+    outcome_actors_at_once_max: int = 256  # Calls to this many actors are cancelled or looked up at a time.
+    stop_hold_ms: int = 60_000  # A hold ends this long after the last notice of its stop.
+    refusals_in_burst_max: int = 1_000  # This many refusals of one kind are kept in a burst.
+    descriptions_bytes_max: int = 768 * KIB  # Beyond this size, the catalogue lists further classes without their schemas.
+
+    # A worker's scheduler
+    light_sessions_max: int = 8  # A source with fewer active sessions is served at once.
+    starting_sessions_max: int = 256  # Other sources wait while this many sessions are starting.
+    party_sessions_max: int = 256  # A party is held back while this many of its sessions are queued.
+    waiting_sessions_max: int = 50_000  # Beyond this many waiting sessions, more work is held back.
+    places_per_reserve_min: int = 64  # One in this many slots or threads is reserved for light parties.
+
+    # A call's journal and its steps
+    journal_requests_max: int = 100_000  # Maximum number of one call's steps and awaited calls.
+    journal_bytes_max: int = 256 * MIB  # Maximum size of one call's journal.
+    journal_inline_entries_max: int = 256  # A longer journal moves from the commit to a log.
+    journal_end_bytes_max: int = 32 * KIB  # Maximum size of the entries that a call's last commit keeps.
+    unrecorded_pause_ms: int = 5_000  # After such a pause, a request is committed before its work.
+    idle_branches_ms: int = 60_000  # An unfinished compensation is parked after this long without a request.
+    step_clean_up_ms: int = 60_000  # A step that still runs this long after its cancellation is cancelled again.
+    earlier_run_warning_ms: int = 60_000  # A step that waits this long for its earlier run causes a warning.
+
+    # A worker's upkeep
+    values_collect_ms: int = 10_000  # Minimum interval between two collections of large values.
+    value_quiet_ms: int = 5_000  # A large value is reviewed once it has been unchanged for this long.
+    value_abandoned_ms: int = 60_000  # The same, for pieces without a note.
+    listed_refusals_max: int = 10_000  # Maximum number of refusals in one list.
+    listed_refusal_bytes_max: int = 64 * MIB  # Maximum total size of those.
+    listed_errors_max: int = 200_000  # Maximum number of errors in one list.
+    failures_first_review_ms: int = 15_000  # Delay before the first review of failed calls, and between checks of their space.
+    failures_review_ms: int = 600_000  # Interval between two reviews.
+
+    # Looking at calls
+    hung_ms: int = 10_000  # A running call that has made no progress for this long is reported as hung.
+    sleep_depth_calls_max: int = 16  # A search for what a call waits for follows awaited calls to this depth.
+    sleep_first_calls_max: int = 64  # It first looks at this many of one actor's awaited calls.
+    sleep_journal_bytes_max: int = 4 * MIB  # It reads a larger journal only as a last resort.
+    failures_counted_max: int = 1_000  # A count of failures reads this many entries of a partition's lists.
+    failures_count_ms: int = 30_000  # How long `handlers status` waits for that count.
+    failures_notice_ms: int = 7 * 86_400_000  # A failure is reported as expiring this long in advance.
+    console_failures_max: int = 10_000  # The console counts and selects this many failed calls of each kind.
+    timeline_page_notes_max: int = 250  # A timeline reads this many notes of failures at a time.
+    timeline_notes_max: int = 40_000  # Maximum number of notes that it reads from one shelf.
+    timeline_work_bytes_max: int = 4 * MIB  # Maximum size of the failed work that a page with several calls shows.
+    checked_sessions_max: int = 500  # A deploy's check reads this many sessions at a time.
+    sent_replies_bytes_max: int = 256 * MIB  # Memory of a rebuild for the replies that actors have sent.
     worker_end_ms: int = 10_000  # How long a stopping worker waits for its handler calls and commits to finish.
     step_threads_max: int = 256  # Maximum number of threads that run synchronous `ctx.once` steps.
     status_sessions_max: int = 10_000  # `handlers status` stops reading after this many sessions.
     status_ms: int = 3_000  # `handlers status` stops reading after this long.
+
+    # The logs of states, journals and timers
+    chunk_bytes_max: int = 256 * KIB  # Maximum size of a chunk.
+    chunk_ranges_max: int = 32  # A log begins again when its chunks form this many ranges.
+    log_tail_bytes_max: int = 32 * KIB  # Maximum size of the tail that a commit holds.
+    log_slack_bytes: int = 64 * KIB  # A log may exceed twice its contents by this, so that small ones rarely begin again.
+    log_record_bytes: int = 64 * KIB  # A larger edit is cut into several records, so that a loader can pause between them.
+    tail_snapshot_bytes_max: int = 2 * KIB  # A state up to this size needs no chunk: its tail becomes a snapshot instead.
+
+    # A client's calls
+    attached_bytes_high: int = 128 * MIB  # `drain` waits while the outbox has more bytes of large arguments.
+    attached_bytes_max: int = 2048 * MIB  # Further calls with large arguments are refused at this size.
+    original_kept_ms: int = 10_000  # How long an abandoned call is kept for its repeats.
+    originals_kept_max: int = 65_536  # Maximum number of such calls.
+    originals_bytes_max: int = 32 * MIB  # Maximum total size of their bodies and outcomes.
+    early_results_bytes_max: int = 8 * MIB  # Memory for the results that arrive before anyone waits for them.
+    stall_patience_ms: int = (
+        3_500  # How long a client waits for a stalled call. It covers the default policy's first two retries.
+    )
+    signal_verdict_ms: int = 2_000  # How long a sender waits to learn whether a call refuses its signal.
+    stop_verdict_ms: int = 10_000  # How long `cancel` waits to learn whether a running call has taken its stop.
+    cancelled_calls_max: int = 4_096  # Maximum number of cancelled calls that an actor has not reached yet.
+    value_piece_bytes_max: int = 256 * KIB  # Size of the pieces of a large value, unless it is long.
+    value_pieces_at_once_max: int = 8  # A client writes at most this many of those at a time, and reads as many.
+    result_lease_ms: int = 3_600_000  # How long a large result waits for the journal of a running call to refer to it.
+    many_notes_min: int = 256  # Reading fewer notes of failures costs no more than checking that a cache of them is valid.
 
     # Datasets and exports: a "part" is a block of a dataset, or a row group of a Parquet file
     part_rows_max: int = 128 * KIB  # Maximum number of rows in a dataset block or Parquet row group.
@@ -238,6 +363,11 @@ class FixedLimits:
     export_file_bytes: int = 256 * MIB  # Target size of the bodies in an export file.
     # Maximum number of seq ranges per export file. They are listed in its metadata, which Parquet readers limit to 100 MB.
     export_file_ranges_max: int = 128 * KIB
+    export_file_items_max: int = 50_000  # A file of grants or of sessions' descriptions ends at this many.
+    export_state_file_bytes: int = 8 * MIB  # Size of a file of states, before compression.
+    export_takeover_ms: int = 2_000  # Without locks, an export waits this long for the previous one to write its manifest.
+    import_outage_ms: int = 120_000  # An import gives up when the system has been down for this long.
+    workers_leave_ms: int = 5_000  # How long a worker that has just ended may still be listed.
 
     # Timeouts for starting, querying and stopping a system
     wait_look_ms: int = 50  # Polling interval of a command that waits for a condition.
@@ -258,6 +388,10 @@ class FixedLimits:
     process_kill_ms: int = 10_000  # Time to wait for killed processes to exit.
     command_close_ms: int = 200  # How long a command waits for its client to close after a send has timed out.
     second_signal_ms: int = 10_000  # A second signal stops a command at once, if at least this long has passed since the first.
+
+    # A `TestSystem`
+    test_blocked_ms: int = 1_000  # After a method has waited this long, it checks that the workers' loop still responds.
+    test_hint_ms: int = 2_000  # A blocking call that waits for the clock or a signal gets a hint after this long.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -399,7 +533,7 @@ def _room_for_body_bytes(x: Limits) -> int:
 
 
 _CONSTRAINTS: Final[tuple[tuple[str, Callable[[Limits], bool]], ...]] = (
-    ("every limit is positive", lambda x: all(value > 0 for value in vars(x).values())),
+    ("every limit is positive", lambda x: all(getattr(x, one.name) > 0 for one in fields(Limits))),
     # Sizes
     ("one body fits the outbox", lambda x: x.body_bytes_max < x.outbox_bytes_max),
     (

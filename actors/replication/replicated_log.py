@@ -12,7 +12,7 @@ has its own `PartitionWriter`. Rules:
 4. The attempt gets a `WriterTickEvent` every `tick_ms`. While the log is idle, ticks are rarer: one comes with each heartbeat,
    and one just before any other event. Ticks count only the time that this process ran, so a writer that was suspended or busy
    does not blame the delay on its stores (``protocol.timing.failure_detector``).
-5. At most `READS_AT_ONCE_MAX` reads are in flight, so that a store's queue stays short. A long queue would make every read
+5. At most `reads_at_once_max` reads are in flight, so that a store's queue stays short. A long queue would make every read
    overdue, and repeat it on every store. A store whose read was overtaken is asked last for the next `request_timeout_ms`.
 """
 
@@ -23,7 +23,7 @@ import time
 import uuid
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Protocol
 
 from trilogue import wire
 from trilogue.actors.config import AddressBook, SessionConfig, preferred_stores
@@ -72,8 +72,6 @@ from trilogue.wire import StoreView
 
 logger = logging.getLogger(__name__)
 
-READS_AT_ONCE_MAX: Final = 32
-
 
 class StoresBehind(Unavailable):
     """The stores respond, but cannot serve a read yet, usually because their indexes lag."""
@@ -117,7 +115,7 @@ class ReplicatedLog:
         self._zones: dict[str, str] = {}  # by store name
         self._backfilling: set[str] = set()  # stores whose corrupt frames are being backfilled
         self._resting: asyncio.Future[None] | None = None  # completing this future ends the sleep in `_rest`
-        self._reads = asyncio.Semaphore(READS_AT_ONCE_MAX)
+        self._reads = asyncio.Semaphore(config.limits.reads_at_once_max)
         self._slow_until_s: dict[str, float] = {}  # by store key (rule 5)
         self._heartbeats = HeartbeatTargets()
         self._all_warm_until_s = 0.0

@@ -105,7 +105,7 @@ class SessionActor:
         self._verifying: asyncio.Task[None] | None = None
         self._permits = PermitTable(config.limits)
         self._named_limits = LimitTable(self._permits.clock)
-        self._waiters = ResultWaiters(attrgetter("writable"))
+        self._waiters = ResultWaiters(attrgetter("writable"), config.limits.result_waiters_max)
         self._movers: dict[Connection, str] = {}
         self._changes = 0  # the version of the last `PLAN` message
         self._supervisor = ""  # the address of that message's sender

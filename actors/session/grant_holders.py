@@ -1,6 +1,6 @@
 """Finds the members of one partition that have a grant of a session, and revokes those grants.
 
-The first search reads all the partition's grants. From then on, each commit updates them in memory. Beyond `KEPT_GRANTS_MAX`,
+The first search reads all the partition's grants. From then on, each commit updates them in memory. Beyond `grants_kept_max`,
 only those of the last searched session are kept, so each search for another one reads them all again. The result may include a
 member whose grant is already revoked, which is harmless, but it never misses one.
 """
@@ -23,7 +23,6 @@ from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation, Muta
 from trilogue.actors.session.open_partition import OpenPartition
 
 MEMBERS_AT_ONCE_MAX: Final = 256
-KEPT_GRANTS_MAX: Final = 8_000_000
 
 
 class GrantHolders:
@@ -109,7 +108,8 @@ class GrantHolders:
                     self._index.discard(session, holder)
             elif self._has_all or session == self._searched:
                 self._index.add(session, holder)
-        if self._has_all and self._index.weight_grants > KEPT_GRANTS_MAX and (searched := self._searched) is not None:
+        is_full = self._index.weight_grants > self._partition.limits.grants_kept_max
+        if self._has_all and is_full and (searched := self._searched) is not None:
             holders, self._index, self._has_all = self._index.members_of(searched), GrantIndex(), False
             for one in holders:
                 self._index.add(searched, one)

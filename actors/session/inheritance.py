@@ -33,12 +33,8 @@ from trilogue.actors.replication.space_watch import ASK_AGAIN_S
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.status import InheritanceStatus
 
-PAGE_FRAMES_MAX: Final = 256
-PAGE_NAMES_MAX: Final = 256
 CAUGHT_UP_S: Final = 0.25
 """A child has caught up if it has copied all that was committed at most this long ago."""
-LOOK_S: Final = 0.02
-LOOK_AT_SWITCH_S: Final = 0.002
 RETRY_S: Final = 0.05
 ASK_TIMEOUT_MS: Final = 1_000
 INDEX_EVERY_S: Final = 0.1
@@ -50,7 +46,7 @@ class Inheritance:
     def __init__(
         self, config: SessionConfig, log: ReplicatedLog, layout: Layout, parents: Layout, is_switching: Callable[[], bool]
     ) -> None:
-        self._config = config
+        self._config, self._limits = config, config.limits
         self._log = log
         self._layout = layout
         self._is_switching = is_switching
@@ -104,7 +100,8 @@ class Inheritance:
             if log.last_index >= self._upto:
                 self._caught_up_s = looked_s
                 self._checking = self._checking or spawn(self._check_and_keep_indexed(), "the check of the copy")
-                await asyncio.sleep(0 if is_whole else LOOK_AT_SWITCH_S if self._is_switching() else LOOK_S)
+                look_ms = self._limits.division_switch_look_ms if self._is_switching() else self._limits.division_look_ms
+                await asyncio.sleep(0 if is_whole else look_ms / 1000)
             elif is_yielding and not self._is_switching():
                 await asyncio.sleep(self._clock() - began_s)
         if self._checking is not None:
@@ -131,9 +128,9 @@ class Inheritance:
         log = self._log
         if (first := log.last_index + 1) > self._upto:
             return False
-        last = min(self._upto, first + PAGE_FRAMES_MAX - 1)
+        last = min(self._upto, first + self._limits.division_frames_max - 1)
         for frame in await self._patiently(partial(self._read, wire.Frames(first, last))):
-            header = header_of(frame, self._config.limits.frame_bytes_max)
+            header = header_of(frame, self._limits.frame_bytes_max)
             try:
                 self._copied.take(frame, last)
             except Corrupt:
@@ -176,7 +173,7 @@ class Inheritance:
 
     async def _check_and_keep_indexed(self) -> None:
         """Do the first check. Then keep a store's index up to date, because the partition cannot open without it."""
-        await self._until(lambda: self._log.committed >= self._upto - PAGE_FRAMES_MAX)
+        await self._until(lambda: self._log.committed >= self._upto - self._limits.division_frames_max)
         self._is_checked = await self._check(self._log.committed)
         while True:
             await self._ask_own(wire.States([]), upto=self._log.committed)
@@ -206,11 +203,10 @@ class Inheritance:
         [[first_available, *_]] = await ask_parent(wire.Times([session], 0, with_gone=False))
         return bool(first_available > seq)
 
-    @staticmethod
-    async def _names(ask: Callable[[wire.LogRead[Any]], Awaitable[Any]]) -> AsyncIterator[list[str]]:
+    async def _names(self, ask: Callable[[wire.LogRead[Any]], Awaitable[Any]]) -> AsyncIterator[list[str]]:
         start: str | None = ""
         while start is not None:
-            names, start = await ask(wire.Known(start, PAGE_NAMES_MAX))
+            names, start = await ask(wire.Known(start, self._limits.division_names_max))
             yield names
 
     async def _has_ended(self) -> bool:

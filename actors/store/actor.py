@@ -63,7 +63,6 @@ from trilogue.actors.store.write_queue import WriteBatch, WriteQueue
 
 logger = logging.getLogger(__name__)
 
-CHECK_S = 1.0
 BAD_REPORTED_MAX = 64
 _NAMING_A_LOG = wire.LogRead, wire.Inspect, wire.Lacks, wire.Heard, wire.Fence, wire.Join, wire.Fill
 
@@ -277,7 +276,7 @@ class StoreActor:
     async def _reason_to_end(self, directory: tuple[int, ...], watched: Watched | None) -> str:
         """Wait until the process must restart, and return the reason. In normal operation this never returns."""
         while True:
-            await asyncio.sleep(aligned_delay_s(CHECK_S))
+            await asyncio.sleep(aligned_delay_s(self._limits.store_check_ms / 1000))
             self._clock.read(wall_us(), boot_us())  # The clock must be read regularly (see `SteadyClock.read`).
             if directory_mark(self._config.directory) != directory:
                 return f"{self._config.directory} was removed or replaced: the data stored there is lost"

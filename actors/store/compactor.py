@@ -20,8 +20,8 @@
    Compaction then removes the records (``folded_records``), and merges the emptied frames into spans.
 7. While the store is full, a much smaller gain is worthwhile, and the last segment is closed for it if necessary. A compaction
    that has run out of space is repeated after `NO_SPACE_RETRY_S`.
-8. A busy store defers a compaction by rule 1 until it has written half a segment, or for `DEFERRED_S_MAX`. Retention and
-   folding advance meanwhile, so one pass does the work of several. At most `DEFERRED_SEGMENTS_MAX` segments wait.
+8. A busy store defers a compaction by rule 1 until it has written half a segment, or for `compaction_deferred_ms`.
+   Retention and folding advance meanwhile, so one pass does the work of several. At most `DEFERRED_SEGMENTS_MAX` segments wait.
 9. A failover can leave *obsolete* frames, which no index covers. So a log's next erasure compacts their segments too. A frame
    that was never committed then loses all its bodies. A second copy of a committed frame is remembered, and erased with the
    first. It keeps its other bodies, because a replay may fall back on it after damage.
@@ -58,7 +58,6 @@ from trilogue.actors.store.rewrites import Rewrites
 
 logger = logging.getLogger(__name__)
 
-DEFERRED_S_MAX: Final = 20.0
 DEFERRED_SEGMENTS_MAX: Final = 2
 STEP_FOLDS: Final = 8
 END_OF_TIME_US: Final = 1 << 63
@@ -90,6 +89,7 @@ class Compactor:
         self.is_urgent = False  # True while the store is full (rule 7).
         self.is_busy = False  # True while the store is writing (rule 8).
         self._due_since: dict[int, tuple[float, int]] = {}  # segment -> (the time, the bytes written) when it became due
+        self._deferred_s = limits.compaction_deferred_ms / 1000
         self._retry_at_s: float | None = None
         self._journal = journal
         self._held = held
@@ -250,7 +250,9 @@ class Compactor:
         """Apply rule 8."""
         journal = self._journal
         since_s, since_bytes = self._due_since.setdefault(segment, (monotonic(), journal.bytes_written))
-        is_recent = monotonic() < since_s + DEFERRED_S_MAX and journal.bytes_written < since_bytes + journal.segment_bytes // 2
+        is_recent = (
+            monotonic() < since_s + self._deferred_s and journal.bytes_written < since_bytes + journal.segment_bytes // 2
+        )
         return is_recent and self.is_busy and not self.is_urgent
 
     def _make_room(self, last_segment: int) -> None:

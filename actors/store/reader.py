@@ -85,7 +85,6 @@ RECALLS_BYTES_TARGET = 256 * 1024
 PAGES_BYTES_TARGET = 512 * 1024
 REST_S = 3.0
 """A store flushes its indexes to disk after this long without a write."""
-LOOK_AGAIN_S = 0.1
 IDLE_POLL_S = 1.0
 """Once a store has been idle for `REST_S`, it checks at this interval whether a write or a request has given it work."""
 IDLE_SLICE_S = 5.0
@@ -287,7 +286,7 @@ class StoreReader:
             done = await self.answer(partial(self.work_slice, busy=busy, rest=quiet_s >= REST_S))
             rest_s = pacing.rest_s(done, clock(), busy=busy, asked=bool(self._awaited) or self._backlog.is_pressed)
             if done.more or quiet_s < REST_S:
-                await asyncio.sleep(rest_s if done.more else LOOK_AGAIN_S)
+                await asyncio.sleep(rest_s if done.more else self._limits.store_look_ms / 1000)
                 continue
             until = clock() + IDLE_SLICE_S - IDLE_POLL_S / 2
             while clock() < until:

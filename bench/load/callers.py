@@ -59,12 +59,12 @@ class Receipts:
         labels = itertools.cycle(self.traffic.values if self.traffic else [None])
         return zip(self.sessions, self._bodies(range(len(self.sessions))), labels, strict=False)
 
-    def checker(self, *, counts_from_one: bool) -> LogChecker:
+    def checker(self, *, counts_from_one: bool, rows_max: int = limits.ROWS_READY_MAX) -> LogChecker:
         """Return a checker that expects these messages. Call this only after the last ack."""
         indexes = {session: k for k, session in enumerate(dict.fromkeys(self.sessions))}
         order = np.fromiter(map(indexes.__getitem__, self.sessions), np.int64)
         workload = Workload(np.array([*indexes], object), order, self._bodies)
-        return LogChecker(workload, self.positions, counts_from_one=counts_from_one)
+        return LogChecker(workload, self.positions, counts_from_one=counts_from_one, rows_max=rows_max)
 
 
 class TimedShare(ABC):
@@ -105,9 +105,17 @@ class Share(TimedShare):
     """One client process's share of a workload that sends messages to a log."""
 
     def __init__(
-        self, connection: LogConnection, receipts: Receipts, job: CallerJob, process: int, processes: int, seed: int
+        self,
+        connection: LogConnection,
+        receipts: Receipts,
+        job: CallerJob,
+        process: int,
+        processes: int,
+        seed: int,
+        messages_max: int = limits.MESSAGES_MAX,
     ) -> None:
         super().__init__(job, process, processes)
+        self._messages_max = messages_max
         self._connection = connection
         self._receipts = receipts
         self._seed = seed + process
@@ -140,7 +148,7 @@ class Share(TimedShare):
                 acked[session].append(body)
                 if returned != list(acked[session]):
                     receipts.verdict.found("lost", f"{session}: a read of the last messages returned something else")
-            if ended_ns >= self._end_ns or number >= limits.MESSAGES_MAX:
+            if ended_ns >= self._end_ns or number >= self._messages_max:
                 return
 
     async def _pipeline(self) -> None:
@@ -160,7 +168,7 @@ class Share(TimedShare):
 
         gc.disable()  # The collector would keep scanning the pending futures. `bench throughput` disables it too.
         try:
-            while (first := len(receipts.sessions)) < limits.MESSAGES_MAX:
+            while (first := len(receipts.sessions)) < self._messages_max:
                 if traffic is None:
                     submission = submit(receipts.issue_many(draw(sessions, k=connection.burst_messages)))
                 else:

@@ -245,7 +245,9 @@ class ReadChecker:
 class LogChecker:
     """Checks any log system's messages, which are read one at a time, with the sessions interleaved in any way."""
 
-    def __init__(self, workload: Workload, positions: Sequence[int], *, counts_from_one: bool) -> None:
+    def __init__(
+        self, workload: Workload, positions: Sequence[int], *, counts_from_one: bool, rows_max: int = limits.ROWS_READY_MAX
+    ) -> None:
         """`positions` are the acks of all the workload's messages, as `Acks.add_positions` takes them."""
         acks = Acks(workload, copies=0)
         acks.add_positions(positions)
@@ -253,13 +255,13 @@ class LogChecker:
         ledger = Ledger(workload, workload.messages, acks)
         self._readings = {name: ReadChecker(ledger.session(k), self._verdict) for k, name in enumerate(workload.names)}
         self._unchecked = defaultdict[str, list[tuple[int, bytes]]](list)
-        self._taken = 0
+        self._taken, self._rows_max = 0, rows_max
 
     def take(self, session: str, position: int, body: bytes) -> None:
         """Take the session's next stored message. The messages are checked in batches, which is much faster."""
         self._unchecked[session].append((position, body))
         self._taken += 1
-        if self._taken % limits.ROWS_READY_MAX == 0:
+        if self._taken % self._rows_max == 0:
             self._check()
 
     def end(self) -> Anomalies:

@@ -42,7 +42,10 @@ class Clock(Protocol):
 
 
 async def generate(
-    due_ns: Sequence[int], request: Callable[[int], Awaitable[object]], clock: Clock
+    due_ns: Sequence[int],
+    request: Callable[[int], Awaitable[object]],
+    clock: Clock,
+    in_flight_max: int = limits.OPEN_LOOP_REQUESTS_MAX,
 ) -> tuple[list[int], list[int]]:
     """Start ``request(k)`` at ``due_ns[k]``. Return each request's latency and start delay, measured from its due time."""
     latencies_ns, delays_ns = [0] * len(due_ns), [0] * len(due_ns)
@@ -56,7 +59,7 @@ async def generate(
     for k, moment_ns in enumerate(due_ns):
         if moment_ns > clock.now_ns():
             await clock.sleep_until(moment_ns)
-        while in_flight and (in_flight[0].done() or len(in_flight) >= limits.OPEN_LOOP_REQUESTS_MAX):
+        while in_flight and (in_flight[0].done() or len(in_flight) >= in_flight_max):
             await in_flight.popleft()
         in_flight.append(asyncio.create_task(timed(k)))
     await asyncio.gather(*in_flight)

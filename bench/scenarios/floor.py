@@ -13,10 +13,10 @@ from trilogue.bench.output import plots
 from trilogue.bench.output.report import FLOOR, BenchOutcome
 
 
-def floor(bench: Bench) -> BenchOutcome:
+def floor(bench: Bench, alone_s: float = limits.FLOOR_ALONE_S) -> BenchOutcome:
     """Measure only the hardware baseline."""
     with scratch_directory(bench.options) as directory:
-        measured, machine = bench.baseline(directory, limits.FLOOR_ALONE_S), machine_facts(directory)
+        measured, machine = bench.baseline(directory, alone_s), machine_facts(directory)
     small_ns = np.array(measured.small_frames_ns)
     report = Report.of_waits(small_ns, messages=measured.messages, seconds=measured.seconds, cpu_s={}, verdict=Anomalies())
     settings = {

@@ -31,7 +31,7 @@ from trilogue.cluster.settings_warnings import SettingsWarning, warn
 AUTHORITY_DAYS: Final = 3_650
 
 
-def issue(directory: Path, client: str | None = None, days: int = 365) -> Path:
+def issue(directory: Path, client: str | None = None, days: int = 365, authority_days: int = AUTHORITY_DAYS) -> Path:
     """Issue or renew the certificate of the system or of a client, and return its directory. Create the CA if there is none.
 
     Raises `UsageError` or `DirectoryUnusable`.
@@ -44,7 +44,7 @@ def issue(directory: Path, client: str | None = None, days: int = 365) -> Path:
     if own.exists() and not (own / KEY).exists():
         refuse_root(own, KEY)
     try:
-        authority, signer = _authority(directory / "authority")
+        authority, signer = _authority(directory / "authority", authority_days)
         key = _key(own / KEY)
     except (OSError, ValueError, TypeError) as error:
         raise DirectoryUnusable(f"{directory} cannot be used ({error}): restore its files, or name a new directory") from None
@@ -79,13 +79,13 @@ def _directory_of(directory: Path, client: str | None) -> Path:
     return directory / "clients" / client if client is not None else directory / "system"
 
 
-def _authority(directory: Path) -> tuple[x509.Certificate, Key]:
+def _authority(directory: Path, days: int) -> tuple[x509.Certificate, Key]:
     if (directory / AUTHORITY).exists() and not (directory / "ca.key").exists():
         raise ValueError("the authority's ca.key is missing")
     key = _key(directory / "ca.key")
     if not (directory / AUTHORITY).exists():
         name = named(f"trilogue authority {secrets.token_hex(4)}")
-        certificate = draft_of(name, key, name, key, _from_now(AUTHORITY_DAYS)).sign(key, SHA256())
+        certificate = draft_of(name, key, name, key, _from_now(days)).sign(key, SHA256())
         write_whole(directory / AUTHORITY, certificate.public_bytes(Encoding.PEM))
     return x509.load_pem_x509_certificate(read_pem(directory / AUTHORITY)), key
 

@@ -23,12 +23,12 @@ from trilogue.actors.protocol.errors import (
 )
 from trilogue.actors.protocol.format.headers import Headers
 from trilogue.actors.protocol.ids import check_session, partition_of
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, FixedLimits
 from trilogue.actors.protocol.messages import Ack, Message, SessionInfo
 from trilogue.actors.protocol.name_filter import check_listing
 from trilogue.client import PatternSubscription
 from trilogue.client.client import parts_of
-from trilogue.client.connection.queries import LIMIT_MAX, SEQ_MAX, START, Since, check_since
+from trilogue.client.connection.queries import SEQ_MAX, START, Since, check_since
 from trilogue.client.paths import absolute_data_path
 from trilogue.client.reading.pattern_search import cursor_before, newest_matches
 from trilogue.client.reading.pattern_source import check_patterns
@@ -179,8 +179,10 @@ async def tail(
     check_session(session)
     if after == 0 or (after is None and since is not None):
         after = START
-    if after is None and limit is not None and limit > LIMIT_MAX:
-        raise UsageError(f"--limit {limit}: must be at most {LIMIT_MAX:,} messages, unless you pass --after")
+    if after is None and limit is not None and limit > FixedLimits.returned_items_max:
+        raise UsageError(
+            f"--limit {limit}: must be at most {FixedLimits.returned_items_max:,} messages, unless you pass --after"
+        )
     if after is not None and not 0 <= after <= SEQ_MAX:
         raise UsageError(f"--after {after}: must be a seq, or 0 for the beginning")
     left = sys.maxsize if limit is None else limit
@@ -251,8 +253,10 @@ class PatternTail:
             patterns += check_patterns(glob.escape(pattern))
         since_us, is_age = (0, False) if since is None else check_since(since)
         since_us = time.time_ns() // 1000 - since_us if is_age else since_us
-        if cursor is None and since is None and limit is not None and limit > LIMIT_MAX:
-            raise UsageError(f"--limit {limit}: must be at most {LIMIT_MAX:,} messages, unless you pass --cursor")
+        if cursor is None and since is None and limit is not None and limit > FixedLimits.returned_items_max:
+            raise UsageError(
+                f"--limit {limit}: must be at most {FixedLimits.returned_items_max:,} messages, unless you pass --cursor"
+            )
         left = sys.maxsize if limit is None else limit
         async with client_of(system) as client:
             if cursor is None and since is not None:

@@ -33,7 +33,8 @@ def stamp_of(path: str) -> str:
 class SourceWatch:
     """Compares each imported file with the version that a worker has read, and all others with the last snapshot."""
 
-    def __init__(self, project: str) -> None:
+    def __init__(self, project: str, rest_factor: float = REST_FACTOR) -> None:
+        self._rest_factor = rest_factor
         self._project = project
         self._snapshots = {project: self._snapshot(project)}
         self._imported: dict[str, str] = {}
@@ -56,7 +57,7 @@ class SourceWatch:
                 found = self._snapshots[folder] - before
                 moved = (path for pair in found.files_moved for path in pair)
                 others.update(map(os.fsdecode, (*found.files_created, *found.files_deleted, *found.files_modified, *moved)))
-            self._due_s = began_s + (1 + REST_FACTOR) * (time.monotonic() - began_s)
+            self._due_s = began_s + (1 + self._rest_factor) * (time.monotonic() - began_s)
         return changed.keys() | (others - self._imported.keys())
 
     def _snapshot(self, root: str) -> DirectorySnapshot:

@@ -11,7 +11,8 @@
    occupy the event loop until they time out again, and leave it no time to send the calls and read their results.
 7. Large arguments and results travel in pieces (``large_calls``, and ``transfers`` for read-only calls).
 8. A worker writes its calls itself, and declares their classes as in rule 2 (``early_results``).
-9. A wait of `call` or `outcome` ends with `CallStalled` once its call has had a stall for `PATIENCE_S`. Other waits go on.
+9. A wait of `call` or `outcome` ends with `CallStalled` once its call has had a stall for `stall_patience_ms`. Other
+   waits go on.
 """
 
 import asyncio
@@ -46,7 +47,7 @@ from trilogue.client.calls.outcomes import LARGE
 from trilogue.client.calls.own_calls import own_body
 from trilogue.client.calls.pending_schedules import PendingSchedule
 from trilogue.client.calls.repeats import original_body
-from trilogue.client.calls.stalls import PATIENCE_S, StallWatchers, stalled_error
+from trilogue.client.calls.stalls import StallWatchers, stalled_error
 from trilogue.client.calls.transfers import NOTICE, NOTICE_BYTES, Transfers
 from trilogue.client.connection.links import Links, PartitionLink
 from trilogue.client.connection.queries import History
@@ -177,7 +178,7 @@ class Caller:
         self.loop = asyncio.get_running_loop()
         self.acts_for_members = False  # If true, all calls count as restricted, although this client's token is not.
         self.acts_for_owner = False  # If that is true too, they may have any method.
-        self.originals = Originals(self._join_acked)
+        self.originals = Originals(self._join_acked, links.limits)
         self.stall_watchers = StallWatchers()
         self.large = LargeCalls(links, outbox, values, tasks)
         self._transfers = Transfers(links.limits, tasks)
@@ -282,7 +283,7 @@ class Caller:
         connection = self._links.link_of(session).connection
         if connection is None:
             return None
-        self._early = self._early or EarlyResults()
+        self._early = self._early or EarlyResults(self._links.limits.early_results_bytes_max)
         self._declare(group, session)
         return Listening(connection, self._early.generation)
 
@@ -429,8 +430,9 @@ class Caller:
                     flow.pacer.got_result(wait.round, has_waiting=bool(flow.waiting))
 
     def stalled(self, session: str, seq: int, stall: tuple[str, str, str] | None) -> None:
-        """Note that a call has got or lost a stall, which ends its waits after `PATIENCE_S`, and tell the watchers."""
-        found, due_s = None if stall is None else Stall(*stall), self.loop.time() + PATIENCE_S
+        """Note that a call has got or lost a stall, which ends its waits a little later, and tell the watchers."""
+        found = None if stall is None else Stall(*stall)
+        due_s = self.loop.time() + self._links.limits.stall_patience_ms / 1000
         for wait in self._expected.get((session, seq), ()):
             if not wait.is_patient:
                 wait.stall = None if found is None else (due_s if wait.stall is None else wait.stall[0], found)

@@ -9,7 +9,6 @@
 
 from typing import Final, NamedTuple
 
-EARLY_BYTES_MAX: Final = 8 << 20
 RESULT_OVERHEAD_BYTES: Final = 300
 
 
@@ -23,8 +22,9 @@ class Listening(NamedTuple):
 class EarlyResults:
     """The results that no caller has waited for. Those of abandoned calls stay until all are dropped."""
 
-    def __init__(self) -> None:
+    def __init__(self, bytes_max: int) -> None:
         self.generation = 0
+        self._bytes_max = bytes_max
         self._outcomes: dict[tuple[str, int], bytes | None] = {}
         self._size_bytes = 0
 
@@ -32,7 +32,7 @@ class EarlyResults:
         """Keep a result, or drop all of them if there are too many."""
         self._outcomes[session, seq] = outcome
         self._size_bytes += RESULT_OVERHEAD_BYTES + len(outcome or b"")
-        if self._size_bytes > EARLY_BYTES_MAX:
+        if self._size_bytes > self._bytes_max:
             self.clear()
 
     def take(self, session: str, seq: int) -> bytes | None:

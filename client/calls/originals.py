@@ -3,8 +3,9 @@
 1. Until the original is acked, all repeats share its message, and get its ack or its refusal.
 2. An acked original is kept only if a caller has given up on it, and until a caller has got its response. A repeat then needs
    no message, and finds a result that has arrived in between.
-3. It is kept for `KEPT_US` after it was last given up, because the client does not learn when another process frees the key.
-4. Beyond `KEPT_CALLS_MAX` or `KEPT_BYTES_MAX`, the oldest are dropped. The outbox bounds the unacked ones.
+3. It is kept for `original_kept_ms` after it was last given up, because the client does not learn when another process
+   frees the key.
+4. Beyond `originals_kept_max` or `originals_bytes_max`, the oldest are dropped. The outbox bounds the unacked ones.
 
 A repeat that finds no original is sent, and the SessionActor recognizes it.
 """
@@ -13,17 +14,13 @@ import copy
 import math
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
+from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.outbox.bulk_posts import Waiter
 from trilogue.client.outbox.session_queue import SessionQueue
-
-KEPT_US: Final = 10_000_000
-KEPT_CALLS_MAX: Final = 65_536
-KEPT_BYTES_MAX: Final = 32 << 20
-"""The maximum total size of the kept bodies and outcomes."""
 
 
 class CallIdentity(NamedTuple):
@@ -83,8 +80,10 @@ class OriginalCall:
 class Originals:
     """The calls that a repeat can join. `join_acked` is called with an acked original, for each repeat that waited for it."""
 
-    def __init__(self, join_acked: Callable[[OriginalCall, Any], None]) -> None:
+    def __init__(self, join_acked: Callable[[OriginalCall, Any], None], limits: Limits) -> None:
         self.join_acked = join_acked
+        self._kept_us = 1000 * limits.original_kept_ms
+        self._calls_max, self._bytes_max = limits.originals_kept_max, limits.originals_bytes_max
         self.calls: dict[CallIdentity, OriginalCall] = {}
         self.kept: OrderedDict[tuple[str, int], OriginalCall] = OrderedDict()  # The acked ones by (session, seq), oldest first.
         self._kept_bytes = 0
@@ -96,7 +95,7 @@ class Originals:
             return None
         if (queue := original.queue) is not None:  # A message that is about to fail must not fail its repeat.
             return None if queue.refusals or queue.conflicted else original
-        return original if abs(wall_us() - original.kept_us) < KEPT_US else None
+        return original if abs(wall_us() - original.kept_us) < self._kept_us else None
 
     def keep(self, original: OriginalCall) -> None:
         """Keep an acked call that a caller has given up on."""
@@ -142,9 +141,9 @@ class Originals:
 
     def shrink(self) -> None:
         """Apply rules 3 and 4."""
-        over_us = wall_us() - KEPT_US
+        over_us = wall_us() - self._kept_us
         while self.kept:
             place, oldest = next(iter(self.kept.items()))
-            if oldest.kept_us > over_us and len(self.kept) <= KEPT_CALLS_MAX and self._kept_bytes <= KEPT_BYTES_MAX:
+            if oldest.kept_us > over_us and len(self.kept) <= self._calls_max and self._kept_bytes <= self._bytes_max:
                 return
             self.drop(*place)

@@ -1,13 +1,9 @@
 """What a client does when it learns that a call has a `Stall`. Pure."""
 
 from collections.abc import Callable
-from typing import Final
 
 from trilogue.actors.protocol.errors import CallStalled
 from trilogue.actors.protocol.format.handler_sessions import Stall
-
-PATIENCE_S: Final = 3.5
-"""A client waits this long for a stalled call. That covers the default policy's first two retries."""
 
 type Watcher = Callable[[tuple[str, int], Stall | None], None]
 

@@ -160,14 +160,15 @@ def _range_of(old: memoryview, start: int, length: int, *shift: int) -> bytes | 
 class PatchedString:
     """Applies a series of deltas to the empty string. A long string stays in pieces, so that few deltas copy it."""
 
-    def __init__(self) -> None:
+    def __init__(self, piece_bytes_min: int = PIECE_BYTES_MIN) -> None:
         self._pieces: list[bytes | memoryview] = []
+        self._piece_bytes_min = piece_bytes_min
 
     def apply(self, delta: Delta) -> None:
         """Replace the string by the one that the delta describes."""
         old = self._pieces
         starts = [0, *accumulate(map(len, old))]
-        if (len(old) + len(delta)) * PIECE_BYTES_MIN > starts[-1]:
+        if (len(old) + len(delta)) * self._piece_bytes_min > starts[-1]:
             self._pieces = [patched(self.joined(), delta)]
             return
         self._pieces = []

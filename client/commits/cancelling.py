@@ -39,9 +39,6 @@ from trilogue.client.commits.trails import with_timer
 from trilogue.client.connection.queries import History
 from trilogue.client.parts import ClientParts
 
-CANCELLED_CALLS_MAX: Final = 4_096
-"""The most cancelled calls that wait in one actor's session. Further calls can be cancelled once they are next."""
-STOP_VERDICT_S_MAX: Final = 10.0
 STOP_NOTICE: Final = -1
 NOTICE_S_MAX: Final = 2.0  # A worker that has not confirmed a notice by then still gets it.
 
@@ -53,7 +50,7 @@ class Verdict(Enum):
     BEGUN = auto()  # A commit shows that it has begun.
     RUNNING = auto()  # Only a worker knows that it has begun. After a crash of that worker, it can be cancelled.
     STOPPING = auto()  # It has begun, and has a stop.
-    NO_ROOM = auto()  # The actor has `CANCELLED_CALLS_MAX` cancelled calls.
+    NO_ROOM = auto()  # The actor has `cancelled_calls_max` cancelled calls.
 
 
 async def cancel_calls(
@@ -86,7 +83,7 @@ async def cancel_calls(
         for seq in waiting:
             if seq <= begun_upto:
                 verdicts[seq] = Verdict.RUNNING
-            elif len(commit.cancelled) + len(added) >= CANCELLED_CALLS_MAX and seq > commit.cursor + 1:
+            elif len(commit.cancelled) + len(added) >= access.limits.cancelled_calls_max and seq > commit.cursor + 1:
                 verdicts[seq] = Verdict.NO_ROOM
             else:
                 added.append(seq)
@@ -194,7 +191,8 @@ async def cancel_call(parts: ClientParts, group: str, session: str, seq: int, *,
             is_first_attempt = False
         run, verdict = await call_off(access, names, session, seq, run, stops=running)
         if verdict is Verdict.NO_ROOM:
-            raise Overloaded(f"{session!r} has {CANCELLED_CALLS_MAX:,} cancelled calls that it has not reached: let it run")
+            most = access.limits.cancelled_calls_max
+            raise Overloaded(f"{session!r} has {most:,} cancelled calls that it has not reached: let it run")
         is_queued = run.has_journal and not run.commit.has_begun(run.seq)  # It gets its stop when its turn comes.
         if verdict is Verdict.CANCELLED or (verdict is Verdict.STOPPING and is_queued):
             return True
@@ -212,7 +210,7 @@ async def _ends_by_earlier_stop(parts: ClientParts, group: str, session: str, se
         return newer.cursor >= seq or newer.suspension is not None or newer.parked is not None
 
     if not is_decided(commit):
-        commit = await poll_commit(parts, group, session, is_decided, STOP_VERDICT_S_MAX) or commit
+        commit = await poll_commit(parts, group, session, is_decided, parts.links.limits.stop_verdict_ms / 1000) or commit
     return await _has_passed_cancelled(parts, group, session, seq, commit.cursor)
 
 
@@ -232,7 +230,8 @@ async def _was_cancelled(
 
     _, commit = await access.newest_commit(names, session)
     if running and not is_decided(commit):
-        commit = await poll_commit(access.parts, names.group, session, is_decided, STOP_VERDICT_S_MAX) or commit
+        wait_s = access.limits.stop_verdict_ms / 1000
+        commit = await poll_commit(access.parts, names.group, session, is_decided, wait_s) or commit
     if running and (stop.token in commit.taken or stop in commit.signals):
         return True
     if running and (failure := (await present_run(access, names, session, seq)).failure) and stop in failure.signals:

@@ -23,11 +23,7 @@ from trilogue.client.commits.commits import GroupSessionNames, pack, unpack
 from trilogue.values.value_format import BIN32, SEALED
 
 MANIFEST: Final = SEALED + SEALED
-CHUNK_BYTES_MAX: Final = 256 << 10
-TAIL_BYTES_MAX: Final = 32 << 10
 TAIL_REWRITTEN_BYTES_MAX: Final = 32 << 10
-SLACK_BYTES: Final = 64 << 10  # A log may exceed twice the size of its contents by this, so that small ones rarely begin again.
-RANGES_MAX: Final = 32
 CHUNKS_AT_ONCE_MAX: Final = 4  # Forgetting relies on this bound, so it must not rise (``state_io``, rule 2).
 
 
@@ -65,9 +61,9 @@ class ChunkManifest(NamedTuple):
         """Whether the tail should become a chunk, because each commit writes all of it again."""
         return len(self.tail) * self.tail_commits > TAIL_REWRITTEN_BYTES_MAX
 
-    def is_worn_out(self, contents_bytes: int) -> bool:
+    def is_worn_out(self, contents_bytes: int, limits: Limits) -> bool:
         """Return whether the log should begin again, given the size of what it describes."""
-        return self.cost_bytes > 2 * contents_bytes + SLACK_BYTES or len(self.ranges) >= RANGES_MAX
+        return self.cost_bytes > 2 * contents_bytes + limits.log_slack_bytes or len(self.ranges) >= limits.chunk_ranges_max
 
     def packed(self) -> bytes:
         """Return the stored form."""
@@ -103,7 +99,7 @@ class Append:
     """
 
     def __init__(self, log: ChunkManifest, records: Iterable[bytes | memoryview], room_bytes: int, limits: Limits) -> None:
-        self.former = log
+        self.former, self.limits = log, limits
         self.chunks: Iterator[bytes] | None = None
         self._crc = log.crc
         self._chunked_bytes = 0
@@ -111,7 +107,7 @@ class Append:
         stream, tail = chain([log.tail], records), b""
         for part in stream:
             if len(tail) + len(part) > (0 if log.has_old_tail else room_bytes):
-                chunk_bytes = min(CHUNK_BYTES_MAX, limits.commit_bytes_max)
+                chunk_bytes = min(limits.chunk_bytes_max, limits.commit_bytes_max)
                 self.chunks = self._counted(_chunks_of(chain([tail, part], stream), chunk_bytes))
                 return
             tail += part

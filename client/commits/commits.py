@@ -50,6 +50,7 @@ from trilogue.actors.protocol.format.headers import Content, HeadedBody, joined,
 from trilogue.actors.protocol.format.late_calls import LateCalls
 from trilogue.actors.protocol.format.stored_kinds import StoredKind
 from trilogue.actors.protocol.ids import RESERVED, partition_of, plain_text, sender_id_of
+from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.client.commits.failing_steps import failing_steps_of
 from trilogue.client.commits.moves import Moved
@@ -68,9 +69,8 @@ SIGNALLED: Final = 1
 """Like `AT_ONCE`, but the worker does not pause the session, because the new commit is already stored."""
 REMOVED: Final = b""
 """The body of the checkpoint that marks a group as removed."""
-RESULTS_MAX: Final = 32
 RESULTS_BYTES_MAX: Final = 2_048
-"""When a commit's results reach this count or size, they are *archived*: moved to the results session."""
+"""When a commit's results reach `commit_results_max` or this size, they are *archived*: moved to the results session."""
 
 FORMER_IDENTITY: Final = 1
 """Stored sends and imported messages may share this identity, so no new send gets it."""
@@ -346,34 +346,34 @@ class HandlerCommit(NamedTuple):
         parked: Any = self.parked and self.parked[: Parked._fields.index("cause")]  # An amendment may drop the later fields.
         return pack(rest._replace(signals=(), journal_end=(), claim=claim, parked=parked)), logs.journal, logs.timers
 
-    def passing_cancelled(self, outcome: bytes, number: int) -> HandlerCommit:
+    def passing_cancelled(self, outcome: bytes, number: int, limits: Limits) -> HandlerCommit:
         """Return commit `number`, which ends the next message, a cancelled call, with this outcome."""
         seq = self.cursor + 1
         cancelled = {other: why for other, why in self.cancelled.items() if other != seq}
         passed = self._replace(
             cursor=seq, cancelled=cancelled, claim=None, parked=None, trail=with_skipped(self.trail, seq, seq)
         )
-        return passed._replace(signals=remaining(self.signals, seq, {})).with_results(self, {seq: outcome}, number)
+        return passed._replace(signals=remaining(self.signals, seq, {})).with_results(self, {seq: outcome}, number, limits)
 
     def contents_of(self, sends: Iterable[Send]) -> list[list[Any]]:
         """Rejoin the bodies of this commit's sends with their headers. Return a list of `Content` for each send."""
         headers = {(target, identity, first_n): column for target, identity, first_n, column in self.headers}
         return [joined(bodies, headers.get((target, identity, first_n), ())) for target, identity, first_n, bodies in sends]
 
-    def with_results(self, last: HandlerCommit, results: Results, number: int) -> HandlerCommit:
+    def with_results(self, last: HandlerCommit, results: Results, number: int, limits: Limits) -> HandlerCommit:
         """Return a copy of this commit that holds the new `results` and the unarchived results of `last`.
 
         The copy will be stored as commit `number`.
         """
-        results, archive = last.next_results(results, number)
+        results, archive = last.next_results(results, number, limits)
         return self._replace(results=results, archive=archive)
 
-    def next_results(self, results: Results, number: int) -> tuple[Results, Sequence[Any]]:
+    def next_results(self, results: Results, number: int, limits: Limits) -> tuple[Results, Sequence[Any]]:
         """Return the fields `results` and `archive` of the next commit, which has this `number` and adds these `results`."""
         identity, n, is_archived = self.archive or (number, 0, False)
         if not is_archived:
             results = {**self.results, **results}
-        is_due = len(results) >= RESULTS_MAX or sum(map(len, results.values())) >= RESULTS_BYTES_MAX
+        is_due = len(results) >= limits.commit_results_max or sum(map(len, results.values())) >= RESULTS_BYTES_MAX
         return results, (identity, n + is_due, is_due)
 
     def renamed(self, names: GroupSessionNames) -> HandlerCommit:

@@ -15,14 +15,7 @@ import msgpack
 
 from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.actors.protocol.limits import Limits
-from trilogue.client.commits.chunked_log import (
-    NO_LOG,
-    TAIL_BYTES_MAX,
-    Append,
-    ChunkReader,
-    manifest_of,
-    packed_in_parts,
-)
+from trilogue.client.commits.chunked_log import NO_LOG, Append, ChunkReader, manifest_of, packed_in_parts
 from trilogue.client.commits.commits import NO_LOGS, HandlerCommit, RecordLogs
 from trilogue.client.commits.timers import PlacedTimer, TimerIndex, UnreadTimers, first_due_us
 
@@ -38,7 +31,7 @@ class LogsWrite:
         self.appends: dict[LogKind, Append] = {}
         logs, timers = commit.logs or NO_LOGS, commit.timers
         # The tails take only room that nothing else needs.
-        room_bytes = max(0, min(TAIL_BYTES_MAX, (limits.commit_bytes_max - commit.size_without_logs()) // 2))
+        room_bytes = max(0, min(limits.log_tail_bytes_max, (limits.commit_bytes_max - commit.size_without_logs()) // 2))
         if commit.steps and (logs.journal or logs.new_entries):
             entries = chain.from_iterable(map(packed_in_parts, logs.new_entries))
             self.appends[LogKind.JOURNAL] = Append(manifest_of(logs.journal), entries, room_bytes, limits)
@@ -46,7 +39,7 @@ class LogsWrite:
         if type(timers) is UnreadTimers:
             self.appends[LogKind.TIMERS] = Append(log, _packed((name, None) for name in timers.dropped), room_bytes, limits)
         elif type(timers) is TimerIndex and timers:
-            if logs.logged_timers is None or log.is_worn_out(timers.size_bytes):
+            if logs.logged_timers is None or log.is_worn_out(timers.size_bytes, limits):
                 self.appends[LogKind.TIMERS] = Append(NO_LOG, _packed(timers.by_name.items_from("")), 0, limits)
             else:
                 changes = () if timers is logs.logged_timers else timers.by_name.changes_since(logs.logged_timers.by_name)

@@ -38,7 +38,6 @@ from trilogue.client.commits.signals import (
 )
 from trilogue.client.parts import ClientParts
 
-VERDICT_S_MAX: Final = 2.0
 POLL_FIRST_S: Final = 0.004
 POLL_S_MAX: Final = 0.25
 BODY_SHARE: Final = 16  # The signals take at most this fraction of a message, so that a full commit still fits beside them.
@@ -100,7 +99,8 @@ async def signal_call(parts: ClientParts, group: str, session: str, request: Sig
     commit, signal, has_workers = found
     is_stored = _has(commit, signal.token)
     if has_workers and is_awaited(commit):
-        commit = await poll_commit(parts, group, session, lambda newer: signal not in newer.signals, VERDICT_S_MAX) or commit
+        wait_s = parts.links.limits.signal_verdict_ms / 1000
+        commit = await poll_commit(parts, group, session, lambda newer: signal not in newer.signals, wait_s) or commit
     if refusal := commit.taken.get(signal.token):
         raise InvalidArguments(f"call {signal.seq} of {session!r} has refused the signal {signal.name!r}: {refusal}")
     return is_stored

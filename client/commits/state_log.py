@@ -16,19 +16,9 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from trilogue.actors.protocol.format.handler_sessions import LogKind
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import FixedLimits, Limits
 from trilogue.client.commits.byte_delta import LITERAL, PIECE_BYTES_MIN, Delta, PatchedString, delta_bytes, shifted_bytes
-from trilogue.client.commits.chunked_log import (
-    CHUNK_BYTES_MAX,
-    NO_LOG,
-    RANGES_MAX,
-    TAIL_BYTES_MAX,
-    Append,
-    ChunkManifest,
-    ChunkReader,
-    is_manifest,
-    packed_in_parts,
-)
+from trilogue.client.commits.chunked_log import NO_LOG, Append, ChunkManifest, ChunkReader, is_manifest, packed_in_parts
 from trilogue.client.commits.commits import pack
 from trilogue.client.commits.large_delta import large_delta_of
 from trilogue.client.commits.table_delta import delta_with_tables
@@ -47,8 +37,6 @@ from trilogue.values.value_format import SEALED, pack_mark, with_mark_packed
 
 ROOT: Final = -1
 INLINE_BYTES_MAX: Final = 4_096
-RECORD_BYTES: Final = 64 << 10  # A larger edit is cut into several records, so that a loader can pause between them.
-TAIL_SNAPSHOT_BYTES_MAX: Final = 2_048  # A state up to this size needs no chunk: its tail becomes a snapshot instead.
 COPIED_ROOT_BYTES_MAX: Final = 1 << 20  # A longer root is not copied or searched as a whole.
 CHUNK_OVERHEAD_BYTES: Final = 256
 CHANGE_OVERHEAD_BYTES: Final = 16
@@ -56,7 +44,7 @@ COPIES_PER_LOAD_MAX: Final = 512  # A log begins again before a loader would cop
 REFUSED_ROOT: Final = SEALED + pack([None, ["<newer change log, upgrade trilogue>", None, None]])
 _REFUSAL: Final = ROOT, [REFUSED_ROOT]
 _UNPACKED_ROOT_BYTES_MAX: Final = 8 << 20  # A loader leaves the type annotation of a longer root as it is.
-_FIELDS_BYTES_MAX: Final = 32 + 20 * RANGES_MAX
+_FIELDS_BYTES_MAX: Final = 32 + 20 * FixedLimits.chunk_ranges_max
 
 
 def is_large(state: State, limits: Limits) -> bool:
@@ -73,7 +61,7 @@ def commit_bytes_of(state: State, limits: Limits) -> int:
 
 
 def _tail_bytes_max(limits: Limits) -> int:
-    return min(TAIL_BYTES_MAX, limits.commit_bytes_max // 16)
+    return min(limits.log_tail_bytes_max, limits.commit_bytes_max // 16)
 
 
 class StoredState(NamedTuple):
@@ -119,7 +107,8 @@ class StateWrite(NamedTuple):
         if self.append is not None:
             # Only a snapshot frees the chunks that no commit lists.
             unlisted = seqs[-1] - (log.last_seq or seqs[0] - 1) - len(seqs) if seqs else 0
-            log = self.append.manifest(seqs, log.cost_bytes + len(seqs) * CHUNK_OVERHEAD_BYTES + unlisted * CHUNK_BYTES_MAX)
+            added_bytes = len(seqs) * CHUNK_OVERHEAD_BYTES + unlisted * self.append.limits.chunk_bytes_max
+            log = self.append.manifest(seqs, log.cost_bytes + added_bytes)
         return StoredState(log.packed(), self.state, log, self.logged_root)
 
 
@@ -136,7 +125,9 @@ def next_write(former: StoredState, state: State, limits: Limits) -> StateWrite 
     if isinstance(state, bytes) and 2 * delta_bytes(delta) > len(state):
         if not is_large(state, limits):
             return None
-        if delta_bytes(delta) + CHUNK_BYTES_MAX > len(logged_root):  # For about the same price, the old chunks are freed.
+        if delta_bytes(delta) + limits.chunk_bytes_max > len(
+            logged_root
+        ):  # For about the same price, the old chunks are freed.
             return snapshot(state, limits)
     changes = _changes_between(former.state, state) if has_log else None
     if changes is None:
@@ -149,10 +140,10 @@ def next_write(former: StoredState, state: State, limits: Limits) -> StateWrite 
         return StateWrite(state, logged_root, log)
     size_bytes = len(logged_root) + (0 if isinstance(state, bytes) else state.size_bytes - len(root))
     log = log._replace(cost_bytes=log.cost_bytes + added_bytes)
-    if log.is_worn_out(size_bytes) or (log.has_old_tail and size_bytes <= TAIL_SNAPSHOT_BYTES_MAX):
+    if log.is_worn_out(size_bytes, limits) or (log.has_old_tail and size_bytes <= limits.tail_snapshot_bytes_max):
         return snapshot(state, limits)
-    room_bytes = min(_tail_bytes_max(limits), len(state) // 2 if isinstance(state, bytes) else TAIL_BYTES_MAX)
-    return StateWrite(state, logged_root, log, Append(log, _records_of(changes), room_bytes, limits))
+    room_bytes = min(_tail_bytes_max(limits), len(state) // 2 if isinstance(state, bytes) else limits.log_tail_bytes_max)
+    return StateWrite(state, logged_root, log, Append(log, _records_of(changes, limits.log_record_bytes), room_bytes, limits))
 
 
 def _logged_change(old_root: bytes, former_root: bytes, root: bytes) -> tuple[bytes, Delta]:
@@ -179,9 +170,9 @@ def snapshot(state: State, limits: Limits) -> StateWrite:
     if isinstance(state, SplitState):
         changes = chain(changes, _contents_of(state))
         size_bytes += state.size_bytes - len(state.root)
-    room_bytes = min(2 * TAIL_SNAPSHOT_BYTES_MAX, _tail_bytes_max(limits))
+    room_bytes = min(2 * limits.tail_snapshot_bytes_max, _tail_bytes_max(limits))
     log = ChunkManifest(cost_bytes=size_bytes)
-    return StateWrite(state, logged_root, log, Append(log, _records_of(changes), room_bytes, limits))
+    return StateWrite(state, logged_root, log, Append(log, _records_of(changes, limits.log_record_bytes), room_bytes, limits))
 
 
 def _contents_of(state: SplitState) -> Iterator[Change]:
@@ -207,14 +198,14 @@ def _size_of(change: Change) -> int:
     return sum(size_bytes + 4 for size_bytes in item_sizes(edit)) if len(edit) > 1 else 0
 
 
-def _records_of(changes: Iterable[Change]) -> Iterator[bytes | memoryview]:
+def _records_of(changes: Iterable[Change], record_bytes: int) -> Iterator[bytes | memoryview]:
     for number, edit in changes:
-        if number == ROOT and delta_bytes(edit) > RECORD_BYTES:
+        if number == ROOT and delta_bytes(edit) > record_bytes:
             yield from _long_root_record(edit)
         elif number == ROOT or len(edit) == 1:
             yield pack((number, edit))
         else:
-            for part in in_parts(edit, RECORD_BYTES):
+            for part in in_parts(edit, record_bytes):
                 yield msgpack.packb((number, part), buf_size=1024)  # A shared packer would keep the buffer of its largest item.
 
 

@@ -27,7 +27,7 @@ from trilogue.client.commits.failures.kept_values import KeptValuesCache
 from trilogue.client.commits.partition_io import PartitionAccess, access_to, partitions_of_handler
 from trilogue.client.commits.record_io import journal_of, with_timers
 from trilogue.client.connection.routes import Divided
-from trilogue.client.direct.value_store import LEASE_S, ValueHeader, ValueNote, ValueUse, header_at
+from trilogue.client.direct.value_store import ValueHeader, ValueNote, ValueUse, header_at
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SessionBounds
 
@@ -260,7 +260,7 @@ async def _holder_of(access: PartitionAccess, value: NotedValue, now_us: int, fa
                     return TEMPORARY
                 continue
             if commit.steps:
-                if now_us < at_us + LEASE_S * 1_000_000:
+                if now_us < at_us + 1000 * access.limits.result_lease_ms:
                     return TEMPORARY
                 entries = await journal_of(there, names, session, commit)
                 if entries is None or any(digest in entry for entry in (*commit.steps.values(), *entries)):

@@ -32,8 +32,6 @@ from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND
 from trilogue.client.connection.bulk_work import BULK_MESSAGES
 from trilogue.client.connection.links import Links, runs_of
 
-LIMIT_MAX = 1_000_000
-WHOLE_BYTES_MAX = 256 << 20  # Of the bodies that a read without a limit returns.
 SEQ_MAX = 2**62
 _body_of = attrgetter("body")
 
@@ -130,9 +128,9 @@ class History:
         check_session(session)
         after = check_after(after)
         if limit is not None:
-            limit = check_count("limit", limit, 1, LIMIT_MAX)
+            limit = check_count("limit", limit, 1, self.links.limits.returned_items_max)
         if last is not None:
-            last = check_count("last", last, 1, LIMIT_MAX)
+            last = check_count("last", last, 1, self.links.limits.returned_items_max)
             if after:
                 raise InvalidRange("last= and after= must not be combined: leave after= out")
         if before is not None:
@@ -333,10 +331,11 @@ class History:
             upto = min(upto, head)
             messages += page[: upto - at]
             size_bytes += sum(map(len, map(_body_of, page)))
-            if upto - after > LIMIT_MAX or size_bytes > WHOLE_BYTES_MAX:
+            most, most_bytes = self.links.limits.returned_items_max, self.links.limits.returned_bytes_max
+            if upto - after > most or size_bytes > most_bytes:
                 raise InvalidRange(
                     f"the {upto - after:,} messages of session {session!r} are too much for one call of history, which returns "
-                    f"at most {LIMIT_MAX:,} messages and {WHOLE_BYTES_MAX >> 20} MiB: pass last= for the newest, "
+                    f"at most {most:,} messages and {most_bytes >> 20} MiB: pass last= for the newest, "
                     "or read in pages with a client's history(after=, limit=), sync or table"
                 )
         return messages

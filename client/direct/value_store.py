@@ -26,6 +26,7 @@ from trilogue.actors.protocol.errors import HistoryTrimmed, Unavailable
 from trilogue.actors.protocol.format.handler_sessions import class_of, value_name, values_marker
 from trilogue.actors.protocol.ids import is_handler_id, partition_of
 from trilogue.actors.protocol.layout import Layout
+from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.mutations import ANY, APPEND, DELETE, Mutation, MutationOutcome, MutationResult
 from trilogue.actors.runtime.huge_pages import buffer_of
 from trilogue.actors.runtime.tasks import cancel_and_wait
@@ -37,9 +38,6 @@ from trilogue.client.connection.queries import History
 from trilogue.client.direct.mutation_requests import MutationSender
 from trilogue.client.reading.bulk import PartitionStores
 
-PIECE_BYTES_MAX: Final = 256 << 10
-PIECES_AT_ONCE_MAX: Final = 8
-"""How many pieces a client may be writing, and how many it may be reading."""
 LONG_PIECE_BYTES_MAX: Final = 2 << 20
 LONG_PIECES_AT_ONCE_MAX: Final = 2
 """The same for the pieces of a long value. Fewer pieces cost less, but other users' messages wait behind those under way."""
@@ -75,11 +73,6 @@ class ValueHeader(NamedTuple):
         """The number of the value's pieces."""
         return -(-self.size_bytes // self.piece_bytes)
 
-    @property
-    def pieces_at_once(self) -> int:
-        """How many of them may be under way."""
-        return LONG_PIECES_AT_ONCE_MAX if self.piece_bytes > PIECE_BYTES_MAX else PIECES_AT_ONCE_MAX
-
 
 class ValueUse(IntEnum):
     """What a `ValueNote` says."""
@@ -101,12 +94,16 @@ class ValueNote(NamedTuple):
 class _Places:
     """Applies rule 4 to one direction. Short pieces do not wait for long ones."""
 
-    def __init__(self) -> None:
-        self._short = asyncio.Semaphore(PIECES_AT_ONCE_MAX)
+    def __init__(self, limits: Limits) -> None:
+        self._piece_bytes_max, self._short_max = limits.value_piece_bytes_max, limits.value_pieces_at_once_max
+        self._short = asyncio.Semaphore(self._short_max)
         self._long = asyncio.Semaphore(LONG_PIECES_AT_ONCE_MAX)
 
     def of(self, header: ValueHeader) -> asyncio.Semaphore:
-        return self._long if header.piece_bytes > PIECE_BYTES_MAX else self._short
+        return self._long if header.piece_bytes > self._piece_bytes_max else self._short
+
+    def at_once(self, header: ValueHeader) -> int:
+        return LONG_PIECES_AT_ONCE_MAX if header.piece_bytes > self._piece_bytes_max else self._short_max
 
 
 class ValueStore:
@@ -115,8 +112,8 @@ class ValueStore:
     def __init__(self, links: Links) -> None:
         self._links = links
         self._mutations = MutationSender(History(links))  # Its few channels keep the senders of each session few.
-        self._writing = _Places()
-        self._reading = _Places()
+        self._writing = _Places(links.limits)
+        self._reading = _Places(links.limits)
 
     async def write_arguments(self, actor: str, value: LargeValue, holder: str = "", lease_s: int = LEASE_S) -> None:
         """Store the arguments of a call that will be stored within `lease_s`, or be in the commit of `holder` by then."""
@@ -183,7 +180,8 @@ class ValueStore:
     def _piece_bytes(self, ref: ValueRef, log: int) -> int:
         long_bytes = min(LONG_PIECE_BYTES_MAX, self._links.link(log).body_bytes_max)  # The system may have lower limits.
         is_long = ref.size_bytes >= LONG_VALUE_BYTES_MIN and long_bytes > 0
-        return min(long_bytes if is_long else PIECE_BYTES_MAX, self._links.limits.body_bytes_max)
+        limits = self._links.limits
+        return min(long_bytes if is_long else limits.value_piece_bytes_max, limits.body_bytes_max)
 
     async def _write_pieces(
         self, name: str, now: MutationResult, header: ValueHeader, value: LargeValue, layout: Layout
@@ -201,7 +199,7 @@ class ValueStore:
                         is_in_order = False
 
         missing = range(max(0, now.head - header_seq), header.pieces)
-        async for _ in _pipelined((write(index) for index in missing if is_in_order), header.pieces_at_once):
+        async for _ in _pipelined((write(index) for index in missing if is_in_order), self._writing.at_once(header)):
             pass
         return is_in_order
 
@@ -232,7 +230,7 @@ class ValueStore:
         sink, digest = new_sink(ref.size_bytes), sha256()
         crc = size_bytes = 0
         async with aclosing(
-            _pipelined(map(read, range(after + 2, after + 2 + header.pieces)), header.pieces_at_once)
+            _pipelined(map(read, range(after + 2, after + 2 + header.pieces)), self._reading.at_once(header))
         ) as pieces:
             async for piece in pieces:
                 sink.write(piece)

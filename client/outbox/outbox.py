@@ -8,8 +8,8 @@ messages that take too long. Rules:
    SessionActor may have seen are settled. The sender's remaining messages are then renumbered under a new *outbox id*. That is
    a random id which is sent with the sender name, and has its own sequence of numbers.
 2. Idle numberings are evicted when there are too many. They are never continued: new ones get a new outbox id.
-3. Attachments have their own bounds: `drain` waits above `ATTACHED_BYTES_HIGH`, and new ones are refused at
-   `ATTACHED_BYTES_MAX`.
+3. Attachments have their own bounds: `drain` waits above `attached_bytes_high`, and new ones are refused at
+   `attached_bytes_max`.
 4. The messages of one `post_many` are enqueued together or not at all. If they did not fit, the next `drain` waits until they
    do.
 """
@@ -64,8 +64,6 @@ from trilogue.client.outbox.session_queue import (
 )
 from trilogue.client.outbox.submit_pacing import Pacer
 
-ATTACHED_BYTES_HIGH = 128 << 20
-ATTACHED_BYTES_MAX = 2 << 30
 _SHARED_SIZES = 2048
 _SIZES = [*range(_SHARED_SIZES)]
 """Small messages share the objects of their sizes. In a full outbox, each object of a message costs several cache misses."""
@@ -290,7 +288,7 @@ class Outbox:
         key: str | None,
     ) -> SessionQueue:
         """Like `enqueue`, for a message with an attachment."""
-        if (size := self._attached_bytes()) >= ATTACHED_BYTES_MAX:
+        if (size := self._attached_bytes()) >= self.limits.attached_bytes_max:
             text = f"the outbox is full: its calls have {size:,} bytes of large arguments"
             raise Overloaded(f"{text}; await client.drain(), then make the call again")
         queue = self.enqueue(session, body, sender, waiter, now_us, key)
@@ -548,7 +546,7 @@ class Outbox:
 
     def has_room(self, wanted: OutboxRoom) -> bool:
         """Return whether there is room for a message of any size, and for `wanted`."""
-        if self._attached and self._attached_bytes() > ATTACHED_BYTES_HIGH:
+        if self._attached and self._attached_bytes() > self.limits.attached_bytes_high:
             return False
         if wanted.messages and not self._fits(*wanted):
             return False

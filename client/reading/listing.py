@@ -19,7 +19,7 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import SessionInfo
 from trilogue.actors.protocol.name_filter import NameFilter, check_listing
 from trilogue.client.connection.links import Links
-from trilogue.client.connection.queries import LIMIT_MAX, check_count
+from trilogue.client.connection.queries import check_count
 
 
 @dataclass(slots=True)
@@ -36,10 +36,11 @@ async def list_sessions(
 ) -> list[SessionInfo]:
     """Implement `Client.sessions`. `on_long_scan` is called whenever a store cuts a response short at its work limit."""
     check_listing(wanted.pattern, wanted.prefix, after)
-    most = LIMIT_MAX + 1 if limit is None else check_count("limit", limit, 1, LIMIT_MAX)
+    limit_max = links.limits.returned_items_max
+    most = limit_max + 1 if limit is None else check_count("limit", limit, 1, limit_max)
     found = await links.across(partial(_listed, links, wanted, after, most, on_long_scan))
-    if len(found) > LIMIT_MAX:
-        raise InvalidRange(f"more than {LIMIT_MAX:,} sessions match: list them in pages, with after= and limit=")
+    if len(found) > limit_max:
+        raise InvalidRange(f"more than {limit_max:,} sessions match: list them in pages, with after= and limit=")
     return found
 
 
@@ -48,7 +49,7 @@ async def _listed(
 ) -> list[SessionInfo]:
     scans = [_PartitionScan(log, after) for log in layout.logs]
     share = limit / len(scans)
-    count = min(limit, LIMIT_MAX, math.ceil(share + 2 * math.sqrt(share)))
+    count = min(limit, links.limits.returned_items_max, math.ceil(share + 2 * math.sqrt(share)))
     found: list[SessionInfo] = []
     while scans := [one for one in scans if one.ticket is not None and (len(found) < limit or one.after < found[-1].session)]:
         for page in await asyncio.gather(*(_next_page(links, wanted, scan, count) for scan in scans)):

@@ -154,7 +154,7 @@ def _has_messages(item: object) -> bool:
     return isinstance(item, Stretch | Message)
 
 
-def messages_in(items: Iterable[Stretch | Message]) -> tuple[list[Message], int, Stretch | None]:
+def messages_in(items: Iterable[Stretch | Message], enough: int = BATCH_MESSAGES) -> tuple[list[Message], int, Stretch | None]:
     """A `Convert` that returns the first messages as a list."""
     messages: list[Message] = []
     used, rest = 0, None
@@ -164,10 +164,10 @@ def messages_in(items: Iterable[Stretch | Message]) -> tuple[list[Message], int,
             rest = item
         else:
             messages.append(item)
-        while rest and len(messages) < BATCH_MESSAGES:
+        while rest and len(messages) < enough:
             _, some, rest = rest.first_piece()
             messages += some
-        if len(messages) >= BATCH_MESSAGES:
+        if len(messages) >= enough:
             break
     return messages, used, rest
 

@@ -4,10 +4,10 @@ A wrong decision is harmless, because each writer checks its orders. Rules:
 
 1. Nothing begins while a log lacks a whole copy, because repairs come first.
 2. Nothing begins until every store has been connected for `spread_after_ms`, so that stores that arrive together are planned
-   together. After `PATIENCE_MS`, the system is balanced without the stores that are still missing.
+   together. After `balance_patience_ms`, the system is balanced without the stores that are still missing.
 3. No replica moves to a store that is slow, full or draining, or to which a move has recently failed.
 4. A store that has frames of a log without being its replica holds a *leftover*. The leftover of a move is released at once.
-   Any other is kept for `PATIENCE_MS`, and until the system is even, because the replica may move back.
+   Any other is kept for `balance_patience_ms`, and until the system is even, because the replica may move back.
 5. No leftover is released while a replica of its log has damaged frames.
 """
 
@@ -19,7 +19,6 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.replication.disk_space import margin_bytes
 from trilogue.cluster.control.balance import Move, Site, plan_moves
 
-PATIENCE_MS: Final = 60_000
 RETRY_MS_MAX: Final = 600_000
 FRUITLESS_STOPS_MAX: Final = 5
 
@@ -67,7 +66,7 @@ class BalanceSchedule:
     """Call `update` periodically with the reports of all writers."""
 
     def __init__(self, limits: Limits) -> None:
-        self._settled_after_ms = limits.spread_after_ms
+        self._settled_after_ms, self._patience_ms = limits.spread_after_ms, limits.balance_patience_ms
         self._moving: list[Move] = []
         self._unsettled_since_ms: dict[str, int] = {}
         self._avoided_until_ms: dict[str, int] = {}
@@ -83,7 +82,7 @@ class BalanceSchedule:
         self._note_leftovers(stores, logs, now_ms)
         unsettled = [name for name in wanted if name not in stores or stores[name].connected_ms < self._settled_after_ms]
         self._unsettled_since_ms = {name: self._unsettled_since_ms.get(name, now_ms) for name in unsettled}
-        awaited = [name for name, since_ms in self._unsettled_since_ms.items() if now_ms - since_ms < PATIENCE_MS]
+        awaited = [name for name, since_ms in self._unsettled_since_ms.items() if now_ms - since_ms < self._patience_ms]
         sites = self._sites(stores, logs, {*unsettled} - {*awaited})
         replicas = {log: one.replicas for log, one in logs.items()}
         plan = plan_moves(sites, replicas, self._moving, {log: _size_of(log, replicas[log], stores) for log in logs})
@@ -98,7 +97,7 @@ class BalanceSchedule:
         release = [
             one
             for one, since_ms in self._leftover_since_ms.items()
-            if one.log not in kept and (one in self._moved or (not plan.moves_left and now_ms - since_ms >= PATIENCE_MS))
+            if one.log not in kept and (one in self._moved or (not plan.moves_left and now_ms - since_ms >= self._patience_ms))
         ]
         return Orders(begin, release, self._moving, plan.moves_left, "")
 
@@ -124,7 +123,7 @@ class BalanceSchedule:
 
     def _sites(self, stores: Mapping[str, StoreReport], logs: Mapping[int, LogReport], unstable: set[str]) -> dict[str, Site]:
         # A store that is retried soon stays in the plan, so that its share does not go to others first.
-        failing = [name for name in self._avoided_until_ms if self._retry_ms.get(name, 0) > PATIENCE_MS]
+        failing = [name for name in self._avoided_until_ms if self._retry_ms.get(name, 0) > self._patience_ms]
         avoided = unstable.union(failing, *(one.avoided for one in logs.values()))
         named = [*(name for one in logs.values() for name in one.replicas), *(move.target for move in self._moving)]
         sites = {name: Site(name, name, is_target=False) for name in named if name not in stores}

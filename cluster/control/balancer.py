@@ -22,8 +22,6 @@ from trilogue.cluster.status_types import BalanceStatus
 
 logger = logging.getLogger(__name__)
 
-BUSY_POLL_S: Final = 1.0
-IDLE_POLL_S: Final = 10.0
 REPORT_TIMEOUT_MS: Final = 3_000
 _NO_ORDERS: Final = Orders([], [], [], 0, "")
 _NO_REPORT: Final = (Unavailable, Refused, TypeError, ValueError, KeyError, AttributeError)
@@ -57,14 +55,14 @@ class Balancer:
         polled: dict[str, Connection] = {}
         due_s = 0.0
         while True:
-            await asyncio.sleep(aligned_delay_s(BUSY_POLL_S))
+            await asyncio.sleep(aligned_delay_s(state.limits.balance_busy_poll_ms / 1000))
             stores = state.connections(state.stores)
             if not self._may_balance():
                 self._orders, due_s = _NO_ORDERS, 0.0
             elif stores != polled or state.clock() >= due_s:
                 polled = stores
                 await self._poll()
-                due_s = state.clock() + (IDLE_POLL_S if self._orders == _NO_ORDERS else 0.0)
+                due_s = state.clock() + (state.limits.balance_idle_poll_ms / 1000 if self._orders == _NO_ORDERS else 0.0)
 
     def _may_balance(self) -> bool:
         state, record = self._state, self._state.desired.record

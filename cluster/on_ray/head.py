@@ -348,7 +348,7 @@ def check_reachable(address: str) -> None:
         raise LaunchError(f"no Ray at {address}: {error.strerror or error}; is its head up?") from None
 
 
-def check_ray_accepts_token(address: str) -> None:
+def check_ray_accepts_token(address: str, timeout_ms: int = DEFAULT_LIMITS.ray_welcome_ms) -> None:
     """Raise `LaunchError` quickly if the Ray at `address` requires a token that this process lacks.
 
     Ray would retry a refused connection for 20 seconds. So a subprocess tries to connect, and is killed at the first refusal.
@@ -362,7 +362,7 @@ def check_ray_accepts_token(address: str) -> None:
         text=True,
         env={**os.environ, **QUIET},
     )
-    watchdog = threading.Timer(DEFAULT_LIMITS.ray_welcome_ms / 1000, process.kill)
+    watchdog = threading.Timer(timeout_ms / 1000, process.kill)
     watchdog.daemon = True
     watchdog.start()
     last = "no answer"
@@ -381,7 +381,7 @@ def check_ray_accepts_token(address: str) -> None:
             last = line.strip() or last
         if process.wait() == -signal.SIGKILL:
             raise LaunchError(
-                f"joining the Ray at {address} took more than {DEFAULT_LIMITS.ray_welcome_ms / 1000:g} s: its head or this "
+                f"joining the Ray at {address} took more than {timeout_ms / 1000:g} s: its head or this "
                 f"machine may be overloaded, so try again. Ray's last output: {last}"
             )
         raise LaunchError(f"the Ray at {address} does not accept the connection: {last}")

@@ -52,7 +52,7 @@ def unexpired(states: Sequence[KeptState], keep_s: int, newest_ms: int, now_ms: 
     return [state for state in states if now_ms < max(ends[state.manifest], state.held_until_ms)]
 
 
-def _thinned(states: Sequence[KeptState], now_ms: int) -> list[KeptState]:
+def _thinned(states: Sequence[KeptState], now_ms: int, states_max: int) -> list[KeptState]:
     """Apply rule 5. A state stays if it is the first to cover the period, or is held for longer than the next one."""
     left = list(states)
 
@@ -64,16 +64,18 @@ def _thinned(states: Sequence[KeptState], now_ms: int) -> list[KeptState]:
             return math.inf if state.made_ms < following.made_ms else 0
         return following.made_ms - left[index - 1].made_ms
 
-    while len(left) > STATES_MAX:
+    while len(left) > states_max:
         del left[min(range(len(left) - 1), key=gap_ms)]
     return left
 
 
-def kept_states(states: Sequence[KeptState], keep_s: int, now_ms: int, files: Collection[str]) -> tuple[KeptState, ...]:
+def kept_states(
+    states: Sequence[KeptState], keep_s: int, now_ms: int, files: Collection[str], states_max: int = STATES_MAX
+) -> tuple[KeptState, ...]:
     """Return the states that stay, with the pieces that they need. A state whose manifest is not in `files` is gone."""
     present = [state for state in states if state.manifest in files]
     if keep_s < FOREVER_S:
-        present = _thinned(unexpired(present, keep_s, now_ms, now_ms), now_ms)
+        present = _thinned(unexpired(present, keep_s, now_ms, now_ms), now_ms, states_max)
     staying = {state.manifest for state in present}
     kept: list[KeptState] = []
     for state in states:

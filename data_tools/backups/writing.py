@@ -52,7 +52,9 @@ def open_place(where: str) -> BackupPlace:
     return place_at(where)
 
 
-async def write_backup(system: LocatedSystem, place: BackupPlace, bars: Bars, keep_s: int | None = None) -> dict[str, Any]:
+async def write_backup(
+    system: LocatedSystem, place: BackupPlace, bars: Bars, keep_s: int | None = None, states_max: int = history.STATES_MAX
+) -> dict[str, Any]:
     """Write a backup to `place`. Return the `--json` report. Raises `Unavailable` or `DataError`.
 
     The place keeps the states that cover the last `keep_s` seconds. With None, its period stays as it is, or it keeps all.
@@ -60,7 +62,7 @@ async def write_backup(system: LocatedSystem, place: BackupPlace, bars: Bars, ke
     """
     if isinstance(place, Directory):
         refuse_root(place.path, source=system.data)
-    run = _BackupRun(system, await read_cut(system), bars, keep_s)
+    run = _BackupRun(system, await read_cut(system), bars, keep_s, states_max)
     if isinstance(place, Directory):
         run.warnings += check_destination(place.path, run.cut.record.cluster, run.cut.record)
     with place.lock() as is_locked:
@@ -79,8 +81,8 @@ async def write_backup(system: LocatedSystem, place: BackupPlace, bars: Bars, ke
     if held := [one for one in manifest.earlier if ends[one.manifest] <= manifest.made_ms < one.held_until_ms]:
         until = time_of(max(one.held_until_ms for one in held))
         run.warnings.append(f"the snapshots of a former copy of this system stay until {until}, with any text erased since")
-    if len(manifest.earlier) >= history.STATES_MAX:
-        limit = f"a place is meant for {history.STATES_MAX:,} earlier snapshots"
+    if len(manifest.earlier) >= states_max:
+        limit = f"a place is meant for {states_max:,} earlier snapshots"
         if keeps_all:
             run.problems.append(f"{limit}, and this one keeps all: give it a period with --keep-for, or use another place")
         else:
@@ -117,14 +119,14 @@ def _shortage(manifest: BackupManifest, place: BackupPlace) -> str:
 class _BackupRun:
     """One execution of `trilogue backup`. `cut` is that of the last pass."""
 
-    def __init__(self, system: LocatedSystem, cut: Cut, bars: Bars, keep_s: int | None) -> None:
+    def __init__(self, system: LocatedSystem, cut: Cut, bars: Bars, keep_s: int | None, states_max: int) -> None:
         self.cut = cut
         self.bytes_written = 0
         self.warnings: list[str] = []
         self.problems: list[str] = []
         self._system = system
         self._bars = bars
-        self._keep_s = keep_s
+        self._keep_s, self._states_max = keep_s, states_max
 
     async def make_pass(self, place: BackupPlace, only: set[str] | None, *, is_locked: bool) -> BackupManifest:
         """Add one state, and return its manifest. A later pass replaces `only` these pieces."""
@@ -152,7 +154,7 @@ class _BackupRun:
         cut = await read_cut(self._system)
         async with LogCopier(self._system, cut, destination, previous if succession.shares_pieces else None, self._bars) as one:
             await one.compare()
-            destination.make_room(_earlier_states(destination, succession, cut, keep_s))
+            destination.make_room(_earlier_states(destination, succession, cut, keep_s, self._states_max))
             await one.copy(keeps_replaced=keep_s > 0, only=only)
         if late := " and ".join(one.late_stores):
             self.problems.append(
@@ -171,7 +173,7 @@ class _BackupRun:
             doubt=cut.doubt,
             logs=one.logs,
             keep_s=keep_s,
-            earlier=_earlier_states(destination, succession, cut, keep_s, one.logs),
+            earlier=_earlier_states(destination, succession, cut, keep_s, self._states_max, one.logs),
             store_urls=cut.record.urls,
             addresses=tuple(cut.status["addresses"]),
             home=home_of(cut),
@@ -180,7 +182,7 @@ class _BackupRun:
 
 
 def _earlier_states(
-    destination: Destination, succession: Succession, cut: Cut, keep_s: int, logs: Sequence[LogCopy] = ()
+    destination: Destination, succession: Succession, cut: Cut, keep_s: int, states_max: int, logs: Sequence[LogCopy] = ()
 ) -> tuple[KeptState, ...]:
     """Return the states that stay beside a new one with this cut and these logs."""
     if destination.previous is None:
@@ -189,7 +191,7 @@ def _earlier_states(
     shared = {piece.path for log in logs for piece in log.pieces}
     held_until_ms = now_ms + 1000 * HOLD_S if succession.holds_previous else 0
     states = history.as_earlier(destination.previous_path, destination.previous, shared, held_until_ms)
-    return history.kept_states(states, FOREVER_S if cut.doubt else keep_s, now_ms, destination.files)
+    return history.kept_states(states, FOREVER_S if cut.doubt else keep_s, now_ms, destination.files, states_max)
 
 
 def _record_of(cut: Cut) -> ClusterRecord:

@@ -3,7 +3,6 @@
 import asyncio
 import secrets
 from functools import partial
-from typing import Final
 
 from trilogue import wire
 from trilogue.actors.net.request_strategies import retry_until
@@ -11,9 +10,6 @@ from trilogue.actors.protocol.errors import Unavailable, UsageError
 from trilogue.actors.protocol.format.move_states import NO_MOVE, MoveStage, MoveState
 from trilogue.actors.protocol.layout import Layout
 from trilogue.client.connection.links import Links
-
-WORKERS_LEAVE_S: Final = 5.0
-"""How long a worker that has just ended may still be listed."""
 
 
 async def move_states(links: Links) -> list[MoveState]:
@@ -53,8 +49,9 @@ async def close_source(links: Links) -> str:
         if groups := sorted({group for status in statuses for group, workers in status["workers"].items() if workers}):
             raise _HasWorkers(" and ".join(f"`trilogue handlers stop {group}`" for group in groups))
 
+    deadline = asyncio.get_running_loop().time() + links.limits.workers_leave_ms / 1000
     try:
-        await retry_until(asyncio.get_running_loop().time() + WORKERS_LEAVE_S, partial(links.across, check_workers))
+        await retry_until(deadline, partial(links.across, check_workers))
     except _HasWorkers as commands:
         text = "the system has running workers, whose steps would run again in the new one, so it was not closed"
         raise UsageError(f"{text}: first run {commands}") from None

@@ -99,8 +99,6 @@ from trilogue.data_tools.export.target import MARKER, ExportTarget
 from trilogue.data_tools.external_files.destinations import check_destination
 from trilogue.data_tools.external_files.file_trees import UNFINISHED
 
-TAKEOVER_WAIT_S: Final = 2.0
-"""If the destination has no locks, an export waits this long so that the previous export can finish writing the manifest."""
 OUTAGE_RETRIES_S: Final = 80.0
 """How long an unavailable partition is retried. Each attempt itself waits half a minute, so two minutes pass in total."""
 
@@ -139,7 +137,7 @@ async def export(
         earlier, _ = await asyncio.to_thread(_check, target, tables.cluster, layout)
         selector = Selector(parts, tables, chosen, layout)
         await selector.resolve(partial(_exported_sessions, target, earlier))
-        work = _ExportRun(target, progress)
+        work = _ExportRun(target, progress, parts.links.limits)
 
         async def export_in(layout: Layout) -> None:
             checks = HistoryChecks(parts, tables, target, layout)
@@ -283,8 +281,8 @@ class _ExportRun:
 
     manifest: ExportManifest  # Set when the export begins.
 
-    def __init__(self, target: ExportTarget, progress: Progress) -> None:
-        self.target = target
+    def __init__(self, target: ExportTarget, progress: Progress, limits: Limits) -> None:
+        self.target, self._limits = target, limits
         self._progress = progress
         self.messages = 0
         self.sessions = 0
@@ -329,7 +327,7 @@ class _ExportRun:
     def save(self, surveyed: Surveyed, states: ExportedStates) -> None:
         """List the states, replace the export's survey, and remove the files of the earlier one."""
         paths = []
-        for number, data in enumerate(packed_files(surveyed.members or ())):
+        for number, data in enumerate(packed_files(surveyed.members or (), self._limits.export_file_items_max)):
             paths.append(self.manifest.new_note("grants", number))
             self.target.write(paths[-1], data)
         earlier = *self.manifest.grant_files, *self.manifest.session_files, *self.manifest.key_files
@@ -344,7 +342,7 @@ class _ExportRun:
         """Remove the files left by interrupted exports, so that no row appears twice. For destinations without locks."""
         leftovers = set(filter(is_ours, await asyncio.to_thread(self.target.files))) - self.manifest.names
         if leftovers:
-            await asyncio.sleep(TAKEOVER_WAIT_S)
+            await asyncio.sleep(self._limits.export_takeover_ms / 1000)
         for path in sorted(leftovers):
             await asyncio.to_thread(self.check_ownership)
             await asyncio.to_thread(self.target.remove, path)

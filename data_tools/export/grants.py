@@ -24,8 +24,6 @@ from trilogue.client.reading.bulk import SessionBounds
 from trilogue.data_tools.export.target import ExportTarget
 
 REQUESTS_AT_ONCE: Final = 64
-FILE_GRANTS: Final = 50_000
-"""A file ends with the member that reaches this number."""
 
 
 class GrantsOfMember(NamedTuple):
@@ -96,13 +94,13 @@ async def current_grants(
     return await concurrently(read, sorted(heads))
 
 
-def packed_files(members: Iterable[GrantsOfMember]) -> Iterator[bytes]:
-    """Yield the contents of the files that hold these grants."""
+def packed_files(members: Iterable[GrantsOfMember], grants_max: int) -> Iterator[bytes]:
+    """Yield the contents of the files that hold these grants. A file ends with the member that reaches `grants_max`."""
     some: list[GrantsOfMember] = []
     size = 0
     for one in members:
         some.append(one)
-        if (size := size + 1 + len(one.levels)) >= FILE_GRANTS:
+        if (size := size + 1 + len(one.levels)) >= grants_max:
             yield zlib.compress(msgpack.packb(some))
             some = []
             size = 0

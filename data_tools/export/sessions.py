@@ -34,7 +34,6 @@ from trilogue.data_tools.export.formats import DAMAGED
 from trilogue.data_tools.export.manifest import ExportManifest
 from trilogue.data_tools.export.target import ExportTarget
 
-FILE_ITEMS_MAX: Final = 50_000
 ERASED_CRC: Final = -1
 _AFTER_RESERVED: Final = f"{RESERVED}\U0010ffff"
 
@@ -97,14 +96,18 @@ async def write_sessions_of(
         before = [one async for one in _earlier(target, manifest, names.__contains__)] if names else []
         if {*before} == {*now}:
             return WrittenSessions(manifest.session_files, manifest.survey.left_behind.get("content_types", 0), not names)
-        return await _write(target, manifest, _earlier(target, manifest, lambda name: name not in names), _each(now))
-    return await _write(target, manifest, *(_described(parts, parts.tables.stores_of(log), covers) for log in layout.logs))
+        return await _write(parts, target, manifest, _earlier(target, manifest, lambda name: name not in names), _each(now))
+    return await _write(
+        parts, target, manifest, *(_described(parts, parts.tables.stores_of(log), covers) for log in layout.logs)
+    )
 
 
-async def _write(target: ExportTarget, manifest: ExportManifest, *sources: AsyncIterator[Described]) -> WrittenSessions:
+async def _write(
+    parts: ClientParts, target: ExportTarget, manifest: ExportManifest, *sources: AsyncIterator[Described]
+) -> WrittenSessions:
     paths: list[str] = []
     page = SessionPage([], [])
-    unknown_creators = 0
+    unknown_creators, items_max = 0, parts.links.limits.export_file_items_max
 
     async def write() -> None:
         paths.append(manifest.new_note("sessions", len(paths)))
@@ -119,7 +122,7 @@ async def _write(target: ExportTarget, manifest: ExportManifest, *sources: Async
                 unknown_creators += item.creator is None
             else:
                 page.edits.append(item)
-            if len(page.sessions) + len(page.edits) >= FILE_ITEMS_MAX:
+            if len(page.sessions) + len(page.edits) >= items_max:
                 await write()
     if page.sessions or page.edits:
         await write()

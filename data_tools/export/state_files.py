@@ -16,8 +16,6 @@ from pydantic import TypeAdapter
 
 from trilogue.data_tools.export.target import ExportTarget
 
-FILE_BYTES: Final = 8 << 20
-"""A stream is cut after this many bytes, before compression."""
 DIGEST_BYTES: Final = 16
 
 BUSY: Final = "busy"
@@ -70,7 +68,8 @@ def digest_of(data: bytes) -> bytes:
 class StreamWriter:
     """Writes one stream. `new_path` names each file. All methods block."""
 
-    def __init__(self, target: ExportTarget, new_path: Callable[[], str]) -> None:
+    def __init__(self, target: ExportTarget, new_path: Callable[[], str], file_bytes: int) -> None:
+        self._file_bytes = file_bytes
         self._target = target
         self._new_path = new_path
         self._waiting = bytearray()
@@ -80,7 +79,7 @@ class StreamWriter:
         """Append packed items."""
         for one in packed:
             self._waiting += one
-            while len(self._waiting) >= FILE_BYTES:
+            while len(self._waiting) >= self._file_bytes:
                 self._write()
 
     def close(self) -> tuple[str, ...]:
@@ -91,8 +90,8 @@ class StreamWriter:
 
     def _write(self) -> None:
         self._paths.append(self._new_path())
-        self._target.write(self._paths[-1], zlib.compress(self._waiting[:FILE_BYTES], 1))
-        del self._waiting[:FILE_BYTES]
+        self._target.write(self._paths[-1], zlib.compress(self._waiting[: self._file_bytes], 1))
+        del self._waiting[: self._file_bytes]
 
 
 def read_part(target: ExportTarget, path: str) -> bytes:

@@ -90,9 +90,9 @@ class StateExport:
         self._covers = scope.predicate()
         self._is_partial = not scope.is_everything
         self._deadline = deadline
-        numbers = count()
-        self._data = StreamWriter(target, lambda: manifest.new_note("states", next(numbers)))
-        self._index = StreamWriter(target, lambda: manifest.new_note("states", next(numbers)))
+        numbers, file_bytes = count(), parts.links.limits.export_state_file_bytes
+        self._data = StreamWriter(target, lambda: manifest.new_note("states", next(numbers)), file_bytes)
+        self._index = StreamWriter(target, lambda: manifest.new_note("states", next(numbers)), file_bytes)
         self._read: dict[tuple[str, str], _ReadState] = {}
         self._groups: dict[str, ExportedGroup] = {}
         self._count = 0

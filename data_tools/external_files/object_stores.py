@@ -52,15 +52,18 @@ def file_system_at(url: str) -> tuple[Any, str]:
 class ObjectStoreRequests:
     """The requests to the object store at one URL."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(
+        self, url: str, outage_s: float = OUTAGE_S, first_response_s: float = FIRST_RESPONSE_S, pause_s_min: float = PAUSE_S_MIN
+    ) -> None:
         self._url = url
+        self._outage_s, self._first_response_s, self._pause_s_min = outage_s, first_response_s, pause_s_min
         self._has_responded = False
         self._has_given_up = False  # A clean-up after that must not wait once more.
 
     def make[Result](self, request: Callable[[], Result]) -> Result:
         """Return the result of `request`, which must be repeatable. Raises its error, or `CancelledError` after a signal."""
         began_s = time.monotonic()
-        pause_s = PAUSE_S_MIN
+        pause_s = self._pause_s_min
         while True:
             try:
                 result = self._attempt(request)
@@ -69,7 +72,7 @@ class ObjectStoreRequests:
                 self._has_responded |= not is_silent
                 if not is_silent and not _BUSY.search(str(error)):
                     raise
-                left_s = began_s + (OUTAGE_S if self._has_responded else FIRST_RESPONSE_S) - time.monotonic()
+                left_s = began_s + (self._outage_s if self._has_responded else self._first_response_s) - time.monotonic()
                 self._has_given_up |= left_s <= 0
                 if self._has_given_up:
                     raise
@@ -79,7 +82,7 @@ class ObjectStoreRequests:
             else:
                 self._has_responded = True
                 self._has_given_up = False
-                if pause_s > PAUSE_S_MIN:
+                if pause_s > self._pause_s_min:
                     self._say("works again")
                 return result
 

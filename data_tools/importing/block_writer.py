@@ -17,9 +17,8 @@ from typing import Final
 from trilogue.actors.protocol.errors import ConflictingKey, Overloaded, PostsFailed, TrilogueError, Unavailable, UsageError
 from trilogue.actors.protocol.limits import MIB
 from trilogue.actors.protocol.messages import Ack
-from trilogue.client.client import Client
+from trilogue.client.client import Client, parts_of
 from trilogue.data_tools.importing.block_rows import BlockRow, where
-from trilogue.data_tools.importing.requests import OUTAGE_S_MAX
 
 SLICE_ROWS: Final = 8_192
 SLICE_BYTES: Final = 32 * MIB
@@ -38,13 +37,13 @@ class Written:
 
 async def write_rows(client: Client, rows: Iterable[BlockRow]) -> Written:
     """Send the rows through an open client. Raises `Unavailable`, and the errors of `post`."""
-    written = Written()
+    written, outage_s = Written(), parts_of(client).links.limits.import_outage_ms / 1000
     for portion in slices(rows):
         try:
-            await _Sending(client, written).send(portion)
+            await _Sending(client, written, outage_s).send(portion)
         except TimeoutError:
             raise Unavailable(
-                f"the system has stored no row for {OUTAGE_S_MAX:.0f} s: check `trilogue status`, then repeat the call"
+                f"the system has stored no row for {outage_s:.0f} s: check `trilogue status`, then repeat the call"
             ) from None
     return written
 
@@ -66,10 +65,11 @@ def slices(rows: Iterable[BlockRow]) -> Iterator[list[BlockRow]]:
 class _Sending:
     """Sends the rows of several sessions, for as long as they make progress."""
 
-    def __init__(self, client: Client, written: Written) -> None:
+    def __init__(self, client: Client, written: Written, outage_s: float) -> None:
+        self._outage_s = outage_s
         self._client = client
         self._written = written
-        self._outage = asyncio.timeout(OUTAGE_S_MAX)
+        self._outage = asyncio.timeout(outage_s)
         self._posted: deque[tuple[list[BlockRow], asyncio.Future[Sequence[Ack]]]] = deque()
 
     async def send(self, rows: list[BlockRow]) -> None:
@@ -119,4 +119,4 @@ class _Sending:
             "conflicting" if ack is None else "already_present" if ack.duplicate else "stored" for ack in acks
         )
         if not self._outage.expired():
-            self._outage.reschedule(asyncio.get_running_loop().time() + OUTAGE_S_MAX)
+            self._outage.reschedule(asyncio.get_running_loop().time() + self._outage_s)

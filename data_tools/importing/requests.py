@@ -9,6 +9,7 @@ from trilogue import wire
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed
 from trilogue.actors.protocol.format.records import Properties, messages_of
+from trilogue.actors.protocol.limits import FixedLimits
 from trilogue.actors.protocol.messages import Edit, Message
 from trilogue.actors.protocol.sequencing.mutations import DELETE, REPLACE, Mutation, MutationOutcome, MutationResult
 from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER, Placement
@@ -16,7 +17,7 @@ from trilogue.client.calls.large_values import LargeValue, ValueRef
 from trilogue.client.client import Client, parts_of
 from trilogue.client.direct.mutation_requests import forgetter_id
 
-OUTAGE_S_MAX: Final = 120.0
+OUTAGE_S_MAX: Final = FixedLimits.import_outage_ms / 1000
 PAGE_MESSAGES_MAX: Final = 500
 """Many sessions are compared at once, and all their pages must arrive within a request's timeout."""
 

@@ -34,7 +34,8 @@ _FRACTION: Final = re.compile(r"(?<=[0-9])\.0\Z")
 class RowSorter:
     """Takes the rows with `add`, and then returns them. A row's *index* is its position in the whole input."""
 
-    def __init__(self, database: sqlite3.Connection) -> None:
+    def __init__(self, database: sqlite3.Connection, memory_bytes: int) -> None:
+        self._memory_bytes = memory_bytes
         self._database = database
         database.executescript(_TABLES)
         self._waiting: defaultdict[str, list[tuple[Any, ...]]] = defaultdict(list)
@@ -71,7 +72,7 @@ class RowSorter:
         self._count += len(rows)
         contents = bodies + headers + former_bodies + former_headers
         self._waiting_bytes += ROW_BYTES * len(rows) + sum(map(len, filter(None, contents)))
-        if self._waiting_bytes >= MEMORY_BYTES:
+        if self._waiting_bytes >= self._memory_bytes:
             self._flush()
 
     def _flush(self) -> None:
@@ -107,7 +108,7 @@ class RowSorter:
             )
         """
         for session, size_bytes, data in self._database.execute(query):
-            if data is None and size_bytes > MEMORY_BYTES:
+            if data is None and size_bytes > self._memory_bytes:
                 yield session, self._large(session, is_reversed)
             else:
                 yield session, iter([self._sorted([data] if data else self._parts(session, False), is_reversed)])
@@ -146,7 +147,7 @@ class RowSorter:
         portion, size_bytes = [], 0
         for (data,) in database.execute("SELECT data FROM unsorted ORDER BY seq, place, row"):
             portion.append(msgpack.unpackb(data, use_list=False))
-            if (size_bytes := size_bytes + ROW_BYTES + len(data)) >= MEMORY_BYTES // 8:
+            if (size_bytes := size_bytes + ROW_BYTES + len(data)) >= self._memory_bytes // 8:
                 yield portion
                 portion, size_bytes = [], 0
         if portion:

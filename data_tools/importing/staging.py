@@ -26,7 +26,7 @@ from trilogue.actors.protocol.limits import KIB
 from trilogue.data_tools.importing.dating import Dating
 from trilogue.data_tools.importing.findings import InputFindings
 from trilogue.data_tools.importing.ordering import DirectionCheck, Ordering
-from trilogue.data_tools.importing.sorting import FILE, NUMBER, RowSorter, SortedRows
+from trilogue.data_tools.importing.sorting import FILE, MEMORY_BYTES, NUMBER, RowSorter, SortedRows
 
 FILLERS_PER_SESSION_MAX: Final = 100_000
 SESSIONS_PER_QUERY: Final = 1024
@@ -111,12 +111,15 @@ def _page(data: bytes) -> list[StagedMessage]:
 class Staging:
     """The staged input of one import. Its methods raise `sqlite3.Error` if the temporary directory is full."""
 
-    def __init__(self, findings: InputFindings) -> None:
+    def __init__(
+        self, findings: InputFindings, memory_bytes: int = MEMORY_BYTES, page_messages_max: int = PAGE_MESSAGES_MAX
+    ) -> None:
         self._findings = findings
+        self._page_messages_max = page_messages_max
         # `terminal.run` may use this connection from another thread.
         self._database = sqlite3.connect("", check_same_thread=False)
         self._database.executescript(_TABLES)
-        self._sorter = RowSorter(self._database)
+        self._sorter = RowSorter(self._database, memory_bytes)
         self._pack = msgpack.Packer().pack
         self._labels: list[str] = []
         self.session_count = self.message_count = 0
@@ -189,12 +192,12 @@ class Staging:
                 self._findings.warn(FILLED, seq - 1 - last_seq)
                 is_undated = True
                 for missing in range(last_seq + 1, seq):
-                    if len(page) >= PAGE_MESSAGES_MAX:
+                    if len(page) >= self._page_messages_max:
                         store()
                     update(pack(missing))
                     page.append(filler(missing)._replace(fingerprint=digest()))
                     page_fillers += 1
-            if len(page) >= PAGE_MESSAGES_MAX or size_bytes >= PAGE_BYTES:
+            if len(page) >= self._page_messages_max or size_bytes >= PAGE_BYTES:
                 store()
             hashed_body = body if former_body is None else former_body
             update(packed := pack((seq, sender, sent_us, hashed_body, headers if former_headers is None else former_headers)))

@@ -39,11 +39,11 @@ async def read_reports(
     ]
 
 
-async def trim_reports(access: PartitionAccess, names: GroupSessionNames) -> None:
-    """Trim the reports that are older than `KEPT_FOR`, and the oldest beyond `LISTED_MAX`."""
+async def trim_reports(access: PartitionAccess, names: GroupSessionNames, entries_max: int = LISTED_MAX) -> None:
+    """Trim the reports that are older than `KEPT_FOR`, and the oldest beyond `entries_max`."""
     history, name = access.history, names.unreceived_list
     listed = (await history.seek([name], KEPT_FOR))[name]
-    if (before := max(listed.seq, listed.last_seq + 1 - LISTED_MAX)) <= listed.first_available:
+    if (before := max(listed.seq, listed.last_seq + 1 - entries_max)) <= listed.first_available:
         return
     last = [run.stored_at_us async for run in access.runs(SeqRange(name, before - 2, before - 1))]
     reports = map(names.unreceived_signals, await _actors_in(access, names, listed.first_available - 1, before - 1))

@@ -1,8 +1,8 @@
 """Regularly frees the large values of a group's actors in one partition (``value_review``). Rules:
 
 1. While the group's classes have had no large value, a round is one small request.
-2. A value is reviewed only after it has been unchanged for `QUIET_S`, so that a writer is not interrupted. Pieces without a
-   note, which a killed writer has left, get `ABANDONED_S`.
+2. A value is reviewed only after it has been unchanged for `value_quiet_ms`, so that a writer is not interrupted. Pieces
+   without a note, which a killed writer has left, get `value_abandoned_ms`.
 3. The collector remembers the message that keeps each value, and reviews the value again once that message is trimmed. Other
    changes, such as an erasure over HTTP, are noticed when it drops this memory, every `REMEMBER_S`.
 4. After a round that frees nothing, the pause grows with the number of values (`IDLE_VALUES_PER_S`).
@@ -21,9 +21,6 @@ from trilogue.client.commits.value_review import TEMPORARY, Referrer, ValueRevie
 from trilogue.client.direct.value_store import header_at
 from trilogue.client.reading.bulk import SessionBounds
 
-INTERVAL_S: Final = 10.0
-QUIET_S: Final = 5.0
-ABANDONED_S: Final = 60.0
 REMEMBER_S: Final = 600.0
 REMEMBERED_VALUES_MAX: Final = 65_536
 IDLE_VALUES_PER_S: Final = 100
@@ -33,6 +30,7 @@ class ValueCollector:
     """The collector of one partition."""
 
     def __init__(self, access: PartitionAccess, group: str, classes: Collection[str]) -> None:
+        self.interval_s = access.limits.values_collect_ms / 1000
         self._access = access
         self._classes = classes
         self._review = ValueReview(access, [group])
@@ -45,7 +43,8 @@ class ValueCollector:
         if (now_s := asyncio.get_running_loop().time()) > self._remembers_since_s + REMEMBER_S:
             self._referrers.clear()
             self._remembers_since_s = now_s
-        return INTERVAL_S if await self.collect() else min(max(INTERVAL_S, self._listed / IDLE_VALUES_PER_S), REMEMBER_S)
+        interval_s = self.interval_s
+        return interval_s if await self.collect() else min(max(interval_s, self._listed / IDLE_VALUES_PER_S), REMEMBER_S)
 
     async def collect(self) -> int:
         """Run one round, and return the number of freed values."""
@@ -71,8 +70,8 @@ class ValueCollector:
             if referrer.seq < positions[referrer.session].first_available:
                 del self._referrers[name]
         unknown = {one.session: one for one in page if one.session not in self._referrers}
-        quiet = await history.seek(unknown, timedelta(seconds=QUIET_S))
-        abandoned = await history.seek(unknown, timedelta(seconds=ABANDONED_S))
+        quiet = await history.seek(unknown, timedelta(milliseconds=self._access.limits.value_quiet_ms))
+        abandoned = await history.seek(unknown, timedelta(milliseconds=self._access.limits.value_abandoned_ms))
 
         async def is_due(bounds: SessionBounds) -> bool:
             name, first_seq, last_seq = bounds

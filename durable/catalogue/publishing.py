@@ -20,7 +20,7 @@ from typing import Any, Final
 from trilogue.actors.protocol.errors import TrilogueError, UsageError
 from trilogue.actors.protocol.format.handler_sessions import CLASS_NAMES, class_names_in, name_in_partition
 from trilogue.actors.protocol.layout import Layout
-from trilogue.actors.protocol.limits import KIB
+from trilogue.actors.protocol.limits import KIB, FixedLimits
 from trilogue.client.calls.interface import ActorInterface
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commits import pack
@@ -38,10 +38,10 @@ from trilogue.durable.handlers.group import Group
 
 logger = logging.getLogger(__name__)
 
-DESCRIPTIONS_BYTES_MAX: Final = 768 * KIB
-"""Once the catalogue has reached this size, further classes are listed without their schemas."""
 CATALOGUE_BYTES_MAX: Final = 960 * KIB
-_NO_ROOM: Final = f"the schemas of this system's classes exceed {DESCRIPTIONS_BYTES_MAX // KIB} KiB after compression"
+_NO_ROOM: Final = (
+    f"the schemas of this system's classes exceed {FixedLimits.descriptions_bytes_max // KIB} KiB after compression"
+)
 
 
 async def check_class_names(client: Client, group: Group) -> None:
@@ -73,7 +73,7 @@ async def publish_classes(client: Client, group: Group, is_new: bool = False) ->
             earlier = published.described(name) if name in published.names else None
             own = generation_of(entries[name]) if name in entries else generation
             entries[name] = [group.name, full.after(earlier).compressed(), own]
-            if len(pack(entries)) > DESCRIPTIONS_BYTES_MAX:
+            if len(pack(entries)) > parts_of(client).links.limits.descriptions_bytes_max:
                 logger.warning("%s cannot be called with JSON: %s", name, _NO_ROOM)
                 entries[name] = [group.name, brief.compressed(), own]
         if len(pack(entries)) > CATALOGUE_BYTES_MAX:

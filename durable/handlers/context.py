@@ -15,6 +15,7 @@ from trilogue.actors.protocol.errors import InvalidRange, UsageError
 from trilogue.actors.protocol.format.grants import Change, change_bodies, change_of, check_grantable, grants_session
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, Headers
 from trilogue.actors.protocol.ids import check_writable, plain_text
+from trilogue.actors.protocol.limits import FixedLimits
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.runtime.clocks import EPOCH
@@ -34,7 +35,7 @@ from trilogue.client.calls.interface import ActorInterface
 from trilogue.client.calls.references import OneWayRef
 from trilogue.client.calls.schedules import Duration, microseconds_in, unix_time_us
 from trilogue.client.calls.unfinished import Expressions
-from trilogue.client.connection.queries import LIMIT_MAX, check_count
+from trilogue.client.connection.queries import check_count
 from trilogue.client.outbox.outbox import as_bytes, with_headers
 from trilogue.durable.handlers.emitting import as_event
 from trilogue.durable.handlers.keys import step_key
@@ -378,7 +379,7 @@ class Context:
         Without `last`, it raises `InvalidRange` beyond 1,000,000 messages or 256 MiB of bodies.
         """
         self._check_async("history")
-        return self._call.history(None if last is None else check_count("last", last, 1, LIMIT_MAX))
+        return self._call.history(None if last is None else check_count("last", last, 1, FixedLimits.returned_items_max))
 
     def _send_call(
         self, session: str, kind: int, method: str, arguments: Arguments, detail: Any, is_one_way: bool

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import MessageTooLarge
+from trilogue.actors.protocol.limits import Limits
 from trilogue.client.commits.timers import (
     PlacedTimer,
     TimerIndex,
@@ -15,10 +16,6 @@ from trilogue.client.commits.timers import (
     size_of_all,
 )
 
-TIMERS_MAX: Final = 250_000
-TIMERS_BYTES_MAX: Final = 256 << 20
-INLINE_TIMERS_BYTES_MAX: Final = 16 << 10
-"""Larger timers move from the commit to a log. They return once they have half this size."""
 VARIANT: Final = "\n"
 """A name that continues another one with this character is a *variant* of that name."""
 
@@ -37,12 +34,14 @@ class TimerTable:
         "_earliest_us",
         "_finished",
         "_is_shared",
+        "_limits",
         "_size_bytes",
         "_variants",
         "is_used",
     )
 
-    def __init__(self, committed: Timers) -> None:
+    def __init__(self, committed: Timers, limits: Limits) -> None:
+        self._limits = limits
         self._finished: Any = committed
         self._is_shared = True  # Whether a commit refers to `_finished`, which must then be copied before it changes.
         self._changes: dict[str, _Change] = {}
@@ -74,10 +73,11 @@ class TimerTable:
             before = self.get(name)
             count = self._count + (before is None)
             size_bytes = self.size_bytes + size_of(name, (due_us, body)) - size_of(name, before)
-            if count > TIMERS_MAX or size_bytes > TIMERS_BYTES_MAX:
+            limits = self._limits
+            if count > limits.timers_max or size_bytes > limits.timers_bytes_max:
                 text = f"{count:,} schedules or timers of {size_bytes:,} bytes exceed one session's limit"
                 advice = "cancel some, or spread them over several actors"
-                raise MessageTooLarge(f"{text} of {TIMERS_MAX:,} with {TIMERS_BYTES_MAX:,} bytes: {advice}")
+                raise MessageTooLarge(f"{text} of {limits.timers_max:,} with {limits.timers_bytes_max:,} bytes: {advice}")
         self._earliest_us = min(self.earliest_us, due_us)
         self._change(name, _Change((due_us, body), keeps_place))
         if self._variants is not None and VARIANT in name:
@@ -127,7 +127,7 @@ class TimerTable:
     @property
     def restricted_limits(self) -> tuple[int, int]:
         """The count and the size up to which restricted callers may add timers."""
-        return TIMERS_MAX // 2, TIMERS_BYTES_MAX // 2
+        return self._limits.timers_max // 2, self._limits.timers_bytes_max // 2
 
     @property
     def _is_indexed(self) -> bool:
@@ -136,8 +136,8 @@ class TimerTable:
     @property
     def _needs_log(self) -> bool:
         if self._is_indexed:
-            return 2 * self.size_bytes > INLINE_TIMERS_BYTES_MAX
-        return self.size_bytes > INLINE_TIMERS_BYTES_MAX
+            return 2 * self.size_bytes > self._limits.inline_timers_bytes_max
+        return self.size_bytes > self._limits.inline_timers_bytes_max
 
     def finish_event(self) -> None:
         """Make the current event's changes part of `finished`, in the form that fits their size."""

@@ -28,7 +28,7 @@ from trilogue.client.commits.record_logs import unread_log
 from trilogue.client.commits.state_io import read_state
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.durable.bookkeeping.checkpoints import checkpoint_of
-from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of, noted_as_parked
+from trilogue.durable.bookkeeping.parked_list import commits_of, noted_as_parked
 from trilogue.durable.bookkeeping.suspended_list import possibly_suspended
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.resources import Resources, opened, test_replacements
@@ -172,8 +172,9 @@ class _PartitionCheck:
         busy, _ = await unfinished(access, names, patterns=[*actors, *plain])
         prefixes = [pattern[:-1] for pattern in actors]
         listed = sorted({*busy, *await noted_as_parked(access, names), *await possibly_suspended(access, names, prefixes)})
-        for at in range(0, len(listed), PAGE_SESSIONS):
-            yield listed[at : at + PAGE_SESSIONS]
+        page_sessions = access.limits.checked_sessions_max
+        for at in range(0, len(listed), page_sessions):
+            yield listed[at : at + page_sessions]
         known, page = {*listed}, list[str]()
         for pattern in plain:  # The list may lack the sessions in which a plain handler sleeps.
             async with aclosing(access.named(literal_parts(pattern)[0][:-1], reserved=False)) as sessions:
@@ -181,7 +182,7 @@ class _PartitionCheck:
                     first = next((one for one in plain if matches(bounds.session, one)), None)
                     if first == pattern and bounds.session not in known:
                         page.append(bounds.session)
-                    if len(page) == PAGE_SESSIONS:
+                    if len(page) == page_sessions:
                         yield page
                         page = []
         yield page

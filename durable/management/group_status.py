@@ -60,7 +60,7 @@ class ParkedSession(TypedDict):
 
 
 class HungSession(ClaimedSession):
-    """A session whose call has made no progress for `HUNG_S`."""
+    """A session whose call has made no progress for `hung_ms`."""
 
     blocks_worker: NotRequired[bool]  # Present only if the call blocks its worker's event loop.
 

@@ -3,8 +3,8 @@
 The first of these rules that applies decides:
 
 1. A session that waits for an operator is paused or parked.
-2. A call is hung if it has made no progress for `HUNG_S`, unless it sleeps or waits for the retry of a step. Nothing excuses
-   a call that blocks its worker.
+2. A call is hung if it has made no progress for `hung_ms`, unless it sleeps or waits for the retry of a step. Nothing
+   excuses a call that blocks its worker.
 3. A call with a failed attempt is retrying, also during its next attempt, so that its status does not flicker.
 4. A call that a connected worker runs is failing if one of its steps is retried, and is running otherwise.
 5. A call without a task is suspended until it is due. Any other call is waiting.
@@ -23,9 +23,6 @@ from trilogue.durable.management.failing_calls import explains_stall, failing_st
 from trilogue.durable.management.statuses import CallStatus
 from trilogue.durable.workers.awaiting.sleeping_calls import Sleep, sleeps_of
 
-HUNG_S: Final = 10
-"""A running call that has made no progress (``sleeping_calls``) for this long is reported as hung."""
-
 
 class Observation(NamedTuple):
     """A session at the time `now_us`: its newest commit, its last seq, and what its partition knows of the workers."""
@@ -36,6 +33,7 @@ class Observation(NamedTuple):
     blocked_s: float | None  # For how long the call has blocked its worker, which cannot write a claim meanwhile.
     sleep: Sleep
     now_us: int
+    hung_after_s: float
 
     @property
     def status(self) -> CallStatus:
@@ -76,9 +74,9 @@ class Observation(NamedTuple):
         """For how long the call has made no progress, if it is hung (rule 2)."""
         claim = self.live_claim
         stalled_s = self.blocked_s if claim is None or self.sleep.wait else self.sleep.stalled_s(claim, self.now_us)
-        if stalled_s is None or stalled_s < HUNG_S:
+        if stalled_s is None or stalled_s < self.hung_after_s:
             return None
-        return None if self.blocked_s is None and explains_stall(self.failing, self.now_us, HUNG_S) else stalled_s
+        return None if self.blocked_s is None and explains_stall(self.failing, self.now_us, self.hung_after_s) else stalled_s
 
     @property
     def is_asleep(self) -> bool:
@@ -91,7 +89,7 @@ class Observation(NamedTuple):
         claim = self.live_claim
         if claim is None or self.commit.steps_timer:
             return 0
-        if not self.sleep.stalled_s(claim, self.now_us) < HUNG_S <= (self.now_us - claim.since_us) / 1e6:
+        if not self.sleep.stalled_s(claim, self.now_us) < self.hung_after_s <= (self.now_us - claim.since_us) / 1e6:
             return 0
         return max(claim.since_us, claim.progress_us, self.sleep.woken_us, self.sleep.progress_us)
 
@@ -134,15 +132,17 @@ async def observe(
 ) -> dict[str, Observation]:
     """Observe at most `PAGE_SESSIONS` sessions. One without a commit is idle, unless `begins_after` says where it begins."""
     heads, commits = await access.heads(sessions), await commits_of(access, names, sessions)
-    sleeps = await sleeps_of(access, names.group, {key: one for key, one in commits.items() if _may_sleep(one, now_us)}, now_us)
+    hung_after_s = access.limits.hung_ms / 1000
+    asked = {key: one for key, one in commits.items() if _may_sleep(one, now_us, hung_after_s)}
+    sleeps = await sleeps_of(access, names.group, asked, now_us)
     found = {}
     for session, head in heads.items():
         commit = commits.get(session) or HandlerCommit(head if (seq := begins_after.get(session)) is None else seq)
         sleep = sleeps.get(session, Sleep())
-        found[session] = Observation(commit, head, workers.workers, workers.blocked_s(session), sleep, now_us)
+        found[session] = Observation(commit, head, workers.workers, workers.blocked_s(session), sleep, now_us, hung_after_s)
     return found
 
 
-def _may_sleep(commit: HandlerCommit, now_us: int) -> bool:
+def _may_sleep(commit: HandlerCommit, now_us: int, hung_after_s: float) -> bool:
     """Return whether to ask if the commit's event is sleeping. That may take reads, which recent progress is not worth."""
-    return bool(commit.steps) if commit.claim is None else Sleep().stalled_s(commit.claim, now_us) >= HUNG_S
+    return bool(commit.steps) if commit.claim is None else Sleep().stalled_s(commit.claim, now_us) >= hung_after_s

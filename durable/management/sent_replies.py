@@ -16,8 +16,6 @@ from trilogue.client.commits.partition_io import partition_for
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange
 
-KEPT_BYTES_MAX: Final = 256 << 20
-"""The memory for all receivers. If one receiver alone needs more, its older messages count as no longer stored."""
 ENTRY_OVERHEAD_BYTES: Final = 256
 
 type _Bodies = dict[tuple[int, int], bytes | None]
@@ -32,8 +30,8 @@ class _Receiver:
         self.by_sender: dict[str, _Bodies] = {}
         self.size_bytes = ENTRY_OVERHEAD_BYTES
 
-    def add(self, run: Run, sender_prefix: str) -> None:
-        if run.first_seq > self.upto + 1 or self.size_bytes > KEPT_BYTES_MAX:
+    def add(self, run: Run, sender_prefix: str, bytes_max: int) -> None:
+        if run.first_seq > self.upto + 1 or self.size_bytes > bytes_max:
             self.clear()
         self.upto = run.first_seq + len(run.bodies) - 1
         if (
@@ -56,6 +54,8 @@ class SentReplies:
 
     def __init__(self, parts: ClientParts, group: str) -> None:
         self._parts = parts
+        # If one receiver alone needs more, its older messages count as no longer stored.
+        self._bytes_max = parts.links.limits.sent_replies_bytes_max
         self._group = group
         self._receivers: OrderedDict[str, _Receiver] = OrderedDict()  # The least recently used comes first.
         self._size_bytes = 0
@@ -82,11 +82,11 @@ class SentReplies:
         access, _ = await partition_for(self._parts, self._group, session)
         head = (await access.heads([session]))[session]
         async for run in access.runs(SeqRange(session, receiver.upto, head)):
-            receiver.add(run, f"@{self._group}/")
+            receiver.add(run, f"@{self._group}/", self._bytes_max)
         if receiver.upto < head:
             receiver.clear()
             receiver.upto = head
-        while self._receivers and self._size_bytes + receiver.size_bytes > KEPT_BYTES_MAX:
+        while self._receivers and self._size_bytes + receiver.size_bytes > self._bytes_max:
             _, evicted = self._receivers.popitem(last=False)
             self._size_bytes -= evicted.size_bytes
         self._receivers[session] = receiver

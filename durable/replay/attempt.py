@@ -10,7 +10,7 @@
    followed, the cause may also have been an unseen timeout, so the attempt fails instead.
 5. A step's function may absorb a cancellation. A replay, which skips the function, ignores that cancellation too.
 6. A request is committed with the next outcome. It is committed before its work only after a pause of
-   `UNRECORDED_PAUSE_S_MAX`, or if it handles an error.
+   `unrecorded_pause_ms`, or if it handles an error.
 7. If a step fails after the stop, and its error ends the handler, it is retried even if a `finally` block has acted on that.
 8. If the journal is full, the event fails with that error and without a retry, whatever the handler makes of it.
 9. Work begins only once a commit or a check has shown that no other worker has taken over. A fresh ack counts (``last_ack``).
@@ -62,7 +62,6 @@ from trilogue.durable.retries import CannotCompensate, CannotContinue
 from trilogue.values.class_changes.classes import why_lost
 
 UNSAVED_S_MAX: Final = 1.0
-UNRECORDED_PAUSE_S_MAX: Final = 5.0
 TIMERS_MAX: Final = 100_000
 _UNRECORDED_ON_ARRIVAL: Final = frozenset({*FAILURES, Kind.WOKEN, Kind.HANDED})
 _STOPPING: Final = CallPhase.STOPPING  # A global is faster to read than an enum's attribute.
@@ -332,7 +331,7 @@ class Attempt:
         if not self.is_closed:
             self.is_closed = True
             if self.working and (loop := self.branches.loop) is not None and not loop.is_closed():
-                self.ending = StepEnding(self.working, loop)
+                self.ending = StepEnding(self.working, loop, self.journal.limits.step_clean_up_ms / 1000)
             self.branches.listener = None
             if not self.is_straight:
                 self.order.close()
@@ -558,7 +557,8 @@ class Attempt:
             waited_ms = round(1000 * (request.began_s - branch.resumed_s)) if request.began_s > branch.resumed_s else 0
             may_undo = request.handles_error and request.wait is None
             origin = _new(RequestOrigin, (branch.id, waited_ms, request.is_inserted, may_undo, True, *request.inputs))
-            has_paused = not request.is_nested and request.began_s - self._active_s >= UNRECORDED_PAUSE_S_MAX
+            pause_ms = 1000 * (request.began_s - self._active_s)
+            has_paused = not request.is_nested and pause_ms >= self.journal.limits.unrecorded_pause_ms
             self.recorder.add(JournalEntry(REQUESTED, request.subject, place, origin), is_decisive=has_paused or may_undo)
 
     def arrive(self, request: BranchRequest, kind: Kind, value: Any) -> JournalEntry:

@@ -18,8 +18,6 @@ from trilogue.durable.replay.branches import Branch
 from trilogue.durable.replay.step_runs import interrupt, is_task_cancelled
 
 STOP_MESSAGE: Final = "the call was stopped"
-IDLE_BRANCHES_S_MAX: Final = 60.0
-"""An unfinished compensation is parked once the attempt has had no request for this long."""
 LOOK_FIRST_S: Final = 2.0
 """It applies at the first idle look if the tasks only wait for queues, whose other ends the stop has cancelled."""
 
@@ -95,9 +93,10 @@ class Compensation:
                 done, pending = await asyncio.wait(tasks, timeout=look_s)
                 is_active = done or entries < len(attempt.journal.entries) or any(one.is_inside for one in self._others(branch))
                 idle_s = 0 if is_active else idle_s + look_s
-                look_s = min(2 * look_s, IDLE_BRANCHES_S_MAX / 2)
+                idle_s_max = attempt.journal.limits.idle_branches_ms / 1000
+                look_s = min(2 * look_s, idle_s_max / 2)
                 waits = (waiting_of(one, attempt.branches) for one in self._others(branch))
-                if idle_s >= IDLE_BRANCHES_S_MAX or (idle_s and all(one in (Waiting.QUEUE, Waiting.BRANCHES) for one in waits)):
+                if idle_s >= idle_s_max or (idle_s and all(one in (Waiting.QUEUE, Waiting.BRANCHES) for one in waits)):
                     names = ", ".join(sorted({getattr(task.get_coro(), "__qualname__", "?") for task in pending}))
                     attempt.cannot_compensate(f"its task {names} neither ends nor makes a request: let a cancelled task end")
                     attempt.check()

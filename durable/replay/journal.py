@@ -16,13 +16,12 @@ from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import MessageTooLarge
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.commits.chunked_log import packed_in_parts
 from trilogue.client.commits.commits import KEPT_MESSAGE, pack, unpack
 from trilogue.client.commits.signals import RENAMED_KIND, REQUEST_KIND, WOKEN_KIND
 
-JOURNAL_BYTES_MAX: Final = 256 << 20
 LARGE_RESULT_BYTES: Final = 1 << 20  # A larger result fits into no commit, and is costly to copy.
-REQUESTS_MAX: Final = 100_000
 ENTRIES_MAX: Final = 900_000
 ID_PART_BYTES: Final = 8  # A branch's id has this many bytes for itself, and for each ancestor.
 _ADVICE_ON_LENGTH: Final = "continue the work in another call"
@@ -170,6 +169,8 @@ def entry_of(packed: bytes) -> JournalEntry:
 class CallJournal:
     """The entries, indexed by their subjects."""
 
+    limits = DEFAULT_LIMITS  # A `Recorder` sets those of its worker.
+
     def __init__(self, entries: Iterable[JournalEntry] = (), size_bytes: int = 0) -> None:
         self.entries: list[JournalEntry] = []
         self.size_bytes = size_bytes
@@ -238,11 +239,12 @@ class CallJournal:
 
     def check_room(self, size_bytes: int, requests: int = 0) -> None:
         """Raise `CallTooLong` unless the journal can take this many more bytes and requests."""
-        if len(self.requested) + requests > REQUESTS_MAX or (requests and len(self.entries) > ENTRIES_MAX):
-            raise CallTooLong(f"a call may have {REQUESTS_MAX:,} steps and awaited calls: {_ADVICE_ON_LENGTH}")
-        if self.size_bytes + size_bytes > JOURNAL_BYTES_MAX:
+        limits = self.limits
+        if len(self.requested) + requests > limits.journal_requests_max or (requests and len(self.entries) > ENTRIES_MAX):
+            raise CallTooLong(f"a call may have {limits.journal_requests_max:,} steps and awaited calls: {_ADVICE_ON_LENGTH}")
+        if self.size_bytes + size_bytes > limits.journal_bytes_max:
             raise CallTooLong(
-                f"the steps and awaited calls of one call may take {JOURNAL_BYTES_MAX:,} bytes: {_ADVICE_ON_LENGTH}"
+                f"the steps and awaited calls of one call may take {limits.journal_bytes_max:,} bytes: {_ADVICE_ON_LENGTH}"
             )
 
     def origin_of(self, subject: Subject) -> RequestOrigin:

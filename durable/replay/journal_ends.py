@@ -2,8 +2,8 @@
 
 A handler gets a child's outcome, or a patch's answer, before that is committed. If it then returns, its last commit keeps
 these entries, as ``[number of earlier entries, [packed entry …]]``, so that a rebuild and a timeline know them and their order.
-If they exceed `END_BYTES_MAX`, each large result is replaced by its call's seq, under which the child has it. If that is not
-enough, the end is not kept.
+If they exceed `journal_end_bytes_max`, each large result is replaced by its call's seq, under which the child has it. If that
+is not enough, the end is not kept.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -11,21 +11,19 @@ from typing import Any, Final
 
 from trilogue.client.calls.outcomes import ERROR
 from trilogue.durable.replay.inline_form import journal_of
-from trilogue.durable.replay.journal import RETURNED, JournalEntry, Kind
+from trilogue.durable.replay.journal import RETURNED, CallJournal, JournalEntry, Kind
 
-END_BYTES_MAX: Final = 32 << 10
 SMALL_RESULT_BYTES_MAX: Final = 64
 _CALLED: Final = Kind.CALLED  # A global is faster to read than an enum's attribute.
 
 
-def end_of(
-    entries: Sequence[JournalEntry], committed: int, room_bytes: int, seq_of: Callable[[int], int | None]
-) -> Sequence[Any]:
+def end_of(journal: CallJournal, committed: int, room_bytes: int, seq_of: Callable[[int], int | None]) -> Sequence[Any]:
     """Return the end of a journal whose first `committed` entries are stored. So are all up to the last call that has left."""
+    entries = journal.entries
     start = len(entries)
     while start > committed and entries[start - 1].kind != _CALLED:
         start -= 1
-    bytes_max = min(END_BYTES_MAX, room_bytes // 2)
+    bytes_max = min(journal.limits.journal_end_bytes_max, room_bytes // 2)
     packed = [one.recorded_form or one.packed() for one in entries[start:]]
     if sum(map(len, packed)) > bytes_max:
         packed = [one.packed() for one in _without_large_results(entries[start:], seq_of)]

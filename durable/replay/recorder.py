@@ -6,12 +6,12 @@ A journal moves from the commit to a log once it is large. It never moves back.
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.client.commits.commits import pack
 from trilogue.durable.replay.inline_form import NOTES, InlineForm, journal_of
 from trilogue.durable.replay.journal import RETURNED, JournalEntry, Kind
 
 INLINE_BYTES_MAX: Final = 32 << 10
-INLINE_ENTRIES_MAX: Final = 256
 _INDECISIVE: Final = frozenset({Kind.REQUESTED, Kind.SET, Kind.STORED, Kind.RETRIED, Kind.MESSAGE, Kind.STARTED, Kind.RUN})
 LOGGED: Final = {NOTES: pack(({}, {}))}  # A commit's `steps` must not be empty while its event is unfinished.
 
@@ -19,8 +19,15 @@ LOGGED: Final = {NOTES: pack(({}, {}))}  # A commit's `steps` must not be empty 
 class Recorder:
     """The journal of one attempt. `room_bytes` returns how much the next commit has left for it."""
 
-    def __init__(self, steps: Mapping[str, bytes], logged: Sequence[bytes], room_bytes: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        steps: Mapping[str, bytes],
+        logged: Sequence[bytes],
+        room_bytes: Callable[[], int],
+        limits: Limits = DEFAULT_LIMITS,
+    ) -> None:
         self.journal = journal_of(steps, logged)
+        self.journal.limits = limits
         self.is_logged = bool(logged)
         self.decisive = 0  # This many entries must be committed before further work begins, because it may depend on them.
         self._room_bytes = room_bytes
@@ -52,8 +59,8 @@ class Recorder:
         self.reported = count
         if not self.is_logged:
             size_bytes = self._inline_bytes
-            is_small = count <= INLINE_ENTRIES_MAX and size_bytes <= INLINE_BYTES_MAX and size_bytes <= self._room_bytes()
-            if is_small:
+            is_small = count <= self.journal.limits.journal_inline_entries_max and size_bytes <= INLINE_BYTES_MAX
+            if is_small and size_bytes <= self._room_bytes():
                 self._steps = self._inline.steps()
                 return self._steps, ()
             self.is_logged = True

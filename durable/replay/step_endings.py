@@ -4,28 +4,26 @@
    run or its own next retry. A step that comes to such a wait later is cancelled then.
 2. The other steps are cancelled once the handler has ended. After a failure, the handler's call first waits for their results.
 3. A step is cancelled through its task. If that is already being cancelled, it is left to clean up.
-4. A handler or a step may ignore its cancellation. So whatever still runs `CLEAN_UP_S_MAX` later is cancelled again.
+4. A handler or a step may ignore its cancellation. So whatever still runs `step_clean_up_ms` later is cancelled again.
 """
 
 import asyncio
 from collections.abc import Mapping
 from contextvars import Context
-from typing import Final
 
 from trilogue.durable.replay.step_runs import WorkingStep
-
-CLEAN_UP_S_MAX: Final = 60.0
 
 
 class StepEnding:
     """Follows the `working` steps of a closed attempt, until `finish` says that the last of them has ended."""
 
-    def __init__(self, working: Mapping[str, WorkingStep], loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, working: Mapping[str, WorkingStep], loop: asyncio.AbstractEventLoop, clean_up_s: float) -> None:
+        self._clean_up_s = clean_up_s
         self.finished = asyncio.Event()
         self._working = working
         self._loop = loop
         self._timeout: asyncio.TimerHandle | None = None
-        self._last_resort = loop.call_later(CLEAN_UP_S_MAX, self._cancel_again, context=Context())
+        self._last_resort = loop.call_later(self._clean_up_s, self._cancel_again, context=Context())
         for step in self._newest_first():
             step.is_closed = True
             if step.is_queued:
@@ -42,7 +40,7 @@ class StepEnding:
         if self._working and not self._loop.is_closed():
             self._loop.call_soon(self._cancel, context=Context())
             if self._last_resort.cancelled():
-                self._last_resort = self._loop.call_later(CLEAN_UP_S_MAX, self._cancel_again, context=Context())
+                self._last_resort = self._loop.call_later(self._clean_up_s, self._cancel_again, context=Context())
 
     def finish(self) -> None:
         """Note that no step is at work any more."""

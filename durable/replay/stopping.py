@@ -17,8 +17,9 @@ from collections.abc import Callable
 from contextvars import Context
 from typing import Any, Final
 
+from trilogue.actors.protocol.limits import FixedLimits
 from trilogue.durable.replay.asyncio_internals import Waiting, awaited_by, may_proceed, own_frames, waiting_of
-from trilogue.durable.replay.attempt import UNRECORDED_PAUSE_S_MAX, Attempt
+from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.branches import current_task
 from trilogue.durable.replay.code_positions import await_position
 from trilogue.durable.replay.compensation import STOP_MESSAGE, Compensation
@@ -28,7 +29,7 @@ from trilogue.durable.replay.replay_order import Gate
 from trilogue.durable.replay.stalls import PATIENCE_S
 from trilogue.durable.replay.step_runs import interrupt
 
-CATCH_UP_S_MAX: Final = 2 * UNRECORDED_PAUSE_S_MAX
+CATCH_UP_S_MAX: Final = 2 * FixedLimits.unrecorded_pause_ms / 1000
 
 
 class Stop:

@@ -73,7 +73,7 @@ from trilogue.durable.replay.step_runs import StepWrapper
 from trilogue.durable.retries import is_expected
 from trilogue.durable.workers.awaiting.call_outcomes import CallOutcomes
 from trilogue.durable.workers.awaiting.stop_holds import StopHolds, first_chain_of
-from trilogue.durable.workers.calls.call_table import SWEEP_S, SuspensionPolicy
+from trilogue.durable.workers.calls.call_table import SuspensionPolicy
 from trilogue.durable.workers.calls.call_tasks import RunningCalls
 from trilogue.durable.workers.calls.event_writers import EventWriters
 from trilogue.durable.workers.calls.handler_call import HandlerCall, may_wait
@@ -179,7 +179,6 @@ class HandlerWorker:
         self.isolation = Isolation()
         self.notices = Notices(group, slot.worker)
         self.replaced_resources: Resources = {}  # The values that a test provides instead of setting them up.
-        self.states = StateLoader(self.tasks)
         self.failures = FailureKeeper(self.notices.warn)
         self.contested = Contested()
         self.inline_session: str | None = None  # The session whose non-async handler is running.
@@ -248,9 +247,10 @@ class HandlerWorker:
         layout = await links.layout()
         self.permits = Permits(group, links, self.token, links.limits, self.tasks)
         self.turns = PartitionTurns(links.limits.worker_turn_ms / 1000)
+        self.states = StateLoader(self.tasks, links.limits.cached_states_bytes_max)
         self.holds = StopHolds(self.client, group.name, self.tasks)
         self.outcomes = self._new_outcomes(parts)
-        self.values = ValueTransfers(parts.values, self.tasks)
+        self.values = ValueTransfers(parts.values, self.tasks, links.limits)
         self.tasks.spawn(self._follow_divisions(parts, layout, self._start_partitions(parts, layout)), "trilogue-divisions")
         self.tasks.spawn(UpkeepJob("notices", self._report_held_back, HELD_BACK_REPORT_S).repeat(), "trilogue-held-back")
         try:
@@ -426,7 +426,7 @@ class _PartitionWorker:
         self._checks = _Batcher(self, self._check, limits.records_sessions_max)
         places = AwaitedPool(self.scheduler.threads)
         self.step_work = self._steps_class(
-            self._calls, places, worker.threads, worker.unended_runs, worker.wrap_step, self.warn
+            self._calls, places, worker.threads, worker.unended_runs, worker.wrap_step, self.warn, limits
         )
         # These two are indexed by `HandledSession.is_prompt`.
         self._loads = [_Batcher(self, self._load, limits.records_sessions_max) for _ in (False, True)]
@@ -518,7 +518,7 @@ class _PartitionWorker:
             if tenure != (tenure := (link.connection, dispatcher.shares)) and dispatcher.busy:
                 # Another worker may have had these shares for a moment. Its last claims may still be in flight.
                 dispatcher.doubt_commits()
-                self._loop.call_later(SWEEP_S, lambda: self._now().doubt_commits())
+                self._loop.call_later(self.limits.call_sweep_ms / 1000, lambda: self._now().doubt_commits())
             if above is None or ownership == FeedOwnership.OFF:
                 continue
             if pages is None:

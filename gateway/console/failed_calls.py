@@ -18,7 +18,6 @@ from trilogue.durable.management.unfinished_calls import FAILED, UnfinishedCall,
 from trilogue.gateway.console.actions import choice_in, json_body
 from trilogue.gateway.responses import BadRequest, Request
 
-COUNTED_CALLS_MAX: Final = 10_000  # Of each kind.
 SHOWN_KINDS_MAX: Final = 200
 SHOWN_CALLS_MAX: Final = 200
 BATCH_CALLS_MAX: Final = 100
@@ -27,20 +26,21 @@ _TIME_US_MAX: Final = 1 << 53
 
 type MayResume = Callable[[str], bool]
 """Gets an actor's session."""
-type Report = Callable[[Sequence[OpenFailedCall], MayResume], dict[str, Any]]
+type Report = Callable[[Sequence[OpenFailedCall], MayResume, int], dict[str, Any]]
+"""Builds a report. The number is how many calls of each kind it counts at most."""
 
 
-def kinds_report(failures: Sequence[OpenFailedCall], may_resume: MayResume) -> dict[str, Any]:
+def kinds_report(failures: Sequence[OpenFailedCall], may_resume: MayResume, most: int) -> dict[str, Any]:
     """Return the kinds of these failures in the order of rule 1, and then with the most calls first."""
     by_kind: dict[tuple[str, str, str], list[OpenFailedCall]] = {}
     for one in failures:
         by_kind.setdefault(one.kind, []).append(one)
-    kinds = [_kind(by_kind[kind], may_resume) for kind in sorted(by_kind)]
+    kinds = [_kind(by_kind[kind], may_resume, most) for kind in sorted(by_kind)]
     kinds.sort(key=lambda one: (not one["count"], one["is_refusal"], -one["count"]))
     return {"kinds": kinds[:SHOWN_KINDS_MAX], "kinds_more": max(0, len(kinds) - SHOWN_KINDS_MAX)}
 
 
-def _kind(calls: Sequence[OpenFailedCall], may_resume: MayResume) -> dict[str, Any]:
+def _kind(calls: Sequence[OpenFailedCall], may_resume: MayResume, most: int) -> dict[str, Any]:
     unclosed = [one for one in calls if not one.is_closed]
     newest = max(unclosed or calls, key=_failed_us)
     class_name, method, error_type = newest.kind
@@ -50,15 +50,15 @@ def _kind(calls: Sequence[OpenFailedCall], may_resume: MayResume) -> dict[str, A
         "error_type": error_type,
         "error": newest.note.message,
         "is_refusal": all(one.note.has_refused for one in unclosed or calls),
-        "count": min(len(unclosed), COUNTED_CALLS_MAX),
+        "count": min(len(unclosed), most),
         "closed": len(calls) - len(unclosed),
-        "has_more": len(unclosed) > COUNTED_CALLS_MAX,
+        "has_more": len(unclosed) > most,
         "last_ms": _failed_us(newest) // 1000,
         "may_resume": any(may_resume(one.session) for one in unclosed),
     }
 
 
-def kind_report(failures: Sequence[OpenFailedCall], may_resume: MayResume) -> dict[str, Any]:
+def kind_report(failures: Sequence[OpenFailedCall], may_resume: MayResume, most: int) -> dict[str, Any]:
     """Return the failures' one kind, and its newest calls. Closed ones come last."""
     newest = sorted(failures, key=lambda one: (one.is_closed, -_failed_us(one)))[:SHOWN_CALLS_MAX]
     calls = [
@@ -66,15 +66,15 @@ def kind_report(failures: Sequence[OpenFailedCall], may_resume: MayResume) -> di
         | {"may_resume": may_resume(one.session), "is_closed": one.is_closed, "is_refusal": one.note.has_refused}
         for one in newest
     ]
-    return {"kind": _kind(failures, may_resume) if failures else None, "calls": calls}
+    return {"kind": _kind(failures, may_resume, most) if failures else None, "calls": calls}
 
 
-def selection_report(failures: Sequence[OpenFailedCall], may_resume: MayResume) -> dict[str, Any]:
+def selection_report(failures: Sequence[OpenFailedCall], may_resume: MayResume, most: int) -> dict[str, Any]:
     """Return the selection of rule 2. The calls of each actor are in the order of their failures."""
     allowed = [one for one in failures if may_resume(one.session)]
     unclosed = [one for one in allowed if not one.is_closed]
-    calls = [*map(_name_of, fair_share(unclosed, COUNTED_CALLS_MAX))]
-    return {"calls": calls, "has_more": len(unclosed) > COUNTED_CALLS_MAX, "closed": len(allowed) - len(unclosed)}
+    calls = [*map(_name_of, fair_share(unclosed, most))]
+    return {"calls": calls, "has_more": len(unclosed) > most, "closed": len(allowed) - len(unclosed)}
 
 
 def _failed_us(one: OpenFailedCall) -> int:

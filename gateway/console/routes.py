@@ -135,9 +135,10 @@ class ConsoleRoutes:
         query = dict.fromkeys(parameters, "") | given
         visible = await self._visible_calls(call, query.get("class"))
         wanted = replace(visible, status=FAILED, method=query.get("method"), error_type=query.get("error_type"))
+        most = self._parts.links.limits.console_failures_max
         async with self._listing_turn():
-            found = await open_failures(self._client, replace(wanted, limit=failed_calls.COUNTED_CALLS_MAX + 1))
-        return json_response(report(found, partial(access.may_resume, call.rights)))
+            found = await open_failures(self._client, replace(wanted, limit=most + 1))
+        return json_response(report(found, partial(access.may_resume, call.rights), most))
 
     async def _visible_calls(self, call: AdmittedRequest, class_name: str | None) -> CallQuery:
         catalogue = await self._actors.current_catalogue()

@@ -36,7 +36,6 @@ from trilogue.gateway.routing import Gateway
 from trilogue.gateway.serving.https import Certificate, TlsLayer
 
 FILES_SPARED = 256  # file descriptors reserved for connections to the system, and for lingering ones
-LINGERING_SPARE = 64  # how far lingering connections may exceed the connection limit
 LINGER_SILENT_S = 5
 
 
@@ -203,7 +202,8 @@ class HttpConnection(HttpToolsProtocol):
         self._limit_lingering()
 
     def _limit_lingering(self) -> None:
-        self._tracker.limit_lingering(self._tracker.connections_max + LINGERING_SPARE - len(self.connections))
+        tracker = self._tracker
+        tracker.limit_lingering(tracker.connections_max + tracker.limits.http_lingering_spare_max - len(self.connections))
 
     def shutdown(self) -> None:
         if self.cycle is None or self.cycle.response_complete:

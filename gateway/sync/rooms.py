@@ -18,7 +18,6 @@ from trilogue.gateway.sync.room import Outlet, Room, RoomPosition
 from trilogue.gateway.sync.subscriptions import Subscriptions
 
 PLACES_MAX: Final = 2_000_000
-MEMBER_PLACES_MAX: Final = 200_000
 UNUSED_S: Final = 30.0
 UNUSED_SESSIONS_MAX: Final = 200_000
 
@@ -68,8 +67,8 @@ class Rooms:
     def join(self, outlet: Outlet, session: str, moment: int) -> RoomPosition:
         """Give a stream that follows its positions a place in a room. Raises `BadRequest` (rule 2)."""
         positions = self._members[outlet.member]
-        if positions.places >= MEMBER_PLACES_MAX:
-            raise BadRequest(429, f"the streams of {outlet.member} have {MEMBER_PLACES_MAX} rooms in all: close some streams")
+        if positions.places >= (most := self._parts.links.limits.member_rooms_max):
+            raise BadRequest(429, f"the streams of {outlet.member} have {most} rooms in all: close some streams")
         if self._places >= PLACES_MAX:
             raise BadRequest(429, "this gateway's streams have too many rooms: try again")
         if (room := self._rooms.get(session)) is None:

@@ -55,8 +55,10 @@ def system(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalSystem]:
 def trilogue(system: LocalSystem, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Any:
     """Return a function that runs a command line in this process, without a run file, and returns its output or error."""
     # On a busy machine, all actors can miss a command's timeout of 1.5 s. The command then reports that instead of a refusal.
-    ask = locate.ask
-    monkeypatch.setattr(locate, "_LIMITS", replace(locate._LIMITS, handshake_timeout_ms=PATIENCE_MS))
+    ask, connect = locate.ask, locate.connect
+    monkeypatch.setattr(
+        locate, "connect", lambda *to, limits: connect(*to, limits=replace(limits, handshake_timeout_ms=PATIENCE_MS))
+    )
     monkeypatch.setattr(
         locate, "ask", lambda *arguments, timeout_ms=0: ask(*arguments, timeout_ms=max(timeout_ms, PATIENCE_MS))
     )

@@ -12,7 +12,6 @@ from multiprocessing import Pipe
 import pytest
 
 from trilogue import Client, SyncClient, launch
-from trilogue.bench import limits
 from trilogue.bench.harness import measure
 from trilogue.bench.harness.baseline import HardwareBaseline
 from trilogue.bench.load import driver
@@ -41,7 +40,6 @@ def bench(system, tmp_path, monkeypatch):
     """Run a benchmark in this process, without a floor. Return its exit code and its result."""
     monkeypatch.setattr(measure, "measure_baseline", lambda _, __, body_bytes: HardwareBaseline([1000], [1000], body_bytes))
     monkeypatch.setattr("trilogue.bench.harness.scratch.filesystem_of", lambda _: "ext4")
-    monkeypatch.setattr(limits, "LATE_MESSAGES_S", 0)
 
     def measured(arguments):
         file = tmp_path / "result.json"

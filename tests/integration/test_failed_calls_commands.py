@@ -11,12 +11,12 @@ from dataclasses import dataclass
 import pytest
 import typer
 
+from bounded_system import give_clients
 from local_system.scripts import DEADLINE_S
 from local_system.waiting import eventually
 from trilogue import App, CallFailed, Context, RetryPolicy, SyncClient, TerminalError, launch, retried
 from trilogue.cli import main as cli
 from trilogue.client.commits.failures import resuming
-from trilogue.durable.management.failures import failure_counts
 
 pytestmark = pytest.mark.part("programs")
 
@@ -115,11 +115,11 @@ def test_failed_calls_are_listed_and_counted_and_no_flood_hides_a_kind(trilogue,
         "",
         True,
     )
-    monkeypatch.setattr(failure_counts, "COUNTED_ENTRIES_MAX", 8)
+    give_clients(monkeypatch, failures_counted_max=8)
     failed = trilogue("handlers status --json")[1]["groups"][0]["failed"]
     assert [(one["count"], one["exact"]) for one in failed["kinds"]] == [(3, True), (1, True), (4, False)]
     assert "at least 4 calls of Order.refuse" in trilogue("handlers status")[1]
-    monkeypatch.setattr(failure_counts, "PATIENT_COUNT_S_MAX", 0)
+    give_clients(monkeypatch, failures_count_ms=0)
     code, text = trilogue("handlers status")
     assert (code, "could not be counted" in text) == (0, True)
 

@@ -8,6 +8,7 @@ import threading
 import time
 import uuid
 from collections import Counter
+from functools import partialmethod
 
 import pytest
 
@@ -52,9 +53,14 @@ def fail_each_kind_once(proxy, fault):
     proxy.fault = fail
 
 
+def give_requests(monkeypatch, **bounds):
+    requests = object_stores.ObjectStoreRequests
+    monkeypatch.setattr(requests, "__init__", partialmethod(requests.__init__, **bounds))
+
+
 @pytest.mark.parametrize("fault", [pytest.param(503, marks=pytest.mark.long), LOST_RESPONSE])
 def test_every_request_of_a_backup_a_restore_and_an_export_may_fail(trilogue, back_up, proxy, capsys, monkeypatch, fault):
-    monkeypatch.setattr(object_stores, "PAUSE_S_MIN", 0.01)
+    give_requests(monkeypatch, pause_s_min=0.01)
     export = proxy.url.replace("?", "-export?")
     with started("data") as client:
         client.send("erased", b"text")
@@ -74,7 +80,7 @@ def test_every_request_of_a_backup_a_restore_and_an_export_may_fail(trilogue, ba
 
 
 def test_a_run_that_gives_up_leaves_its_pieces_to_the_next_one(trilogue, back_up, proxy, monkeypatch):
-    monkeypatch.setattr(object_stores, "OUTAGE_S", 0)
+    give_requests(monkeypatch, outage_s=0)
     with started("data", partitions=2) as client:
         client.send("room", b"secret")
         # With one message in each frame, the sizes of the pieces do not depend on timing.
@@ -125,7 +131,7 @@ def test_a_signal_ends_a_command_whose_request_hangs(back_up, proxy, command, nu
 
 
 def test_a_store_that_never_responds_or_that_refuses_is_not_waited_for(trilogue, proxy, monkeypatch):
-    monkeypatch.setattr(object_stores, "FIRST_RESPONSE_S", 0)
+    give_requests(monkeypatch, first_response_s=0)
     proxy.fault = lambda *_: 403
     for url in (url_of(unused_port(), "typo"), proxy.url):
         said = trilogue("verify", "--backup", url, fails=True)

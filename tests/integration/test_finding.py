@@ -9,6 +9,7 @@ import pytest
 
 from local_system.bare import TOKEN, BareSystem, serving
 from trilogue.cli import main as cli
+from trilogue.cli.operations.messages import PAGE_SESSIONS
 from trilogue.client import SyncClient
 
 pytestmark = pytest.mark.part("gate")
@@ -33,10 +34,12 @@ def test_the_cli_and_the_sync_client_can_list_sessions_and_read_messages_by_time
 
     (token := system.root / "token").write_text(TOKEN)
     monkeypatch.setenv("TRILOGUE_TOKEN_FILE", str(token))
-    monkeypatch.setattr("trilogue.cli.operations.messages.PAGE_SESSIONS", 2)
     with SyncClient("ann", address=",".join(system.addresses), token=TOKEN) as client:
         for session in ["room-*", "room-\x1b[2J\n", *["room-1"] * 12]:
             client.send(session, b"hello")
+        many = [f"many-{k:04}" for k in range(PAGE_SESSIONS + 2)]
+        client.post_many([(session, b"") for session in many])
+        client.flush()
         listed, since = client.sessions("room-*"), time_of(client.history("room-1")[1].stored_at_us)
         assert [message.seq for message in client.history("room-1", since=since)] == [*range(2, 13)]
         assert next(client.subscribe("room-1", since=since)).seq == 2
@@ -47,6 +50,7 @@ def test_the_cli_and_the_sync_client_can_list_sessions_and_read_messages_by_time
         ["12", "room-1"],
     ]
     assert len(run("sessions", "--prefix", "room-*")) == len(run("sessions", "--after", "room-", "--limit", "1")) == 1
+    assert [json.loads(line)["session"] for line in run("sessions", "many-*", "--json")] == many
     assert run("sessions", "nothing*") == ["trilogue: no session matches"]
     for text, first in ((since.isoformat(), 2), (since.astimezone().replace(tzinfo=None).isoformat(" "), 2), ("1d", 1)):
         assert [int(line.split()[0]) for line in run("tail", "room-1", "--since", text)] == [*range(first, 13)]

@@ -84,9 +84,9 @@ def test_a_refusal_reaches_a_client_that_is_still_sending(tmp_path, caplog, has_
 
 
 @pytest.mark.parametrize("bound", ["time", "number"])
-def test_a_refused_client_that_never_stops_sending_is_disconnected(monkeypatch, bound):
-    monkeypatch.setattr(server, "LINGERING_SPARE", 0)
+def test_a_refused_client_that_never_stops_sending_is_disconnected(bound):
     limits = tuned(http_body_ms=1000) if bound == "time" else tuned(http_body_ms=10**6, http_connections_max=1)
+    limits = tuned(limits, http_lingering_spare_max=0)
 
     async def keep_sending(writer: asyncio.StreamWriter) -> None:
         while not writer.is_closing():

@@ -6,13 +6,15 @@ import json
 import threading
 from contextlib import closing
 from dataclasses import dataclass
+from functools import partial
 
 import psutil
 import pytest
 
 from local_system.scripts import DEADLINE_S, Scripts
 from local_system.waiting import eventually
-from trilogue.actors.session import inheritance
+from trilogue.actors.config import SessionConfig
+from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.session.inheritance import Inheritance
 from trilogue.client import DirectoryInUse, InvalidSettings, SettingsDiffer, SyncClient
 from trilogue.cluster import App, launch
@@ -141,7 +143,8 @@ def test_a_state_with_a_long_name_survives_a_new_writer_between_its_call_and_its
             raise AssertionError("killed")
         return await copy_page(self)
 
-    monkeypatch.setattr(inheritance, "PAGE_FRAMES_MAX", 1)
+    config = partial(SessionConfig, limits=tuned(division_frames_max=1))
+    monkeypatch.setattr("trilogue.cluster.control.actor_configs.SessionConfig", config)
     monkeypatch.setattr(Inheritance, "_copy_page", exit_after_the_call)
     if forgets_names:
         monkeypatch.setattr(Inheritance, "_note_own_names", lambda _: asyncio.sleep(0))

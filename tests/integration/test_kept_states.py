@@ -4,6 +4,7 @@ import re
 import shutil
 import time
 from datetime import UTC, datetime
+from functools import partial
 from unittest.mock import Mock
 
 import pytest
@@ -18,7 +19,7 @@ from trilogue.cluster.files import RayRun, RunFile, read_run_file, writable_user
 from trilogue.cluster.restoring.places import Directory
 from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import run
-from trilogue.data_tools.backups import copying, history, writing
+from trilogue.data_tools.backups import copying, writing
 from trilogue.data_tools.backups.cut import read_cut
 from trilogue.data_tools.backups.writing import write_backup
 
@@ -57,7 +58,7 @@ def test_each_kept_state_is_restored_by_its_time_and_omitting_the_option_loses_n
 
 def test_default_runs_keep_the_last_copy_of_a_deleted_session_for_good(trilogue, back_up, monkeypatch):
     """That also holds after a run with `none`, beyond the usual number of states, and years later."""
-    monkeypatch.setattr(history, "STATES_MAX", 3)
+    monkeypatch.setattr(writing, "write_backup", partial(writing.write_backup, states_max=3))
     with started("data") as client:
         back_up(keep_for="none")
         sent = fill(client, "room", 3)

@@ -23,6 +23,7 @@ from dataclasses import dataclass
 import pytest
 
 import next_version
+from bounded_system import give_clients, look_patiently
 from evaluating import EVALUATE_LINES, program
 from local_system.bare import TOKEN, BareSystem
 from local_system.scripts import DEADLINE_S
@@ -42,9 +43,7 @@ from trilogue.cluster.metrics.exporter import LeaderSampler, SystemCollector
 from trilogue.cluster.running import status
 from trilogue.cluster.running.changes import request_supervisor
 from trilogue.cluster.running.locate import connection_to, locate
-from trilogue.durable.bookkeeping.failures import failure_eviction
-from trilogue.durable.management import observations
-from trilogue.durable.management.failures import failure_expiry
+from trilogue.durable.management import group_status
 from trilogue.durable.workers.worker_thread import WorkerThread
 
 pytestmark = pytest.mark.part("programs")
@@ -143,7 +142,7 @@ def declared():
 
 @pytest.fixture
 def operator(tmp_path, capsys, monkeypatch, declared):
-    monkeypatch.setattr(groups, "LOOK_S_MAX", DEADLINE_S)
+    look_patiently(monkeypatch, DEADLINE_S)
     found = Operator(tmp_path, capsys)
     yield found
     assert found.checked == {*declared}
@@ -328,10 +327,15 @@ def test_a_handler_that_fails(operator, shop):
         assert operator.hears("sessions_parked", by=EVERYWHERE) == [0, 1, 1]
 
 
+def look_later(monkeypatch, seconds):
+    """Let the clock with which a status measures the ages of calls be ahead."""
+    monkeypatch.setattr(group_status, "wall_us", lambda: time.time_ns() // 1000 + 1_000_000 * seconds)
+
+
 @causes("step_failing")
 def test_a_step_that_keeps_failing(operator, shop, monkeypatch):
     app, _, client, _ = shop
-    monkeypatch.setattr(failing_steps, "PERSISTENT_S", 0)
+    look_later(monkeypatch, failing_steps.PERSISTENT_S)
 
     @app.on("mail/*")
     async def deliver(event, ctx):
@@ -345,13 +349,13 @@ def test_a_step_that_keeps_failing(operator, shop, monkeypatch):
 @causes("backlog_old", "call_hung", "worker_blocked")
 def test_slow_calls(operator, shop, monkeypatch):
     app, order, client, released = shop
-    monkeypatch.setattr(groups, "BACKLOG_AGE_MINUTES_MAX", 0)
-    monkeypatch.setattr(observations, "HUNG_S", DEADLINE_S)
+    look_later(monkeypatch, 60 * groups.BACKLOG_AGE_MINUTES_MAX)
+    give_clients(monkeypatch, hung_ms=86_400_000)
     with app.start(), contextlib.ExitStack() as stack:
         stack.callback(released.set)
         client.actor(order, "1").hang.send()
         assert operator.hears("backlog_old", by=EVERYWHERE)[:2] == [0, 0]
-        monkeypatch.setattr(observations, "HUNG_S", 1)
+        give_clients(monkeypatch, hung_ms=1_000)
         assert operator.hears("call_hung", by=EVERYWHERE) == [0, 0, 1]
         assert "backlog_old" not in kinds_in(operator.run("metrics")[1]), "the hung call explains the backlog"
         client.actor(order, "2").block.send()
@@ -366,7 +370,7 @@ def test_a_failed_call_is_reported_until_it_is_resumed(operator, shop, monkeypat
             client.actor(order, "1").fail()
         assert operator.hears("calls_failed", by=EVERYWHERE)[:2] == [0, 0]
         assert "failed_calls_expiring" not in kinds_in(operator.run("metrics")[1])
-        monkeypatch.setattr(failure_expiry, "NOTICE_DAYS", 30)
+        give_clients(monkeypatch, failures_notice_ms=30 * 86_400_000)
         assert operator.hears("failed_calls_expiring", by=EVERYWHERE)[:2] == [0, 0]
         expires_ms = operator.run("handlers", "status", "--json")[1]["groups"][0]["failed"]["expires_ms"]
         assert round((expires_ms / 1000 - time.time()) / 86_400) == 30
@@ -375,7 +379,7 @@ def test_a_failed_call_is_reported_until_it_is_resumed(operator, shop, monkeypat
 @causes("failed_calls_dropped")
 def test_a_dropped_call_is_reported_also_after_its_worker_has_ended(operator, shop, monkeypatch):
     app, order, client, _ = shop
-    monkeypatch.setattr(failure_eviction, "LISTED_ERRORS_MAX", 1)
+    give_clients(monkeypatch, listed_errors_max=1)
     with app.start():
         for _ in range(2):
             with pytest.raises(Exception, match="a bug"):
@@ -442,9 +446,10 @@ def test_a_worker_of_an_earlier_version_is_reported(operator):
 
 @causes("certificate_expiring")
 @pytest.mark.parametrize("whose", ["system's certificate", "authority of the certificate", "certificate of the client ann"])
-def test_a_certificate_that_expires_in_three_days(operator, monkeypatch, whose):
-    monkeypatch.setattr(certs, "AUTHORITY_DAYS", 3 if "authority" in whose else 100)
-    own = certs.issue(operator.root / "certs", days=3 if "system" in whose else 100)
+def test_a_certificate_that_expires_in_three_days(operator, whose):
+    own = certs.issue(
+        operator.root / "certs", days=3 if "system" in whose else 100, authority_days=3 if "authority" in whose else 100
+    )
     anns = certs.issue(operator.root / "certs", "ann", days=3 if "ann" in whose else 100)
     with launch(data=operator.data, in_process=True, allow_tmpfs=True, tls=own, mutual=True):
         with SyncClient(
@@ -577,7 +582,6 @@ def test_a_low_limit_of_open_files(operator, system):
 def test_an_operating_system_that_misbehaves(operator, system, monkeypatch):
     with monkeypatch.context() as patch:
         sync = system_calls.sync_data
-        patch.setattr(host_checks, "SYNCS", 3)
         patch.setattr(system_calls, "sync_data", lambda file: (sync(file), time.sleep(0.03)))
         operator.hears("fsync", by=["doctor"])
     with monkeypatch.context() as patch:

@@ -1,6 +1,7 @@
 """Without a terminal, long work prints its progress even while it is blocked, and each warning is printed once."""
 
 import re
+from functools import partial
 
 import pytest
 
@@ -12,9 +13,15 @@ from trilogue.cli.operations import doctor
 from trilogue.cluster.settings_warnings import SettingsWarning, warn
 
 
+def print_lines_every(monkeypatch, interval_s):
+    lines = partial(console.progress_lines, interval_s=interval_s)
+    for module in ("trilogue.cli.console", "trilogue.bench.output.report"):
+        monkeypatch.setattr(f"{module}.progress_lines", lines)
+
+
 @pytest.fixture
 def wait_for_line(capsys, monkeypatch):
-    monkeypatch.setattr(console, "PROGRESS_LINE_S", 0.01)
+    print_lines_every(monkeypatch, 0.01)
 
     def wait(text):
         line = re.compile(rf"^\[\d:\d\d:\d\d\] {re.escape(text)}$", re.MULTILINE)
@@ -24,7 +31,7 @@ def wait_for_line(capsys, monkeypatch):
 
 
 def test_short_work_prints_no_progress_and_no_unfinished_count(capsys, monkeypatch):
-    monkeypatch.setattr(console, "PROGRESS_LINE_S", 3600)
+    print_lines_every(monkeypatch, 3600)
     with long_work("copying", "") as bars, Progress() as benchmark, step_progress() as progress:
         bars.advance("partition 0", 0, 4)
         benchmark.phase("sending", 0, 4)

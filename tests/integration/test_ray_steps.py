@@ -16,7 +16,6 @@ from ray.experimental import internal_kv
 
 from local_system.waiting import eventually
 from trilogue import App, CallFailed, Context, RetryPolicy, SyncClient, launch, retried
-from trilogue.cluster.steps import actor_subtasks, ray_steps
 
 pytestmark = [pytest.mark.part("programs"), pytest.mark.environments("lowest")]
 
@@ -342,8 +341,7 @@ def test_a_compensation_waits_for_the_subtask_of_an_actor_s_method(job, trace):
     assert stopped(job, "actor", trace) == ["begin", "end", "undo"]
 
 
-def test_an_actor_that_is_busy_with_other_calls_does_not_hold_up_the_compensation(job, trace, monkeypatch, caplog):
-    monkeypatch.setattr(actor_subtasks, "ANSWER_S_MAX", 0.5)
+def test_an_actor_that_is_busy_with_other_calls_does_not_hold_up_the_compensation(job, trace, caplog):
     given["actor"] = Blocking.remote()
     handle = job.run.start("actor", str(trace))
     wait_for(trace, "begin")
@@ -432,8 +430,7 @@ def test_a_task_s_own_cancelled_error_is_no_stop(job, step, trace):
     assert trace.read_text() == ""
 
 
-def test_a_task_that_ignores_its_cancellation_is_killed(job, trace, monkeypatch, caplog):
-    monkeypatch.setattr(ray_steps, "GRACE_S", 0.5)
+def test_a_task_that_ignores_its_cancellation_is_killed(job, trace, caplog):
     assert stopped(job, "blocked", trace) == ["begin", "undo"]
     assert "a Ray task of step 'work 0' is killed" in caplog.text
     assert_all_cpus_are_free(trace)

@@ -21,9 +21,8 @@ from trilogue.actors.protocol.errors import NewerFormat, Unavailable
 from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.format.records import RUN, Run, pack_records
 from trilogue.actors.protocol.format.refusals import Code
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, tuned
 from trilogue.actors.store import actor as store_actor
-from trilogue.actors.store import reader as store_reader
 from trilogue.actors.store.actor import StoreActor
 
 TOKEN, LOG_ID, SENDER = "the token", 7, "a/" + "0" * 32
@@ -61,12 +60,13 @@ class World:
         self.said: list[list[Any]] = []
         monkeypatch.setattr(store_actor, "settle_process", lambda: None)
         monkeypatch.setattr(store_actor, "end_process", self.ended.append)
-        monkeypatch.setattr(store_actor, "CHECK_S", 0.02)
-        monkeypatch.setattr(store_reader, "LOOK_AGAIN_S", 0.01)
 
     async def start(self) -> None:
         """Start the store. Raises the `DataError` that prevents it from serving, if any."""
-        config = StoreConfig("store-1", str(self.directory), "c", LOG_ID, 2, TOKEN, "127.0.0.1:0", allow_tmpfs=True)
+        limits = tuned(store_check_ms=20, store_look_ms=10)
+        config = StoreConfig(
+            "store-1", str(self.directory), "c", LOG_ID, 2, TOKEN, "127.0.0.1:0", allow_tmpfs=True, limits=limits
+        )
         self.store = StoreActor(config)
         await self.store.ready()
 

@@ -150,10 +150,10 @@ def test_each_failure_in_a_backup_of_a_busy_system_has_its_work(trilogue, back_u
         assert len(charges) <= 6, "only the calls that were running at the cut"
 
 
-def test_a_full_disk_lists_failures_refuses_to_resume_them_and_is_freed_by_their_expiry(tmp_path, monkeypatch):
+def test_a_full_disk_lists_failures_refuses_to_resume_them_and_is_freed_by_their_expiry(tmp_path):
     async def review(client):
         for partition in await all_partitions(parts_of(client), "shop"):
-            await failure_review.review_failures(*partition)
+            await failure_review.review_failures(*partition, ages=dict.fromkeys(Shelf, timedelta(0)))
 
     def is_noticed():
         # A compaction may still free several MiB, before the store has looked at its disk.
@@ -187,7 +187,6 @@ def test_a_full_disk_lists_failures_refuses_to_resume_them_and_is_freed_by_their
         assert (len(charges), len(failed(operator))) == (80, 79)
 
         fill()
-        monkeypatch.setattr(failure_review, "EXPIRY_AGES", dict.fromkeys(Shelf, timedelta(0)))
         with_client(operator, review)
         assert client.send("room", b"again", deadline_s=PATIENCE_S).seq == 1
         assert failed(operator) == []

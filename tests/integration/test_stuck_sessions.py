@@ -8,13 +8,13 @@ from dataclasses import dataclass
 
 import pytest
 
+from bounded_system import give_clients, look_patiently
 from local_system.scripts import DEADLINE_S
 from local_system.waiting import eventually
 from trilogue.cli import main as cli
 from trilogue.client import SyncClient
 from trilogue.cluster import App, RetryPolicy, launch
-from trilogue.cluster.health import groups
-from trilogue.durable.management import group_status, observations
+from trilogue.durable.management import group_status
 
 pytestmark = pytest.mark.part("programs")
 
@@ -22,8 +22,8 @@ pytestmark = pytest.mark.part("programs")
 @pytest.fixture
 def trilogue(tmp_path, monkeypatch, capsys):
     """Start a system, and return a function that runs a command on it and returns its exit code and its output."""
-    monkeypatch.setattr(observations, "HUNG_S", 1)
-    monkeypatch.setattr(groups, "LOOK_S_MAX", DEADLINE_S)
+    give_clients(monkeypatch, hung_ms=1_000)
+    look_patiently(monkeypatch, DEADLINE_S)
 
     def run(*words):
         capsys.readouterr()
@@ -142,8 +142,8 @@ def test_many_parked_sessions_give_a_lower_bound_in_the_status_and_an_estimate_i
     for k in range(30):
         client.send(f"mail/{k}", b"")
     wait_until_stuck(trilogue, parked=30)
-    monkeypatch.setattr(groups, "PARKED_READ_MAX", 2)
-    monkeypatch.setattr("trilogue.cluster.metrics.exporter.PARKED_COUNTED_MAX", 2)
+    status = group_status.status
+    monkeypatch.setattr(group_status, "status", lambda *asked, parked_max: status(*asked, parked_max=min(parked_max, 2)))
     eventually(lambda: re.search(r"shop has at least \d sessions parked", trilogue("status")[1]), DEADLINE_S, "it is bounded")
     assert metrics(trilogue)["parked_sessions"] == 30
 

@@ -16,7 +16,6 @@ from lifecycle_model import CALL
 
 from asgi import AsgiRequest
 from trilogue import wire
-from trilogue.actors.config import SessionConfig, StoreConfig
 from trilogue.actors.protocol.limits import tuned
 from trilogue.client import Client, HistoryTrimmed
 from trilogue.client.reading.cursors import parse_cursor
@@ -77,13 +76,9 @@ class System:
             shutil.copytree(origin, self.directory)
         else:
             self.directory.mkdir()
-        actors = partial(in_process.InProcessActors, cluster=self.cluster, directory=self.directory)
-        with mock.patch.multiple(
-            in_process,
-            InProcessActors=lambda count, token, **_: actors(count, token),
-            SessionConfig=partial(SessionConfig, limits=tuned(retention_look_ms=20)),
-            StoreConfig=partial(StoreConfig, limits=tuned(journal_file_bytes=8 << 20)),  # Each backup copies whole files.
-        ):
+        limits = tuned(retention_look_ms=20, journal_file_bytes=8 << 20)  # Each backup copies whole files.
+        actors = partial(in_process.InProcessActors, cluster=self.cluster, directory=self.directory, limits=limits)
+        with mock.patch.object(in_process, "InProcessActors", lambda count, token, **_: actors(count, token)):
             self.test = TestSystem(partitions=partitions, timeout_s=DEADLINE_S)
         self.client, self.kept = self.test.client, None
         self.located = LocatedSystem(self.test.address.split(","), self.test.token, None)

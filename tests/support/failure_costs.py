@@ -20,6 +20,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 
 from local_system.bare import NEW, BareSystem
@@ -98,7 +99,8 @@ def megabytes_of(system: BareSystem) -> float:
 async def under_load(system: BareSystem, fails: bool, seconds: int, rate: int) -> list[float]:
     """Return the store's size after each second's calls."""
     sizes_mb, loop = [], asyncio.get_running_loop()
-    async with system.client("ann") as client, working(system, app):
+    limits = tuned(failures_first_review_ms=1_000, failures_review_ms=1_000)
+    async with system.client("ann") as client, working(system, app, limits=limits):
         began_s = loop.time()
         for second in range(seconds):
             await asyncio.gather(*(pay(client, (second * rate + k) % ACTORS, fails, STEP_BYTES) for k in range(rate)))
@@ -111,8 +113,8 @@ async def under_load(system: BareSystem, fails: bool, seconds: int, rate: int) -
 
 
 async def disk(systems: list[BareSystem], seconds: int, rate: int) -> bool:
-    failure_review.EXPIRY_AGES = dict.fromkeys(Shelf, timedelta(seconds=KEPT_S))
-    failure_review.FIRST_PAUSE_S = failure_review.PAUSE_S = 1
+    ages = dict.fromkeys(Shelf, timedelta(seconds=KEPT_S))
+    failure_review.review_failures = partial(failure_review.review_failures, ages=ages)
     sizes_mb = await asyncio.gather(*(under_load(*one, seconds, rate) for one in zip(systems, (True, False), strict=True)))
     print(f"{'mean MB until':>14}{'failing':>10}{'succeeding':>12}{'all steps':>12}")
     part = seconds // 6

@@ -14,6 +14,7 @@ from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.compacted_frame import header_of
 from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.format.records import ALIAS, EDIT, EXPIRY, REVISED, RUN, SKIP, TRIM, pack_records
+from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.storage.store_state import RespondEffect, WriteFrame
 from trilogue.actors.store.contents import StoreContents
 from trilogue.actors.store.reader import StoreReader
@@ -26,18 +27,18 @@ NO_KEYS_US = 1 << 60
 class Store:
     """A store's journal, state and reader. Background work happens only in `settle`."""
 
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
+    def __init__(self, directory: Path, limits: Limits = SMALL) -> None:
+        self.directory, self.limits = directory, limits
         directory.mkdir(exist_ok=True)
         self._open(summaries=True)
 
     def _open(self, *, summaries: bool) -> None:
-        self.held = StoreContents(LOG_ID, SMALL)
-        medium = FilesMedium(self.directory, SMALL.journal_file_bytes)
+        self.held = StoreContents(LOG_ID, self.limits)
+        medium = FilesMedium(self.directory, self.limits.journal_file_bytes)
         identity = open_identity(medium, cluster="c", log_id=LOG_ID, fresh_store="a" * 32)
         self.journal = Journal.open(medium, identity, self.held.replay, summaries=summaries)
-        self.indexes = IndexManager(self.directory, "mark", self.held.crc_at, SMALL)
-        self.reader = StoreReader(self.journal, self.held, self.indexes, self._found_bad, SMALL)
+        self.indexes = IndexManager(self.directory, "mark", self.held.crc_at, self.limits)
+        self.reader = StoreReader(self.journal, self.held, self.indexes, self._found_bad, self.limits)
 
     def _found_bad(self, partition, index, _problem) -> None:
         if self.held.found_bad(partition, index):

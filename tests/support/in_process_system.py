@@ -15,7 +15,7 @@ import pytest
 from trilogue import wire
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.actors.protocol.layout import LAYOUTS_LOG, Layouts
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits, tuned
 from trilogue.actors.runtime import process
 from trilogue.actors.session import actor as session_actor
 from trilogue.actors.store import actor as store_actor
@@ -44,8 +44,13 @@ class System:
 
     client: Client
 
+    def __init__(self, limits: Limits = DEFAULT_LIMITS) -> None:
+        self.limits = limits
+
     async def start(self, root: Path) -> None:
-        actors = InProcessActors(PARTITIONS, TOKEN, cluster="c", host="127.0.0.1", directory=root, generation=GENERATION)
+        actors = InProcessActors(
+            PARTITIONS, TOKEN, cluster="c", host="127.0.0.1", directory=root, generation=GENERATION, limits=self.limits
+        )
         self._actors = actors
         await actors.start()
         self.root, self.close = root, actors.close
@@ -89,6 +94,9 @@ class System:
         await ask(self.store_address, TOKEN, wire.Fence(LAYOUTS_LOG, layouts.step, text, ""))
 
     def new_client(self, limits: Limits = DEFAULT_LIMITS) -> Client:
+        """Return a client with these limits, and with those in which the system differs from the defaults."""
+        changes = {name: value for name, value in vars(self.limits).items() if value != getattr(DEFAULT_LIMITS, name)}
+        limits = tuned(limits, **changes) if changes else limits
         return Client("alice", address=",".join(self.known.addresses), token=TOKEN, limits=limits)
 
     @contextlib.asynccontextmanager
@@ -127,11 +135,11 @@ async def _until_all(children: list[session_actor.SessionActor], wanted: str) ->
 
 
 def in_system(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    """Turn an async function whose first argument is a `System` into a test."""
-    names = ["tmp_path", "monkeypatch", *list(inspect.signature(test).parameters)[1:]]  # noqa: TID251
+    """Turn an async function whose first argument is a `System` into a test. The marker `bounds` sets its limits."""
+    names = ["tmp_path", "monkeypatch", "bounds", *list(inspect.signature(test).parameters)[1:]]  # noqa: TID251
 
     @functools.wraps(test)
-    def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, **more: Any) -> None:
+    def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bounds: Limits = DEFAULT_LIMITS, **more: Any) -> None:
         ends: list[str] = []
         monkeypatch.setattr(process, "end_process", ends.append)
         for module in (session_actor, store_actor):
@@ -141,7 +149,7 @@ def in_system(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
         for module in (worker, call_outcomes, group_start, amending, parked_list, *management):
             monkeypatch.setattr(module, "wall_us", lambda: (monotonic_ns() + ahead_ns) // 1000)
 
-        system = System()
+        system = System(bounds)
 
         async def bounded() -> None:
             async with asyncio.timeout(DEADLINE_S):

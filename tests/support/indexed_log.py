@@ -9,11 +9,25 @@ from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.index.partition import PartitionIndex
 from trilogue.actors.protocol.format.frames import decode_frame, encode_frame
 from trilogue.actors.protocol.format.records import KEYED, RUN, SKIP, Run, Skip, messages_of, pack_records
-from trilogue.actors.protocol.limits import tuned
+from trilogue.actors.protocol.limits import Limits, tuned
 from trilogue.actors.protocol.messages import Message
 
 SESSIONS, SENDERS = ("s", "t", "ü"), ("a/" + "0" * 32, "b/" + "1" * 32)
 SMALL = tuned(index_recent_bytes_max=1 << 20, index_resting_bytes_max=1, index_merge_segments_max=2)
+TINY = tuned(
+    SMALL,
+    index_step_entries_max=5,
+    index_step_rows_max=3,
+    index_step_bundles_max=2,
+    index_insert_rows_max=2,
+    index_part_entries_max=2,
+    index_bundled_entries_max=2,
+    index_bundle_bytes_max=350,
+    index_bulk_links_min=10,
+    index_first_entries_max=2,
+    index_kept_entries_min=3,
+)
+"""With these, twenty messages reach the states that take millions in production."""
 FOR_EVER = float("inf")
 Step = tuple[int, int, int]
 """(session index, sender index, message count or 0 for a skip). An odd count ends the frame."""
@@ -72,9 +86,9 @@ class Log:
             return None
         return decode_frame(self.frames[index - 1], 1 << 30).header_crc
 
-    def keeper(self, directory: Path | None = None, mark: str = "mark") -> IndexManager:
+    def keeper(self, directory: Path | None = None, mark: str = "mark", limits: Limits = TINY) -> IndexManager:
         """Return an `IndexManager` for a store that holds this log."""
-        keeper = IndexManager(directory, mark, self.crc_at, SMALL)
+        keeper = IndexManager(directory, mark, self.crc_at, limits)
         keeper.read_record = lambda _, session, place: self.read(session, place)
         return keeper
 

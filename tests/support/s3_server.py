@@ -10,6 +10,8 @@ from moto.server import create_backend_app
 from pyarrow import fs
 from werkzeug.serving import make_server
 
+from bounded_system import give_clients
+
 PREFIX = "team/export"
 
 
@@ -18,7 +20,7 @@ def serve_bucket(monkeypatch):
     for name in ("AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"):
         monkeypatch.setenv(name, os.devnull)
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
-    monkeypatch.setattr("trilogue.data_tools.export.exporting.TAKEOVER_WAIT_S", 0)
+    give_clients(monkeypatch, export_takeover_ms=0)
     s3, app = SimpleNamespace(denies=lambda *_: False, hides_missing=False), create_backend_app("s3")
 
     def guard(environ, start):

@@ -18,7 +18,7 @@ from trilogue.actors.journal.medium import Medium
 from trilogue.actors.protocol.format.compacted_frame import find_record, header_of
 from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.format.records import RUN, Run, TrimmedRun, pack_records
-from trilogue.actors.protocol.limits import KIB, tuned
+from trilogue.actors.protocol.limits import KIB, Limits, tuned
 from trilogue.actors.store.compactor import Compactor
 from trilogue.actors.store.contents import StoreContents
 from trilogue.actors.store.frame_positions import FramePositions
@@ -39,21 +39,23 @@ FOR_EVER = float("inf")
 class Store:
     """A store without networking. Appended frames are committed immediately."""
 
-    def __init__(self, directory: Path, *, summaries: bool = True, medium: Callable[[], Medium] | None = None) -> None:
+    def __init__(
+        self, directory: Path, *, summaries: bool = True, medium: Callable[[], Medium] | None = None, limits: Limits = SMALL
+    ) -> None:
         """`medium` connects to the storage backend. By default the log is in files."""
-        self.directory = directory
+        self.directory, self.limits = directory, limits
         directory.mkdir(exist_ok=True)
-        self._medium = medium or (lambda: FilesMedium(directory, SMALL.journal_file_bytes))
-        self.held = StoreContents(LOG_ID, SMALL)
+        self._medium = medium or (lambda: FilesMedium(directory, limits.journal_file_bytes))
+        self.held = StoreContents(LOG_ID, limits)
         self.medium = self._medium()
         identity = open_identity(self.medium, cluster="c", log_id=LOG_ID, fresh_store="a" * 32)
         self.journal = Journal.open(self.medium, identity, self.held.replay, summaries=summaries)
         if not self.held.places:
             self.held.places[0] = FramePositions()
         mark = f"{identity.store} {identity.log_id}"
-        self.indexes = IndexManager(directory, mark, self.held.crc_at, SMALL)
+        self.indexes = IndexManager(directory, mark, self.held.crc_at, limits)
         self.indexes.read_record = lambda _, session, place: self.read(session, place)
-        self.compactor = Compactor(self.journal, self.held, self.indexes, SMALL, lambda number: None, self.found_bad)
+        self.compactor = Compactor(self.journal, self.held, self.indexes, limits, lambda number: None, self.found_bad)
         self.catch_up()
 
     @property
@@ -67,7 +69,7 @@ class Store:
             log_id=LOG_ID, partition=0, epoch=EPOCH, index=state.last_index + 1, prev_crc=state.last_crc, count=len(records),
             committed_upto=state.last_index, payload=pack_records(list(records)),
         )  # fmt: skip
-        header = header_of(frame, SMALL.frame_bytes_max)
+        header = header_of(frame, self.limits.frame_bytes_max)
         state.take(header)
         [position] = self.journal.append([frame])
         self.places.take(header.index, position)

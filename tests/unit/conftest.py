@@ -22,10 +22,10 @@ def clock(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> It
 
 
 @pytest.fixture
-def system():
-    from trilogue.testing import TestSystem
+def system(bounds):
+    from bounded_system import system_with
 
-    with TestSystem(partitions=2) as system:
+    with system_with(bounds, partitions=2) as system:
         yield system
 
 

@@ -33,11 +33,11 @@ _NONE: Final = checksum_of(None)
 class InputReader(InputFinder):
     """Reads the inputs of the steps of one attempt."""
 
-    def __init__(self, surroundings: Surroundings) -> None:
+    def __init__(self, surroundings: Surroundings, captured_items_max: int = CAPTURED_ITEMS_MAX) -> None:
         super().__init__(surroundings)
         self.resource_ids = surroundings.resource_ids
         self.actor_class = surroundings.code
-        self.captured_items = 0
+        self.captured_items, self._captured_items_max = 0, captured_items_max
 
     def read(self, work: partial[Any], exempt: Collection[str], key: str, is_alone: bool, digest: bytes = b"") -> InputsReading:
         """Read the inputs of this work."""
@@ -45,7 +45,7 @@ class InputReader(InputFinder):
 
     def items_max_for(self, one: StepInput) -> float:
         """Return how many items of this input may be read."""
-        return math.inf if one.is_argument or self.captured_items < CAPTURED_ITEMS_MAX else SMALL_ITEMS_MAX
+        return math.inf if one.is_argument or self.captured_items < self._captured_items_max else SMALL_ITEMS_MAX
 
     def label_of(self, one: StepInput) -> str:
         """Return the name of an input in a digest, in a reason, and among the exempt ones."""

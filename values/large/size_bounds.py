@@ -12,9 +12,10 @@ from typing import Any, Final
 from msgpack import ExtType
 
 from trilogue.actors.protocol.errors import MessageTooLarge
+from trilogue.actors.protocol.limits import FixedLimits
 from trilogue.values.value_format import VALUE_BYTES_MAX, BadValue, over_limit_text, pack_exact, pack_small
 
-STATE_BYTES_MAX: Final = 256 << 20
+STATE_BYTES_MAX: Final = FixedLimits.state_bytes_max
 VALUE_BOUND_BYTES: Final = 2 * VALUE_BYTES_MAX
 STATE_BOUND_BYTES: Final = 2 * STATE_BYTES_MAX
 """The bound for the items of durable collections, and for a state that has them in place."""

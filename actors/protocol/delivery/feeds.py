@@ -51,8 +51,6 @@ REVIEW_MS: Final = 100
 REGROUP_MS: Final = 1_500
 PAGE_OVERHEAD_BYTES: Final = 128
 RESCAN_BYTES: Final = 256 * 1024
-COMMITS_BEHIND_MAX: Final = 4096
-"""A pattern reader must read from a store if it lags by more than this many batches of committed frames."""
 REVISED_SESSIONS_MAX: Final = 1024
 """The feed remembers this many revised sessions. Earlier revisions count for all sessions."""
 _ARRAY32: Final = b"\xdd"
@@ -261,7 +259,7 @@ class Feeds:
             return []
         self._last_with_runs = upto
         by_filter: dict[bytes | None, _PackedRuns] = {}
-        chunks = chunks_of(new_runs) if now_ms < self._followed_until_ms else []
+        chunks = chunks_of(new_runs, self._limits.feed_chunk_runs_max) if now_ms < self._followed_until_ms else []
         size_bytes = 0
         if chunks:
             size_bytes = sum([len(chunk.runs) + len(chunk.sessions) + 2 * PAGE_OVERHEAD_BYTES for chunk in chunks])
@@ -348,9 +346,9 @@ class Feeds:
         self._keep(committed)
         self._followed_until_ms = now_ms + 2 * self._limits.feed_wait_ms
         above = builder.position.frame
-        room = self._limits.history_bytes_max
-        commits = [*islice(takewhile(lambda one: one.upto > above, reversed(self._commits)), COMMITS_BEHIND_MAX + 1)]
-        if above < max(self._dropped, self._gap) or len(commits) > COMMITS_BEHIND_MAX:
+        room, most = self._limits.history_bytes_max, self._limits.feed_commits_behind_max
+        commits = [*islice(takewhile(lambda one: one.upto > above, reversed(self._commits)), most + 1)]
+        if above < max(self._dropped, self._gap) or len(commits) > most:
             return False
         if builder.changes is not None and self._is_revised(builder, above + 1):
             return False
@@ -360,7 +358,8 @@ class Feeds:
             builder.pass_over(after)
             pages, size_bytes, _ = by_filter[None]
             room -= size_bytes
-            if not builder.add_chunks(upto, chunks or chunks_of(unpack_items(pages[0]))) or room <= 0 or not builder.has_time():
+            chunks = chunks or chunks_of(unpack_items(pages[0]), self._limits.feed_chunk_runs_max)
+            if not builder.add_chunks(upto, chunks) or room <= 0 or not builder.has_time():
                 return True
         builder.pass_over(committed)
         return True

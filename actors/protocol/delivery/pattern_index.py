@@ -115,8 +115,9 @@ class _Watch[Waiter: Hashable]:
 class PatternIndex[Waiter: Hashable]:
     """The watches of one partition, whose last committed frame is `committed`. A watch must not miss a later commit."""
 
-    def __init__(self, committed: int) -> None:
+    def __init__(self, committed: int, idle_bytes_max: int = IDLE_BYTES_MAX) -> None:
         self._committed = committed
+        self._idle_bytes_max = idle_bytes_max
         self._watches: dict[FilterKey, _Watch[Waiter]] = {}
         self._by_anchor: dict[Hashable, set[_Watch[Waiter]]] = {}
         self._lengths = Counter[tuple[int, int, int]]()  # of the `Affixes` in `_by_anchor`
@@ -189,7 +190,7 @@ class PatternIndex[Waiter: Hashable]:
     def _expire(self, now_ms: int) -> None:
         while self._idle:
             watch, since_ms = next(iter(self._idle.items()))
-            if now_ms - since_ms < IDLE_MS and self._idle_bytes <= IDLE_BYTES_MAX:
+            if now_ms - since_ms < IDLE_MS and self._idle_bytes <= self._idle_bytes_max:
                 return
             del self._idle[watch], self._watches[watch.filters]
             self._idle_bytes -= watch.size_bytes

@@ -65,7 +65,6 @@ The number is large because ending a page inside a frame is costly: the next pag
 """
 COSTLY_RUNS_MIN: Final = 2
 """The number of any runs between those checks, if the filters are costly to match."""
-CHUNK_RUNS_MAX: Final = 256
 NUMBER_END: Final = 1 << 62
 SCATTERED: Final = 0
 """The kind of `ScatteredRuns`. No record has it."""
@@ -139,11 +138,11 @@ def _visible(runs: Runs) -> Runs:
     return [run for run in runs if not run[SESSION].startswith(HIDDEN)]
 
 
-def chunks_of(runs: Runs) -> list[Chunk]:
+def chunks_of(runs: Runs, runs_max: int) -> list[Chunk]:
     """Pack runs into chunks."""
     chunks = []
-    for first in range(0, len(runs), CHUNK_RUNS_MAX):
-        some = [*runs[first : first + CHUNK_RUNS_MAX]]
+    for first in range(0, len(runs), runs_max):
+        some = [*runs[first : first + runs_max]]
         sessions = [*map(_session_of, some)]
         messages = sum(map(len, map(_bodies_of, _visible(some) if _has_hidden(sessions) else some)))
         chunks.append(Chunk(pack_records(some), pack_records(sessions), messages))

@@ -11,7 +11,7 @@ Pure. A *source* is a client's connection. Rules:
 4. If a commit has handled a call but has no result for it, the wait ends with None. For a late waiter, the lookup is repeated
    instead, because an earlier commit may have the result. A lookup is also used if the source cannot receive at the moment, so
    that its result need not be buffered.
-5. Once a source waits for `WAITERS_MAX` calls, its further requests are ignored. Its client is then told to repeat them
+5. Once a source waits for `result_waiters_max` calls, its further requests are ignored. Its client is then told to repeat them
    (`is_full`).
 6. The results in a commit that forgets its actor are *held* until the worker has deleted the actor's messages, or has written
    the next commit. A caller that has such a result therefore finds the actor's idempotency keys free.
@@ -34,9 +34,8 @@ from trilogue.actors.protocol.format.handler_sessions import (
 )
 from trilogue.actors.protocol.format.records import BODIES, SESSION
 from trilogue.actors.protocol.ids import SESSION_BYTES_MAX
+from trilogue.actors.protocol.limits import FixedLimits
 
-WAITERS_MAX: Final = 65_536
-"""The maximum number of calls that one source waits for in a partition."""
 CLASSES_MAX: Final = 4_096
 """The maximum number of actor classes that one source declares."""
 
@@ -85,7 +84,8 @@ class _AwaitedActor:
 class ResultWaiters:
     """The waiting callers of one partition."""
 
-    def __init__(self, can_receive: Callable[[Any], bool]) -> None:
+    def __init__(self, can_receive: Callable[[Any], bool], waiters_max: int = FixedLimits.result_waiters_max) -> None:
+        self._waiters_max = waiters_max
         self.stalls: list[StallNotice] = []  # What the SessionActor must still send.
         self._can_receive = can_receive
         self.listeners: dict[Hashable, dict[str, str]] = {}  # {source: {actor class: group}}
@@ -111,7 +111,7 @@ class ResultWaiters:
                 continue
             if duplicate:
                 lookups += self.wait_late(source, group, session, range(first_seq, first_seq + count))
-            elif self._counts[source] + count <= WAITERS_MAX:
+            elif self._counts[source] + count <= self._waiters_max:
                 self._counts[source] += count
                 actor = self._actor(group, session)
                 # Waiters are not always added in seq order. Acks come grouped by source, and `wait_late` may add a future seq.
@@ -125,7 +125,7 @@ class ResultWaiters:
         """Register a source as a waiter for calls that were stored earlier, unless it already waits for them."""
         new = []
         for seq in seqs:
-            if self._counts[source] < WAITERS_MAX:
+            if self._counts[source] < self._waiters_max:
                 actor = self._actor(group, session)
                 if source not in (sources := actor.waiters.setdefault(seq, [])):
                     sources.append(source)
@@ -144,7 +144,7 @@ class ResultWaiters:
 
     def is_full(self, source: Hashable) -> bool:
         """Return whether `wait_late` ignores the source's further calls (rule 5)."""
-        return self._counts.get(source, 0) >= WAITERS_MAX
+        return self._counts.get(source, 0) >= self._waiters_max
 
     def committed(self, runs: Iterable[Sequence[Any]]) -> tuple[Returned, list[ResultLookup]]:
         """Return the awaited results in these newly committed runs, and the lookups that are still needed (rule 4)."""

@@ -89,7 +89,8 @@ class SlottedRuns:
 class SlottedCache:
     """The `SlottedRuns` that a server has used last. For one thread."""
 
-    def __init__(self) -> None:
+    def __init__(self, bytes_max: int = CACHED_BYTES_MAX) -> None:
+        self._bytes_max = bytes_max
         self._cached = OrderedDict[int, SlottedRuns]()
         self._size_bytes = 0
 
@@ -101,6 +102,6 @@ class SlottedCache:
             found = SlottedRuns(records, _plain_outline(records) or outline_of(records))
         self._cached[key] = found
         self._size_bytes += found.size_bytes
-        while self._size_bytes > CACHED_BYTES_MAX:
+        while self._size_bytes > self._bytes_max:
             self._size_bytes -= self._cached.popitem(last=False)[1].size_bytes
         return found

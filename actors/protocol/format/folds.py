@@ -43,9 +43,8 @@ from trilogue.actors.protocol.format.records import (
 )
 from trilogue.actors.protocol.ids import HIDDEN
 
-FULL_PIECES: Final = 32_768
 FULL_NAME_BYTES: Final = 128 * 1024
-"""A fold is full at this many pieces, or once its senders' ids have this size."""
+"""A fold is full at `fold_pieces_max` pieces, or once its senders' ids have this size."""
 UNPACKED_BYTES_MAX: Final = 64 * 1024 * 1024
 _new = tuple.__new__
 _ZlibError: Any = zlib_ng.error  # Its stub does not declare an exception.
@@ -93,10 +92,9 @@ class FoldedNumbers:
             raise ProtocolError(f"a fold of session {fold.session!r} is malformed")
         return numbers
 
-    @property
-    def is_full(self) -> bool:
-        """Whether later records need a new fold (rule 4)."""
-        return len(self._sizes) >= FULL_PIECES or self.name_bytes >= FULL_NAME_BYTES
+    def is_full(self, pieces_max: int) -> bool:
+        """Return whether later records need a new fold (rule 4)."""
+        return len(self._sizes) >= pieces_max or self.name_bytes >= FULL_NAME_BYTES
 
     def add(self, sender_id: str, first_n: int, size: int) -> None:
         """Add the session's next record."""

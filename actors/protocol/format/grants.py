@@ -174,19 +174,19 @@ def is_revocation(session: str, body: bytes) -> bool:
     return session.startswith(GRANTS) and body.startswith(_REVOCATION)
 
 
-def _bodies(grants: Mapping[str, Change], more: Mapping[str, int]) -> Iterator[bytes]:
+def _bodies(grants: Mapping[str, Change], more: Mapping[str, int], sessions_max: int = MESSAGE_SESSIONS_MAX) -> Iterator[bytes]:
     def body(fields: dict[str, Any]) -> bytes:
         return json.dumps({**fields, **more}, separators=(",", ":"), ensure_ascii=False).encode()
 
     for level in (None, *LEVELS):
-        for sessions in batched((name for name, one in grants.items() if one == level), MESSAGE_SESSIONS_MAX, strict=False):
+        for sessions in batched((name for name, one in grants.items() if one == level), sessions_max, strict=False):
             yield body({level or REVOKE: sessions})
     for level in LEVELS:
         kept = NewLevel(level)
-        for sessions in batched((name for name, one in grants.items() if one == kept), MESSAGE_SESSIONS_MAX, strict=False):
+        for sessions in batched((name for name, one in grants.items() if one == kept), sessions_max, strict=False):
             yield body({level: sessions, "keep": 1})
         seqs = {name: one.after for name, one in grants.items() if isinstance(one, PartialGrant) and one.level == level}
-        for sessions in batched(seqs, MESSAGE_SESSIONS_MAX, strict=False):
+        for sessions in batched(seqs, sessions_max, strict=False):
             yield body({"grant": level, "after": [seqs[name] for name in sessions], REVOKE: sessions})
 
 
@@ -237,9 +237,9 @@ class GrantTable:
         """Whether the messages that were read are worth replacing by a snapshot."""
         return self.entries >= 2 * len(self.levels) + SLACK_ENTRIES
 
-    def snapshot(self) -> list[bytes]:
+    def snapshot(self, sessions_max: int = MESSAGE_SESSIONS_MAX) -> list[bytes]:
         """Return the messages of a snapshot of this complete table."""
-        return [*_bodies(self.levels, {"upto": self.upto})]
+        return [*_bodies(self.levels, {"upto": self.upto}, sessions_max)]
 
     def _applied(self, changes: dict[str, Change], snapshot_upto: object) -> Iterator[tuple[str, Grant | None]]:
         """Yield the grants that a message results in."""

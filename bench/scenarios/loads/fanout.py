@@ -186,7 +186,9 @@ async def fan_out(
             return _delivery_report(load, pool, results, (messages - warm_up) * readers, delivery_s)
 
 
-async def catch_up(parent: Parent, target: LoadTarget, workload: Workload, *, per_s: int) -> DeliveryReport:
+async def catch_up(
+    parent: Parent, target: LoadTarget, workload: Workload, *, per_s: int, alone_s: float = limits.ALONE_S
+) -> DeliveryReport:
     """Populate a session, then time `per_s` sends per second: first without a reader, then while one reader catches up."""
     async with ClientLoad(parent, target, workload) as load:
         parent.enter("filling the session", workload.messages)
@@ -197,7 +199,7 @@ async def catch_up(parent: Parent, target: LoadTarget, workload: Workload, *, pe
         load.timed_every = 1
         load.clear_latencies()
         parent.enter("the writer alone")
-        until = time.monotonic() + limits.ALONE_S
+        until = time.monotonic() + alone_s
         await load.submit_paced(per_s, limits.MESSAGES_MAX, lambda: time.monotonic() > until)
         await asyncio.sleep(0)  # The same holds for this phase.
         alone_ns = load.waits_ns

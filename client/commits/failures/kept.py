@@ -38,8 +38,6 @@ from trilogue.client.reading.bulk import SeqRange
 PAGE_ACTORS: Final = 250
 CACHED_ACTORS_MAX: Final = 64
 CACHED_S_MAX: Final = 60.0
-MANY_NOTES: Final = 256
-"""Reading fewer notes costs no more than checking that a cache of them is valid."""
 _SENDER: Final = "$"
 
 
@@ -166,8 +164,9 @@ async def published_failures(
     heads = await access.heads(chain.from_iterable(shelves.values()))
     actors = {session: ActorFailures(session) for session in sessions}
     counts = {session: sum(heads[name] for name in own) for session, own in shelves.items()}
-    await read_published(access, names, [actors[session] for session, count in counts.items() if 0 < count < MANY_NOTES])
-    for session in (session for session, count in counts.items() if count >= MANY_NOTES):
+    many = access.limits.many_notes_min
+    await read_published(access, names, [actors[session] for session, count in counts.items() if 0 < count < many])
+    for session in (session for session, count in counts.items() if count >= many):
         known = _MANY.setdefault(access.parts, NotesCache(_ManyNotes)).of(names, session)
         async with known.turn:
             if (removals := await _removals_from(access, shelves[session])) != known.removals:

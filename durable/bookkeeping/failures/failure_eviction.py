@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.handler_sessions import class_of
+from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
 from trilogue.client.commits.chunked_log import manifest_of
 from trilogue.client.commits.commit_codec import commit_of
@@ -48,9 +49,6 @@ from trilogue.durable.bookkeeping.trimming import trim_each
 
 logger = logging.getLogger(f"{HANDLER_LOGS}.worker")
 
-LISTED_REFUSALS_MAX: Final = 10_000
-LISTED_REFUSAL_BYTES_MAX: Final = 64 << 20
-LISTED_ERRORS_MAX: Final = 200_000
 CHECKS_PER_BOUND: Final = 8
 COUNTED_LISTS_MAX: Final = 4_096
 PAGE_ENTRIES: Final = 2_000
@@ -60,9 +58,11 @@ BUDGET_KNOWN_S: Final = 10.0
 type Warn = Callable[[str, str], object]
 
 
-def _bounds_of(shelf: Shelf) -> tuple[int, float]:
+def _bounds_of(shelf: Shelf, limits: Limits) -> tuple[int, float]:
     """Return how many failures and bytes a list may have."""
-    return (LISTED_REFUSALS_MAX, LISTED_REFUSAL_BYTES_MAX) if shelf is Shelf.REFUSALS else (LISTED_ERRORS_MAX, math.inf)
+    if shelf is Shelf.REFUSALS:
+        return limits.listed_refusals_max, limits.listed_refusal_bytes_max
+    return limits.listed_errors_max, math.inf
 
 
 @dataclass
@@ -72,8 +72,8 @@ class _Growth:
     failures: int = 0
     size_bytes: int = 0
 
-    def is_due(self, shelf: Shelf) -> bool:
-        failures_max, bytes_max = _bounds_of(shelf)
+    def is_due(self, shelf: Shelf, limits: Limits) -> bool:
+        failures_max, bytes_max = _bounds_of(shelf, limits)
         return CHECKS_PER_BOUND * self.failures >= failures_max or CHECKS_PER_BOUND * self.size_bytes >= bytes_max
 
 
@@ -108,10 +108,10 @@ class FloodGuard:
         partition.added_bytes += entry.kept_bytes
         try:
             budget = await self._budget_bytes(access) or math.inf
-            if not growth.is_due(shelf) and CHECKS_PER_BOUND * partition.added_bytes < budget:
+            if not growth.is_due(shelf, access.limits) and CHECKS_PER_BOUND * partition.added_bytes < budget:
                 return
             async with self._evicting:
-                if growth.is_due(shelf):
+                if growth.is_due(shelf, access.limits):
                     growth.failures = growth.size_bytes = 0
                     await self._evict_under(access, names, shelf, name.rpartition("~")[0])
                 if CHECKS_PER_BOUND * partition.added_bytes >= budget:
@@ -158,7 +158,7 @@ class FloodGuard:
     async def _evict_under(self, access: PartitionAccess, names: GroupSessionNames, shelf: Shelf, prefix: str) -> None:
         for bounds in [one async for one in access.named(prefix)]:
             excess = Excess(bounds, await _last_excess(access, shelf, bounds))
-            await self._evict(access, names, excess, f"the newest {LISTED_ERRORS_MAX:,} calls")
+            await self._evict(access, names, excess, f"the newest {access.limits.listed_errors_max:,} calls")
 
     async def _evict(self, access: PartitionAccess, names: GroupSessionNames, excess: Excess, bound: str) -> None:
         (name, first_seq, _), upto = excess
@@ -183,7 +183,7 @@ class FloodGuard:
 async def _last_excess(access: PartitionAccess, shelf: Shelf, bounds: SessionBounds) -> int:
     """Return the seq up to which a list exceeds its bounds (rule 1)."""
     name, first_seq, last_seq = bounds
-    failures_max, room_bytes = _bounds_of(shelf)
+    failures_max, room_bytes = _bounds_of(shelf, access.limits)
     after = max(first_seq - 1, last_seq - failures_max)
     for upto in range(last_seq, after, -PAGE_ENTRIES) if room_bytes < math.inf else ():
         for entry in reversed(await entries_in(access, SeqRange(name, max(after, upto - PAGE_ENTRIES), upto))):

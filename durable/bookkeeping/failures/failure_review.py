@@ -29,22 +29,24 @@ from trilogue.durable.bookkeeping.trimming import trim_each
 
 logger = logging.getLogger(f"{HANDLER_LOGS}.worker")
 
-FIRST_PAUSE_S: Final = 15.0
-PAUSE_S: Final = 600.0
 EXPIRY_AGES: Final = {shelf: timedelta(microseconds=shelf.kept_us + GRACE_US) for shelf in Shelf}
 
 
-async def review_failures(access: PartitionAccess, names: GroupSessionNames) -> None:
+async def review_failures(
+    access: PartitionAccess, names: GroupSessionNames, ages: Mapping[Shelf, timedelta] = EXPIRY_AGES
+) -> None:
     """Review the failed calls of a group's actors in one partition."""
     for prefix in all_kept(names), all_lists(names):
         async with aclosing(access.with_messages(prefix, PAGE_SESSIONS)) as pages:
             async for page in pages:
-                await _expire(access, names, [one.session for one in page])
+                await _expire(access, names, [one.session for one in page], ages)
 
 
-async def _expire(access: PartitionAccess, names: GroupSessionNames, sessions: Sequence[str]) -> None:
+async def _expire(
+    access: PartitionAccess, names: GroupSessionNames, sessions: Sequence[str], ages: Mapping[Shelf, timedelta]
+) -> None:
     due: dict[str, int] = {}
-    for shelf, age in EXPIRY_AGES.items():
+    for shelf, age in ages.items():
         shelved = [name for name in sessions if shelf_of(names, name) is shelf]
         young = await access.history.seek(shelved, age)
         due |= {name: one.seq for name, one in young.items() if one.seq > one.first_available}

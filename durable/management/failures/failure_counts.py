@@ -26,11 +26,8 @@ from trilogue.durable.management.failures.failure_expiry import first_expiry_us
 from trilogue.durable.management.group_status import FailedCounts, FailedKind, GroupStatus
 from trilogue.durable.management.unfinished_calls import FAILED, CallQuery
 
-COUNTED_ENTRIES_MAX: Final = 1_000
-"""The lists of a partition share this many entries."""
 COUNTED_LISTS_MAX: Final = 100
 COUNT_S_MAX: Final = 3.0
-PATIENT_COUNT_S_MAX: Final = 30.0
 
 
 class _Sample(NamedTuple):
@@ -44,7 +41,8 @@ class _Sample(NamedTuple):
 
 async def status_with_failures(client: Client, group: str) -> GroupStatus:
     """Return `group_status.status` with the key `failed`, for which it waits longer than a health check does."""
-    found, failed = await asyncio.gather(group_status.status(client, group), failure_counts(client, group, PATIENT_COUNT_S_MAX))
+    timeout_s = parts_of(client).links.limits.failures_count_ms / 1000
+    found, failed = await asyncio.gather(group_status.status(client, group), failure_counts(client, group, timeout_s))
     found["failed"] = failed
     return found
 
@@ -98,7 +96,7 @@ async def _sample(client: Client, access: PartitionAccess, names: GroupSessionNa
     if not lists:
         return _Sample(names)
     read = sorted(lists[:COUNTED_LISTS_MAX], key=lambda one: one.last_seq - one.first_seq)  # The errors' names come first.
-    entries_left, cut_lists = COUNTED_ENTRIES_MAX, {one.session for one in lists[COUNTED_LISTS_MAX:]}
+    entries_left, cut_lists = access.limits.failures_counted_max, {one.session for one in lists[COUNTED_LISTS_MAX:]}
     for at, bounds in enumerate(read):
         first_seq = max(bounds.first_seq, bounds.last_seq + 1 - entries_left // (len(read) - at))
         entries_left -= bounds.last_seq + 1 - first_seq

@@ -11,21 +11,20 @@ from trilogue.client.reading.bulk import SessionBounds
 from trilogue.durable.management.failures.failed_calls import PartitionFailures
 from trilogue.durable.management.unfinished_calls import FAILED, CallQuery
 
-NOTICE_DAYS: Final = 7
 READ_ENTRIES_MAX: Final = 1_000
 """The lists of a partition share this many entries. As the oldest expire, later ones are read."""
 READ_LISTS_MAX: Final = 100
 
 
 async def first_expiry_us(access: PartitionAccess, names: GroupSessionNames, classes: Mapping[str, str]) -> int | None:
-    """Return when the partition's first error that is not closed expires, or None unless that is within `NOTICE_DAYS`."""
+    """Return when the partition's first error that is not closed expires, or None unless that is soon."""
     shelf = Shelf.ERRORS
     lists = [one.session async for one in access.named(all_lists(names, shelf)) if one.first_seq <= one.last_seq]
     if not lists:
         return None
     kept = timedelta(days=shelf.kept_days)
     starts = await access.history.seek(lists, kept)
-    ends = await access.history.seek(lists, kept - timedelta(days=NOTICE_DAYS))
+    ends = await access.history.seek(lists, kept - timedelta(milliseconds=access.limits.failures_notice_ms))
     due = [name for name in lists if starts[name].seq < ends[name].seq][:READ_LISTS_MAX]
     if not due:
         return None

@@ -35,12 +35,9 @@ from trilogue.client.reading.bulk import SeqRange
 from trilogue.durable.management.failures.parents import Parents
 from trilogue.durable.management.timeline.evidence import Firing
 
-PAGE_NOTES: Final = 250
-NOTES_MAX: Final = 40_000  # This and the next two apply to each shelf.
-NOTES_BYTES_MAX: Final = 16 << 20
+NOTES_BYTES_MAX: Final = 16 << 20  # This and the next apply to each shelf.
 EARLIER_NOTES_MAX: Final = 2_000
 """This many notes before the page are searched for the failures that its calls continue."""
-WORK_BYTES_MAX: Final = 4 << 20
 SINGLE_WORK_BYTES_MAX: Final = 32 << 20  # For a page with one call.
 WORKS_AT_ONCE_MAX: Final = 16
 
@@ -115,7 +112,7 @@ async def read_page_failures(
     actor.add(one for one in notes if one.kind != NoteKind.FAILED or (one.is_kept(now_us) and one.seq <= newest.cursor))
     failures = _selected(actor, page, continuations, newest.cursor)
     failures = failures._replace(settled_by=_settled_by(notes, continuations), has_more=has_more or failures.has_more)
-    bytes_max = SINGLE_WORK_BYTES_MAX if page.limit == 1 else WORK_BYTES_MAX
+    bytes_max = SINGLE_WORK_BYTES_MAX if page.limit == 1 else access.limits.timeline_work_bytes_max
     return await _completed(access, names, actor, failures, bytes_max)
 
 
@@ -126,9 +123,9 @@ async def _read_back(
     notes: list[FailureNote] = []
     upto, size_bytes, deleted, earlier, has_passed = span.upto, 0, set[int](), 0, False
     while upto > 0:
-        if len(notes) >= NOTES_MAX or size_bytes >= NOTES_BYTES_MAX:
+        if len(notes) >= access.limits.timeline_notes_max or size_bytes >= NOTES_BYTES_MAX:
             return notes, not has_passed
-        part = span._replace(after=max(0, upto - PAGE_NOTES), upto=upto)
+        part = span._replace(after=max(0, upto - access.limits.timeline_page_notes_max), upto=upto)
         bodies = [body async for run in access.runs(part) for body in run.bodies]
         some = [unpack_note(body) for body in bodies if body]
         notes += some

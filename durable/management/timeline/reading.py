@@ -124,7 +124,8 @@ async def _read_past(
         commits = [newest._replace(timers={})]  # The log is damaged, which the worker gives as its reason for parking.
     now_us = wall_us()
     sleeps = await sleeps_of(access, names.group, {session: commits[-1]}, now_us)
-    present = Observation(commits[-1], page.last_seq, workers.workers, workers.blocked_s(session), sleeps[session], now_us)
+    blocked_s, hung_after_s = workers.blocked_s(session), access.limits.hung_ms / 1000
+    present = Observation(commits[-1], page.last_seq, workers.workers, blocked_s, sleeps[session], now_us, hung_after_s)
     return ActorPast(names.group, page, commits, outcomes, present, has_first_commit=len(commits) >= number)
 
 

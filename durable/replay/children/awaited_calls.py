@@ -32,7 +32,7 @@ from trilogue.durable.replay.children.host import AwaitingHost
 from trilogue.durable.replay.children.issuing import CallIssuer, check_chain
 from trilogue.durable.replay.children.stops import ChildStops
 from trilogue.durable.replay.children.turns import CallTurns
-from trilogue.durable.replay.journal import JOURNAL_BYTES_MAX, JournalEntry, Kind, Subject
+from trilogue.durable.replay.journal import JournalEntry, Kind, Subject
 from trilogue.durable.replay.journal_ends import end_of
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.replay.stalls import PATIENCE_S
@@ -94,7 +94,7 @@ class AwaitedCalls:
 
     def journal_end(self, room_bytes: int) -> Sequence[Any]:
         """Return what the commit of a handler that has returned keeps of the journal (``journal_ends``)."""
-        return end_of(self._journal.entries, self._attempt.committed, room_bytes, self.turns.known_seq)
+        return end_of(self._journal, self._attempt.committed, room_bytes, self.turns.known_seq)
 
     def take_collected(self) -> list[FailedChild]:
         """Return the failures of started calls that have reached the handler, which now ends its event with a refusal."""
@@ -267,7 +267,7 @@ class AwaitedCalls:
             recorder.add(JournalEntry(Kind.RETRIED, index))
             raise attempt.ask_choice(loss) if (loss := self._loss_of(entry)) else attempt.restart()
         if entry is None:
-            fits = self._journal.size_bytes + len(outcome) <= JOURNAL_BYTES_MAX
+            fits = self._journal.size_bytes + len(outcome) <= self._journal.limits.journal_bytes_max
             entry = attempt.arrive(request, Kind.RETURNED, outcome if fits else None)
             attempt.commit_soon()
         if whole.startswith(ERROR) and (whole == _TIMED_OUT or not is_cancellation(whole)):

@@ -30,7 +30,7 @@ from trilogue.durable.replay.caught import OpenFailure
 from trilogue.durable.replay.children.continuing import as_recorded, voiding
 from trilogue.durable.replay.children.host import AwaitingHost
 from trilogue.durable.replay.children.stops import Batch, ChildStops
-from trilogue.durable.replay.journal import JOURNAL_BYTES_MAX, RETURNED, JournalEntry, Kind
+from trilogue.durable.replay.journal import RETURNED, JournalEntry, Kind
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.retries import is_refusal
 
@@ -123,7 +123,7 @@ class GivenUpCalls:
             finally:
                 ending.cancel()
             if self._journal.get(RETURNED, index) is None:
-                fits = is_error(outcome) or self._journal.size_bytes + len(outcome) <= JOURNAL_BYTES_MAX
+                fits = is_error(outcome) or self._journal.size_bytes + len(outcome) <= self._journal.limits.journal_bytes_max
                 self._attempt.recorder.add(JournalEntry(RETURNED, index, 0, outcome if fits else None))
 
     async def _outcome(self, index: int, call: OutgoingCall, batch: Batch) -> bytes:

@@ -46,8 +46,6 @@ from trilogue.durable.catalogue.entries import catalogue_of, owner_of
 from trilogue.durable.replay.children.host import StopOutcome
 from trilogue.durable.workers.awaiting.sleeping_calls import ActorLook, look_at_actors
 
-ACTORS_AT_ONCE_MAX: Final = 256
-"""Calls to this many actors are cancelled or looked up at a time, so that the requests do not delay other work."""
 CANCEL_AGAIN_S: Final = 1.0
 """The interval between attempts to cancel a call. An attempt fails if the called actor commits at the same moment."""
 CANCEL_AGAIN_S_MAX: Final = 60.0
@@ -182,7 +180,7 @@ class CallOutcomes:
         self._unwanted = _ByActor(self._stop)
         self._stoppable = _StoppableCommits(tasks)
         self._expired = _ByActor(self._find_kept)
-        self._requests = asyncio.Semaphore(ACTORS_AT_ONCE_MAX)
+        self._requests = asyncio.Semaphore(parts.links.limits.outcome_actors_at_once_max)
 
     async def outcome_of(self, call: OutgoingCall, seq: int, listening: Listening | None, warn: Warn) -> bytes:
         """Wait for the outcome of the stored call `seq`. `listening` is as in ``early_results``. Raises `NoResult`."""

@@ -35,15 +35,12 @@ from trilogue.durable.workers.awaiting.queued_calls import Served, read_limits, 
 from trilogue.durable.workers.rules.long_calls import is_due
 from trilogue.durable.workers.rules.wait_graph import WaitGraph
 
-DEPTH_CALLS_MAX: Final = 16
-FIRST_CALLS_MAX: Final = 64
-JOURNAL_READ_BYTES_MAX: Final = 4 << 20
 JOURNALS_AT_ONCE_MAX: Final = 16
 GROWING_US: Final = 3_000_000
 GROWING_JOURNAL_BYTES_MAX: Final = 256 << 10
 """A larger journal is not read within `GROWING_US` of its last entry, because its event is most likely working."""
 LARGE_JOURNAL_QUIET_US: Final = 30_000_000
-"""A journal beyond `JOURNAL_READ_BYTES_MAX` is read only for rule 6, and only after this long without progress."""
+"""A journal beyond `sleep_journal_bytes_max` is read only for rule 6, and only after this long without progress."""
 FURTHER_ROUNDS_MAX: Final = 128
 ROUND_ACTORS_MAX: Final = 1_000
 
@@ -117,6 +114,7 @@ class _Search:
     """Follows awaited calls one level at a time, so that the commits of each level are read together."""
 
     def __init__(self, access: PartitionAccess, now_us: int, *, reads_large_journals: bool = False) -> None:
+        self._limits = access.limits
         self._access = access
         self._now_us = now_us
         self._catalogue: Catalogue | None = None
@@ -159,11 +157,12 @@ class _Search:
         found |= {actor: _of_suspended(one, self._now_us) for actor, one in begun.items() if one.suspension is not None}
         in_memory = [actor for actor, one in begun.items() if one.suspension is None]
         opened = await asyncio.gather(*(self._open_requests(actor, commits[actor]) for actor in in_memory))
-        children = await self.children({session for one in opened for session, _ in one.calls[:FIRST_CALLS_MAX]}, depth)
+        first = self._limits.sleep_first_calls_max
+        children = await self.children({session for one in opened for session, _ in one.calls[:first]}, depth)
         undecided = (
             one
             for one in opened
-            if not one.is_working and all(child.wait for child in _awaited(one.calls[:FIRST_CALLS_MAX], children).values())
+            if not one.is_working and all(child.wait for child in _awaited(one.calls[:first], children).values())
         )
         children |= await self.children({name for one in undecided for name, _ in one.calls} - children.keys(), depth)
         found |= {actor: _of_running(one, commits[actor], children) for actor, one in zip(in_memory, opened, strict=True)}
@@ -205,7 +204,7 @@ class _Search:
 
     async def children(self, sessions: Collection[str], depth: int) -> dict[str, tuple[int, Sleep]]:
         """Return the cursor and the `Sleep` of each of these awaited actors."""
-        commits = await self._commits_of(sessions) if sessions and depth < DEPTH_CALLS_MAX else {}
+        commits = await self._commits_of(sessions) if sessions and depth < self._limits.sleep_depth_calls_max else {}
         sleeps = await self.sleeps(commits, depth + 1) if commits else {}
         return {actor.session: (one.cursor, sleeps[actor]) for actor, one in commits.items()}
 
@@ -217,7 +216,7 @@ class _Search:
             return _NO_REQUESTS
         if logs.entries or not logs.journal:
             return open_requests(commit, logs.entries, self._now_us)
-        if size_bytes <= JOURNAL_READ_BYTES_MAX:
+        if size_bytes <= self._limits.sleep_journal_bytes_max:
             return open_requests(commit, await self._entries(actor, commit), self._now_us)
         if not self._reads_large_journals or quiet_us < LARGE_JOURNAL_QUIET_US:
             return _NO_REQUESTS

@@ -4,7 +4,7 @@
    through others, is then *held*: it does not begin, and begins no step and no use of a limit, until it gets its own stop.
 2. A notice only points to the actor's commit, which decides: the hold ends once that no longer `holds_calls`. So a stale or
    repeated notice is harmless, and a hold outlasts a crash of the actor's worker.
-3. That worker repeats the notice, for workers that start later. A hold also ends `HOLD_S_MAX` after the last notice.
+3. That worker repeats the notice, for workers that start later. A hold also ends `stop_hold_ms` after the last notice.
 4. The worker that stores the stop of an inner job gives its notice before the outer hold ends, so the holds overlap.
 """
 
@@ -28,7 +28,6 @@ from trilogue.durable.call_machine import RUNNING, CallMachine, CallPhase
 from trilogue.durable.catalogue.entries import CATALOGUE, Catalogue
 from trilogue.durable.workers.rules.effects import CallHandlerEffect
 
-HOLD_S_MAX: Final = 60.0
 NOTICE_AGAIN_S: Final = 2.0
 NOTICED_ACTORS_MAX: Final = 65_536
 READ_AGAIN_S_MIN: Final = 0.005
@@ -53,7 +52,7 @@ class StopHolds:
         """Take a notice. Any thread may call this."""
         with self._lock:
             self.noticed.pop(session, None)
-            self.noticed[session] = self._clock() + HOLD_S_MAX
+            self.noticed[session] = self._clock() + self._parts.links.limits.stop_hold_ms / 1000
             if session in self._awaited:
                 self._unread.add(session)
             if len(self.noticed) > NOTICED_ACTORS_MAX:

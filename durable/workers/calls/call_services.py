@@ -207,7 +207,7 @@ class CallServices(EventKeys):
         return names.of_step(step, former)
 
     def _new_recorder(self) -> Recorder:
-        return Recorder(self.stored_steps, self._effect.journal, self._room_bytes)
+        return Recorder(self.stored_steps, self._effect.journal, self._room_bytes, self.limits)
 
     @property
     def begun_attempt(self) -> Attempt | None:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from contextvars import Context
 from dataclasses import dataclass, field
 from enum import IntEnum, auto
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from trilogue.actors.runtime.tasks import Timer
 from trilogue.durable.replay.asyncio_internals import depend_only_on
@@ -19,9 +19,6 @@ from trilogue.durable.workers.calls.handler_call import HandlerCall
 from trilogue.durable.workers.calls.worker_services import Host
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, HandledSession
 from trilogue.durable.workers.rules.scheduling.parties import PartyLoad
-
-SWEEP_S: Final = 0.5
-"""A call that runs longer than this claims its session. A worker that lost the partition renews claims at this interval."""
 
 
 class SuspensionPolicy(NamedTuple):
@@ -115,14 +112,14 @@ def resume(timeouts: Iterable[AttemptTimeout]) -> None:
 
 
 class CallTable:
-    """The unreported calls, by session. `sweep` is called every `SWEEP_S` while any of them is watched."""
+    """The unreported calls, by session. `sweep` is called every `sweep_s` while any of them is watched."""
 
     def __init__(self, host: CallHost, sweep: Callable[[], None]) -> None:
         self.running: dict[HandledSession, SupervisedCall] = {}
         # The leftover tasks and threads of an earlier call may still wait for something. That must not affect the others.
         self.begun: dict[HandledSession, SupervisedCall] = {}
         self.swept: dict[HandledSession, SupervisedCall] = {}  # Those that the next sweep must look at.
-        self.sweep_timer = Timer(sweep)
+        self.sweep_timer, self.sweep_s = Timer(sweep), host.limits.call_sweep_ms / 1000
         self._host = host
         self._reported: dict[SupervisedCall, asyncio.Event] = {}
 
@@ -141,7 +138,7 @@ class CallTable:
             return
         self.swept[one.call.handled] = one
         if not self.sweep_timer.is_set:
-            self.sweep_timer.after(SWEEP_S)
+            self.sweep_timer.after(self.sweep_s)
 
     def interrupt(self, one: SupervisedCall, result: CallResult | None) -> None:
         """Report this result, and cancel the call's task."""

@@ -14,7 +14,7 @@ from trilogue.durable.replay.step_runs import interrupt
 from trilogue.durable.task_machine import Suspicion, TaskInput
 from trilogue.durable.workers.awaiting.stop_holds import first_chain_of, is_settled
 from trilogue.durable.workers.calls.call_places import CallPlaces
-from trilogue.durable.workers.calls.call_table import SWEEP_S, CallHost, CallTable, SupervisedCall
+from trilogue.durable.workers.calls.call_table import CallHost, CallTable, SupervisedCall
 from trilogue.durable.workers.calls.call_waits import CallWaits
 from trilogue.durable.workers.calls.hand_overs import HAND_OVER_S, HandOvers
 from trilogue.durable.workers.calls.handler_call import HandlerCall
@@ -213,9 +213,9 @@ class RunningCalls:
             awaited_s = one.machine.awaited_s(now_s)
             if not is_owned and (awaited_s >= HAND_OVER_S or one.may_move):
                 self._table.interrupt(one, one.call.end())
-            elif one.machine.began_s <= now_s - SWEEP_S and one.call.can_claim:
+            elif one.machine.began_s <= now_s - self._table.sweep_s and one.call.can_claim:
                 self._tasks.spawn(one.call.claim(), "trilogue-claim")
-            elif one.machine.suspicion is Suspicion.ISOLATED and awaited_s >= SWEEP_S:
+            elif one.machine.suspicion is Suspicion.ISOLATED and awaited_s >= self._table.sweep_s:
                 # This commit counts as progress. Otherwise a long wait would be blamed for every crash during it.
                 one.machine.clear()
                 self._isolated.pop(one)()
@@ -225,14 +225,14 @@ class RunningCalls:
                 if is_owned and self._rests(one, awaited_s):
                     del self._table.swept[handled]
         if self._table.swept:
-            self._table.sweep_timer.after(SWEEP_S)
+            self._table.sweep_timer.after(self._table.sweep_s)
 
     def _rests(self, one: SupervisedCall, awaited_s: float) -> bool:
         """Prepare a slow call for a long wait, and return whether it needs no further sweep."""
         if not one.machine.has_begun:
             return True
         self.suspensions.copy_message_later(one)
-        return one.machine.is_queued or awaited_s >= SWEEP_S
+        return one.machine.is_queued or awaited_s >= self._table.sweep_s
 
 
 async def _admit(one: SupervisedCall) -> None:

@@ -59,7 +59,7 @@ class CommitDraft:
         self.runner: MethodRunner | None = handled.handler.runner
         self.cursor = commit.cursor
         self.sender_id = ""
-        self.timers = TimerTable(commit.timers)
+        self.timers = TimerTable(commit.timers, host.limits)
         self.forgets = False
         self.sends: list[tuple[str, Content]] = []
         self.results: dict[int, bytes] = {}

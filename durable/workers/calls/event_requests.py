@@ -193,7 +193,7 @@ class EventRequests:
         end, attempt = () if self.awaited is None else self.awaited.journal_end(room_bytes), self.attempt
         if end or attempt.patches is None or not attempt.patches.has_new_answer:
             return end
-        return end_of(attempt.journal.entries, attempt.recorder.reported, room_bytes, lambda _: None)
+        return end_of(attempt.journal, attempt.recorder.reported, room_bytes, lambda _: None)
 
     def refuse_unless_chosen(self, reason: str) -> None:
         """Park the event with this reason, unless an operator has let it go on anyway."""

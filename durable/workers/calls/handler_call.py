@@ -124,7 +124,7 @@ class HandlerCall(CallServices):
         now_us, machine = self.host.now_us, self.machine
         function = handler.function
         context = self.context = Context(self)
-        codec = StateCodec(handler.state, is_strict=True, splits=True)
+        codec = StateCodec(handler.state, is_strict=True, splits=True, bytes_max=self.limits.state_bytes_max)
         spans, span = tracer.spans, None
         may_discard = self.runner is not None and may_have_stale_events(self._effect)
         arithmetic = decimal.getcontext()

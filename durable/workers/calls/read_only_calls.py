@@ -28,7 +28,7 @@ from trilogue.durable.workers.limits.permits import Permits
 from trilogue.durable.workers.limits.places import AwaitedPool
 from trilogue.durable.workers.rules.imports import awaits_decision
 from trilogue.durable.workers.rules.scheduling.scheduler import pool_with_reserves
-from trilogue.durable.workers.values.held_values import TICK_S, HeldValues
+from trilogue.durable.workers.values.held_values import HeldValues
 from trilogue.durable.workers.values.state_loader import StateLoader
 from trilogue.values.collections.references import State
 from trilogue.values.value_format import VALUE_BYTES_MAX, over_limit_text
@@ -59,11 +59,12 @@ class ReadOnlyServer:
         self._cached_state = cached_state
         self._permits = permits
         self._resources = resources
-        self._slots = AwaitedPool(pool_with_reserves(access.limits.calls_at_once_max))
+        self._slots = AwaitedPool(pool_with_reserves(access.limits.calls_at_once_max, access.limits))
         self._waiting: dict[tuple[Connection, int], asyncio.Task[None]] = {}  # The calls that have not begun, by ticket.
         self._beginning = asyncio.Lock()
         self._yields_at_s = 0.0
-        self._held = HeldValues()
+        self._held = HeldValues(access.limits.held_pool_bytes)
+        self._tick_s = access.limits.held_tick_ms / 1000
         self._ticker = Timer(self._tick)
         access.links.link(access.log).on_withdrawn = self._withdrawn
 
@@ -73,7 +74,7 @@ class ReadOnlyServer:
         body = call.body
         step = unpack_step(body) if body[:1] == STEP else None
         if step is not None:
-            self._ticker.after(TICK_S)
+            self._ticker.after(self._tick_s)
             if step.action != RUN:
                 connection.send(wire.Answer(ticket, self._held.respond(session, step, party.is_restricted)))
                 return
@@ -89,7 +90,7 @@ class ReadOnlyServer:
     def _tick(self) -> None:
         self._held.tick()
         if self._held.values:
-            self._ticker.after(TICK_S)
+            self._ticker.after(self._tick_s)
 
     def _withdrawn(self, connection: Connection, ticket: int) -> None:
         if (task := self._waiting.pop((connection, ticket), None)) is not None:
@@ -120,7 +121,7 @@ class ReadOnlyServer:
                     work = spans.until(spans.begin_answer(handler, self._group.name, session, body), work)
                 if len(outcome := await work) > self._access.limits.commit_bytes_max:
                     outcome = self._held.hold(session, secrets.token_bytes(TOKEN_BYTES), method, outcome, caller.is_restricted)
-                    self._ticker.after(TICK_S)
+                    self._ticker.after(self._tick_s)
                 connection.send(wire.Answer(ticket, outcome))
 
     async def _outcome(self, handler: Handler | None, session: str, number: int, body: bytes, caller: Party) -> bytes:

@@ -40,7 +40,8 @@ def run_if_simple(effect: CallHandlerEffect, host: CallHost) -> CallResult | Non
     if call is None or call.kind != CALL or (method := runner.simple_methods.get(call.method)) is None:
         return None
     values: Sequence[ValueWrite] = ()
-    codec, arguments = StateCodec(handled.handler.state, is_strict=True, splits=True), None
+    codec = StateCodec(handled.handler.state, is_strict=True, splits=True, bytes_max=host.limits.state_bytes_max)
+    arguments = None
     try:
         isolate_arithmetic()
         actor = codec.load(commit.state if effect.state is None else effect.state)

@@ -13,6 +13,7 @@ from functools import partial
 from types import CoroutineType
 from typing import Any, Final
 
+from trilogue.actors.protocol.limits import Limits
 from trilogue.durable.replay.asyncio_internals import is_async_work
 from trilogue.durable.replay.attempt_timeouts import counted_by_timeouts
 from trilogue.durable.replay.step_runs import StepRun, StepWrapper, current_run
@@ -24,7 +25,6 @@ from trilogue.durable.workers.rules.effects import HandledSession
 from trilogue.durable.workers.rules.scheduling.pools import PlaceTicket
 
 LENT_THREADS_MAX: Final = 2_048  # Further threads keep their places while they wait for a named limit.
-EARLIER_RUN_WARNING_S: Final = 60.0
 
 
 class StepWork:
@@ -38,8 +38,10 @@ class StepWork:
         unended: UnendedRuns,
         wrap: StepWrapper | None,
         warn: Callable[[str, str], None],
+        limits: Limits,
     ) -> None:
         self._calls = calls
+        self._warning_s = limits.earlier_run_warning_ms / 1000
         self._places = places
         self._threads = threads
         self._unended = unended
@@ -84,7 +86,7 @@ class StepWork:
         text = f"step {step.name!r} of {session!r} cannot run again until its earlier run has ended"
         text = f"{text}: give the step's work a timeout of its own, because a thread cannot be cancelled"
         warning = asyncio.get_running_loop().call_later(
-            EARLIER_RUN_WARNING_S, self._warn, f"earlier run {session.partition('/')[0]}", text, context=Context()
+            self._warning_s, self._warn, f"earlier run {session.partition('/')[0]}", text, context=Context()
         )
         try:
             while (earlier := self._unended.by_step.get(key)) is not None:

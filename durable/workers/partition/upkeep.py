@@ -66,9 +66,9 @@ class PartitionUpkeep:
         self._values = value_collector.ValueCollector(access, group.name, classes)
         self.suspended = SuspendedList(access, self._names)
         self.jobs = [
-            *([UpkeepJob("values", self._collect_values, value_collector.INTERVAL_S)] if classes else []),
+            *([UpkeepJob("values", self._collect_values, self._values.interval_s)] if classes else []),
             UpkeepJob("chunks", self._sweep_chunks, chunk_sweeper.FIRST_PAUSE_S),
-            UpkeepJob("failures", self._review_failures, failure_review.FIRST_PAUSE_S),
+            UpkeepJob("failures", self._review_failures, access.limits.failures_first_review_ms / 1000),
         ]
 
     @property
@@ -81,7 +81,7 @@ class PartitionUpkeep:
         await UpkeepJob("lists", self._review_lists, SUSPENDED_REVIEW_S).repeat(at_once=True)
 
     async def _collect_values(self) -> float:
-        return await self._values.run_round() if self._is_responsible else value_collector.INTERVAL_S
+        return await self._values.run_round() if self._is_responsible else self._values.interval_s
 
     async def _sweep_chunks(self) -> float | None:
         if not self._is_responsible:
@@ -97,7 +97,7 @@ class PartitionUpkeep:
             await self._floods.bound_lists(access, names)
             await failure_review.review_failures(access, names)
             await review_withdrawn(access, names)
-            self._failures_due_s = self._clock() + failure_review.PAUSE_S
+            self._failures_due_s = self._clock() + access.limits.failures_review_ms / 1000
         await self._floods.record(access, names)
 
     async def _review_lists(self) -> None:

@@ -216,7 +216,7 @@ class Dispatcher:
         self._unseen_after = NEVER  # No worker has seen the frames after this one (rule 7).
         self.scheduler = CallScheduler(limits)
         self.backlog = self.scheduler.backlog
-        self.states = StateKeeper(names, limits, cache or StateCache())
+        self.states = StateKeeper(names, limits, cache or StateCache(limits.cached_states_bytes_max))
         self._failures = Failures(names.group, limits)
         self.progress = PartitionProgress(self, names, patterns, limits)
 
@@ -703,7 +703,7 @@ class Dispatcher:
         why = commit.cancelled[commit.cursor + 1]
         outcome, runner = cancelled_outcome(why), handled.handler.runner
         sends: Sequence[tuple[str, Content]] = ()
-        passed = commit.passing_cancelled(outcome, handled.number + 1)
+        passed = commit.passing_cancelled(outcome, handled.number + 1, self._limits)
         if runner is not None:
             passed = cancelling(passed, event := next_message(handled, commit.cursor))
             sends = runner.error_replies(event, outcome) if why == Cancellation.REQUESTED else ()
@@ -783,10 +783,10 @@ class Dispatcher:
         assert commit is not None
         handled.unblock(Phase.FINDING_CHAIN)
         if isinstance(found, FailureNote):
-            self._commit(handled, passed_with(handled, commit, found.outcome))
+            self._commit(handled, passed_with(handled, commit, found.outcome, self._limits))
         elif isinstance(found, TerminalError):
             self.effects.append(WarnEffect(f"lost chain {handled.handler.pattern}", str(found)))
-            self._commit(handled, passed_with(handled, commit, outcome_of_lost(found, effect.continuation)))
+            self._commit(handled, passed_with(handled, commit, outcome_of_lost(found, effect.continuation), self._limits))
         elif (changed := inheriting(commit, found)) is not commit:
             self._commit(handled, changed)
         else:
@@ -895,7 +895,7 @@ class Dispatcher:
         last = handled.commit
         if last is None or handled.stored is not None or handled.continuing is not None:
             return False
-        if (plain := plain_commit_after(last, result, handled)) is None:
+        if (plain := plain_commit_after(last, result, handled, self._limits)) is None:
             return False
         handled.tries, handled.timed_out = 0, _NO_TIMEOUTS
         self._write_commit(handled, plain, None)
@@ -943,7 +943,7 @@ class Dispatcher:
         if waiter is not None:
             self._commit_progress(handled, last, result, state)
             return
-        commit = commit_after(last, result, state, handled.number + 1, last.parked if result.is_restart else None)
+        commit = commit_after(last, result, state, handled.number + 1, self._limits, last.parked if result.is_restart else None)
         if result.failure is not None:
             self._take_failure(handled, last, commit, result)
             return
@@ -970,7 +970,7 @@ class Dispatcher:
         parked = last.parked if result.cursor == last.cursor else None
         if parked is not None and is_further and not result.is_repeating:  # It has got past the error.
             parked = parked._replace(is_stalled=False)
-        commit = commit_after(last, result, state, handled.number + 1, parked, claim)
+        commit = commit_after(last, result, state, handled.number + 1, self._limits, parked, claim)
         if result.is_claim and result.awaited_positions:
             # The call needs the seqs of its sends. The rest of its result is taken once they are stored, and resumes it.
             handled.results.insert(0, result.without_changes())

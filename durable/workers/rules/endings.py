@@ -25,7 +25,6 @@ from trilogue.client.commits.commits import NO_LOGS, HandlerCommit, pack
 from trilogue.client.commits.failures.notes import FailureNote, NoteKind, Shelf, unpack_note
 from trilogue.client.commits.signals import STOP, CallSignal, stop_of
 
-REFUSALS_IN_BURST_MAX: Final = 1_000
 REFUSAL_INTERVAL_US: Final = 1_000_000  # After a burst, one refusal of its kind is kept in this time.
 REFUSAL_KINDS_MAX: Final = 1_024
 
@@ -33,13 +32,14 @@ REFUSAL_KINDS_MAX: Final = 1_024
 class RefusalRates:
     """Decides which refusals without a journal are kept (rule 38). Keeping one costs several writes."""
 
-    def __init__(self) -> None:
+    def __init__(self, burst_max: int) -> None:
+        self._burst_max = burst_max
         self._paid_us: dict[tuple[str, ...], int] = {}  # When each kind has its whole burst again.
 
     def admits(self, kind: tuple[str, ...], now_us: int) -> bool:
         """Count a refusal, and return whether it is kept."""
         paid_us = max(now_us, self._paid_us.get(kind, 0)) + REFUSAL_INTERVAL_US
-        if paid_us > now_us + REFUSALS_IN_BURST_MAX * REFUSAL_INTERVAL_US:
+        if paid_us > now_us + self._burst_max * REFUSAL_INTERVAL_US:
             return False
         if kind not in self._paid_us and len(self._paid_us) >= REFUSAL_KINDS_MAX:
             self._paid_us.clear()

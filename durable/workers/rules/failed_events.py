@@ -51,7 +51,7 @@ class Failures:
 
     def __init__(self, group: str, limits: Limits) -> None:
         self._group = group
-        self._refusals = RefusalRates()
+        self._refusals = RefusalRates(limits.refusals_in_burst_max)
         self._limits = limits
 
     def after_failure(
@@ -98,7 +98,7 @@ class Failures:
         outcome, runner = cancelled_outcome(Cancellation.STOPPED), handled.handler.runner
         replies = [] if runner is None else runner.error_replies(next_message(handled, commit.cursor), outcome)
         handled.tries = 0
-        return NextCommit(passed_with(handled, commit, outcome), [*sends, *replies])
+        return NextCommit(passed_with(handled, commit, outcome, self._limits), [*sends, *replies])
 
     def after_deaths(self, effect: CallHandlerEffect, now_us: int) -> NextCommit:
         """Give up on an event that keeps killing its workers (rule 19)."""
@@ -139,7 +139,7 @@ class Failures:
             results = answer.results
             if ended is not None and is_handler_id(sender_id):
                 results = {at: continuable(outcome, ended.note.continuation.packed()) for at, outcome in results.items()}
-            commit = _answered(handled, commit, results)
+            commit = _answered(handled, commit, results, self._limits)
             sends = [*sends, *answer.sends]
         if target is not None and has_target:
             group = self._group
@@ -200,15 +200,15 @@ def _stalling(handled: HandledSession, commit: HandlerCommit, failure: Parked, *
     return failure._replace(is_stalled=True)
 
 
-def passed_with(handled: HandledSession, commit: HandlerCommit, outcome: bytes | None) -> HandlerCommit:
+def passed_with(handled: HandledSession, commit: HandlerCommit, outcome: bytes | None, limits: Limits) -> HandlerCommit:
     """Return the commit that ends the message after `commit` without an effect, and with this outcome."""
     seq = commit.cursor + 1
     passed = commit._replace(parked=Parked("", 0, seq)).skipped()._replace(alarm_us=commit.alarm_us, sends=())
-    return _answered(handled, passed, {} if outcome is None else {seq: outcome})
+    return _answered(handled, passed, {} if outcome is None else {seq: outcome}, limits)
 
 
-def _answered(handled: HandledSession, commit: HandlerCommit, answers: Results) -> HandlerCommit:
+def _answered(handled: HandledSession, commit: HandlerCommit, answers: Results, limits: Limits) -> HandlerCommit:
     """Return the session's next commit with these results beside its own."""
     assert handled.commit is not None
     results = {done: outcome for done, outcome in commit.results.items() if done > handled.commit.cursor}
-    return commit.with_results(handled.commit, {**results, **answers}, handled.number + 1)
+    return commit.with_results(handled.commit, {**results, **answers}, handled.number + 1, limits)

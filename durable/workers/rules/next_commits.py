@@ -6,6 +6,7 @@ from operator import attrgetter
 from typing import Final
 
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
+from trilogue.actors.protocol.limits import Limits
 from trilogue.client.calls.parties import cause_of_timer
 from trilogue.client.commits.commit_codec import COMMON_FIELDS, RARE_DEFAULTS
 from trilogue.client.commits.commits import (
@@ -35,7 +36,13 @@ _new = tuple.__new__  # Much faster than a `NamedTuple`'s constructor, but it ne
 
 
 def commit_after(
-    last: HandlerCommit, result: CallResult, state: bytes, number: int, parked: Parked | None = None, claim: Claim | None = None
+    last: HandlerCommit,
+    result: CallResult,
+    state: bytes,
+    number: int,
+    limits: Limits,
+    parked: Parked | None = None,
+    claim: Claim | None = None,
 ) -> HandlerCommit:
     """Build commit `number` from the one before it, a call's result and its stored `state`. It has no sends yet."""
     cursor, timers, steps, steps_timer = result.cursor, result.timers, result.steps, result.steps_timer
@@ -47,7 +54,7 @@ def commit_after(
         past_runs = with_run(past_runs, steps_timer, due_us, body)
     if result.forgets:
         last = last._replace(results={})
-    results, archive = last.next_results(result.results, number) if result.results or last.archive else ({}, ())
+    results, archive = last.next_results(result.results, number, limits) if result.results or last.archive else ({}, ())
     sends = ()
     first = cursor, state, timers, last.alarm_us, steps, steps_timer, sends, last.identity, last.next_n, parked, claim
     commit = _new(HandlerCommit, (*first, results, archive, trail, *RARE_DEFAULTS))
@@ -68,7 +75,9 @@ def commit_after(
     return commit
 
 
-def plain_commit_after(last: HandlerCommit, result: CallResult, handled: HandledSession) -> HandlerCommit | None:
+def plain_commit_after(
+    last: HandlerCommit, result: CallResult, handled: HandledSession, limits: Limits
+) -> HandlerCommit | None:
     """Return the finished next commit if a client's call has only changed a small state and returned, or else None."""
     if _optional_fields_of(result) != _DEFAULTS:
         return None
@@ -81,7 +90,7 @@ def plain_commit_after(last: HandlerCommit, result: CallResult, handled: Handled
         return None
     if not result.results or len(handled.waiting) != 1 or handled.waiting[0].sender_id[0] == "@":  # See `with_callers`.
         return None
-    results, archive = last.next_results(result.results, handled.number + 1)
+    results, archive = last.next_results(result.results, handled.number + 1, limits)
     trail = last.trail if last.state else (last.cursor,)
     first = cursor, state, result.timers, 0, result.steps, "", (), last.identity, last.next_n, None, None
     return _new(HandlerCommit, (*first, results, archive, trail, *RARE_DEFAULTS))

@@ -9,7 +9,6 @@ from trilogue.client.commits.state_log import StoredState
 from trilogue.client.commits.timers import TimerIndex
 from trilogue.values.collections.references import root_of
 
-CACHED_STATES_BYTES_MAX: Final = 512 << 20
 STATE_OVERHEAD_BYTES: Final = 2_048
 INDEXED_TIMER_OVERHEAD_BYTES: Final = 384
 
@@ -23,7 +22,8 @@ class _Entry(NamedTuple):
 class StateCache:
     """Keeps the most recently used states and timers of all partitions, by session. A busy session holds its own anyway."""
 
-    def __init__(self) -> None:
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_max = bytes_max
         self._entries: OrderedDict[tuple[str, LogKind], _Entry] = OrderedDict()
         self.size_bytes = 0
 
@@ -67,5 +67,5 @@ class StateCache:
         self.drop(session, kind)
         self._entries[session, kind] = entry
         self.size_bytes += entry.size_bytes
-        while self.size_bytes > CACHED_STATES_BYTES_MAX:
+        while self.size_bytes > self._bytes_max:
             self.drop(*next(iter(self._entries)))

@@ -1,8 +1,8 @@
 """The large bodies and outcomes of read-only calls that a worker holds while they are moved (``calls.transfers``). Pure. Rules:
 
 1. A value is found only with its actor's session and its token.
-2. A pool admits a new value only while it holds less than `POOL_BYTES`. Bodies and outcomes have separate pools, so that a call
-   never waits for itself. The outcomes of restricted callers have a third pool, and such callers cannot send a large body.
+2. A pool admits a new value only while it holds less than `held_pool_bytes`. Bodies and outcomes have separate pools, so that a
+   call never waits for itself. The outcomes of restricted callers have a third pool, and such callers cannot send a large body.
 3. A value that is not used for `IDLE_TICKS_MAX` ticks is dropped, unless its call is running. Ticks are counted instead of
    seconds, so that nothing expires because the worker was blocked.
 """
@@ -11,13 +11,10 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final
 
-from trilogue.actors.protocol.limits import MIB
 from trilogue.client.calls.outcomes import VALUE
 from trilogue.client.calls.transfers import BUSY, DROP, GET, LOST, PIECE_BYTES_MAX, PUT, TransferStep, held_outcome
 from trilogue.values.value_format import VALUE_BYTES_MAX
 
-POOL_BYTES: Final = 64 * MIB
-TICK_S: Final = 1.0
 IDLE_TICKS_MAX: Final = 10
 
 
@@ -39,7 +36,8 @@ class _HeldValue:
 class HeldValues:
     """The held values of one partition."""
 
-    def __init__(self) -> None:
+    def __init__(self, pool_bytes: int) -> None:
+        self._pool_bytes = pool_bytes
         self.values: dict[tuple[str, bytes], _HeldValue] = {}
 
     def respond(self, session: str, step: TransferStep, is_restricted: bool) -> bytes:
@@ -88,14 +86,14 @@ class HeldValues:
         return held_outcome(token, len(outcome))
 
     def tick(self) -> None:
-        """Apply rule 3. Call this every `TICK_S` while there are values."""
+        """Apply rule 3. Call this every `held_tick_ms` while there are values."""
         for key, held in [*self.values.items()]:
             held.idle_ticks += 1
             if held.idle_ticks > IDLE_TICKS_MAX and not held.is_running:
                 del self.values[key]
 
     def _is_full(self, pool: _ValuePool) -> bool:
-        return sum(len(one.data) for one in self.values.values() if one.pool is pool) >= POOL_BYTES
+        return sum(len(one.data) for one in self.values.values() if one.pool is pool) >= self._pool_bytes
 
 
 def _pool_of(is_restricted: bool) -> _ValuePool:

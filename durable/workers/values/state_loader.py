@@ -32,8 +32,8 @@ INDEXED_ON_DEMAND_ENTRIES_MAX: Final = 1_024
 class StateLoader:
     """Serves all partitions of a worker. Requests for the same state share one load."""
 
-    def __init__(self, tasks: Tasks) -> None:
-        self.cache = StateCache()
+    def __init__(self, tasks: Tasks, cached_bytes_max: int) -> None:
+        self.cache = StateCache(cached_bytes_max)
         self._tasks = tasks
         self._loading: dict[tuple[int, str, bytes], asyncio.Future[StoredState | None]] = {}
         self._small = asyncio.Semaphore(SMALL_LOADS_AT_ONCE_MAX)

@@ -1,7 +1,7 @@
 """Reads and writes the large values of a worker's calls (``call_values``). Rules:
 
 1. A call with large arguments is the first event of its handler call. They are read in its task, before it begins.
-2. Reads begin in order, while at most `UNDER_WAY_BYTES_MAX` are being read or wait to be written. A larger value is read alone.
+2. Reads begin in order, while at most `transfers_bytes_max` are being read or wait to be written. A larger value is read alone.
 3. A write never waits for a read, and neither waits for a handler. So the bound cannot cause a deadlock.
 4. The reference of a restricted caller is not followed, because it could name the value of another caller.
 """
@@ -13,6 +13,7 @@ from contextvars import Context
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.restricted_calls import is_restricted
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.calls.call_messages import SCHEDULE, SEND, Arguments, unpack_call
@@ -23,8 +24,6 @@ from trilogue.client.direct.value_store import LEASE_S, ValueStore
 from trilogue.durable.replay.call_values import REFERENCE_MARK, ValueWrite
 from trilogue.durable.workers.rules.effects import CallHandlerEffect
 
-UNDER_WAY_BYTES_MAX: Final = 96 << 20
-UNQUEUED_BYTES_MAX: Final = 256 << 10  # Such a value was detached only because its commit was full, and is read at once.
 WRITES_AT_ONCE_MAX: Final = 8  # For each commit.
 
 
@@ -62,7 +61,8 @@ def first_read_of(effect: CallHandlerEffect) -> ValueRead[Arguments] | None:
 class ValueTransfers:
     """Serves all partitions of a worker. Requests are retried until the system responds."""
 
-    def __init__(self, store: ValueStore, tasks: Tasks) -> None:
+    def __init__(self, store: ValueStore, tasks: Tasks, limits: Limits) -> None:
+        self._limits = limits
         self._store = store
         self._tasks = tasks
         self._under_way_bytes = 0
@@ -80,14 +80,14 @@ class ValueTransfers:
         actor, ref, read, seq = wanted
         if seq:
             await retry_forever(partial(self._store.note_use, actor, ref, seq))
-        if ref.size_bytes > UNQUEUED_BYTES_MAX:
+        if ref.size_bytes > self._limits.unqueued_bytes_max:
             await self._await_room(ref.size_bytes)
         with self._counting(ref.size_bytes):
             deliver(await retry_forever(partial(read, self._store, actor, ref)))
 
     async def _await_room(self, size_bytes: int) -> None:
         async with self._next_read:
-            while self._under_way_bytes and self._under_way_bytes + size_bytes > UNDER_WAY_BYTES_MAX:
+            while self._under_way_bytes and self._under_way_bytes + size_bytes > self._limits.transfers_bytes_max:
                 self._freed.clear()
                 await self._freed.wait()
 

@@ -4,7 +4,6 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from itertools import count
 from typing import Any
-from unittest import mock
 
 from handled.seeded_run import HandlerRun
 from handled.world import runs_in
@@ -12,6 +11,7 @@ from handled.world import runs_in
 from called.callers import GROUP, CallsPartition, Request
 from called.checker import ActorLog, Stored, anomalies_between
 from called.ledger import BEATS, Ledger, app
+from trilogue.actors.protocol.limits import tuned
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, pack_call
 from trilogue.client.calls.interface import interface_of
 from trilogue.client.calls.schedules import new_schedule
@@ -46,8 +46,8 @@ class CallsRun(HandlerRun):
 
     def play(self) -> list[str]:
         Ledger.run = self
-        with mock.patch.object(commits, "RESULTS_MAX", self.dice.choice((1, 2, 3, 5))):
-            return super().play()
+        self.world.limits = tuned(self.world.limits, commit_results_max=self.dice.choice((1, 2, 3, 5)))
+        return super().play()
 
     def trace(self) -> Iterator[str]:
         yield from super().trace()

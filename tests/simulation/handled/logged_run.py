@@ -1,16 +1,12 @@
 """A seeded run in which even one timer or step is kept in a record log, with chunks and snapshots of a few bytes."""
 
 from collections import Counter
-from contextlib import ExitStack
-from unittest.mock import patch
 
 import msgpack
 
 from handled.seeded_run import GROUP, HandlerRun
 from trilogue.actors.protocol.format.records import TRIM
-from trilogue.client.commits import chunked_log, record_logs
-from trilogue.durable.handlers import timer_table
-from trilogue.durable.replay import recorder
+from trilogue.actors.protocol.limits import tuned
 
 STORED_LOGS = {"timers": 2, "journal": 4}
 """The field of a stored commit that has each log's manifest."""
@@ -25,16 +21,16 @@ class LoggedRun(HandlerRun):
             self._doings += [b"timer", b"steps"]
 
     def play(self) -> list[str]:
-        with ExitStack() as stack:
-            for module, name, values in (
-                (timer_table, "INLINE_TIMERS_BYTES_MAX", (0, 0, 40)),
-                (record_logs, "TAIL_BYTES_MAX", (0, 40)),
-                (chunked_log, "CHUNK_BYTES_MAX", (24, 1000)),
-                (chunked_log, "SLACK_BYTES", (0, 1000)),
-                (recorder, "INLINE_ENTRIES_MAX", (0, 1)),
-            ):
-                stack.enter_context(patch.object(module, name, self.dice.choice(values)))
-            return super().play()
+        choice = self.dice.choice
+        self.world.limits = tuned(
+            self.world.limits,
+            inline_timers_bytes_max=choice((0, 0, 40)),
+            log_tail_bytes_max=choice((0, 40)),
+            chunk_bytes_max=choice((24, 1000)),
+            log_slack_bytes=choice((0, 1000)),
+            journal_inline_entries_max=choice((0, 1)),
+        )
+        return super().play()
 
     def _judge(self) -> list[str]:
         found, messages, trimmed = super()._judge(), self._messages(), Counter[str]()

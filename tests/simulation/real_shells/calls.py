@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
-from planting import first_detection, plant
+from planting import first_detection
 
 from real_shells.seeded_run import CLIENTS, FAULTS_END_S, PATIENCE_S, Plan, Step, SystemRun, play
 from real_shells.system import PORT, TOKEN, System
@@ -22,7 +22,6 @@ from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, tuned
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.client import Client
-from trilogue.client.commits import commits
 from trilogue.cluster import App, read_only
 from trilogue.cluster.files import SUPERVISOR
 
@@ -51,10 +50,9 @@ class CallsSystem(System):
 
     APP = app
     TALLY: Any = Tally
-    LIMITS = tuned(commits_kept_max=3)
+    LIMITS = tuned(commits_kept_max=3, commit_results_max=3)
 
     def __init__(self, *arguments: Any) -> None:
-        plant([(commits, "RESULTS_MAX", 3)])
         super().__init__(*arguments)
         self._compete = self.world.rng.random() < 0.3
         self.unfinished: dict[tuple[str, str], str] = {}  # The program that must repeat each call.

@@ -22,8 +22,7 @@ from real_shells.world import BEGIN_S, Process
 from trilogue import wire
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import TrilogueError
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.session import inheritance
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits, tuned
 from trilogue.actors.session.actor import SessionActor
 from trilogue.cluster.files import SUPERVISOR, ClusterRecord, Desired, actor_names, session_names
 from trilogue.cluster.running.locate import ask
@@ -77,13 +76,15 @@ class DivisionSystem(GrowthSystem):
 
     DEPLOYMENT = ChangingDeployment
 
-    def __init__(self, world: Any, record: ClusterRecord, *arguments: Any) -> None:
+    def __init__(self, world: Any, record: ClusterRecord, limits: Limits, *arguments: Any) -> None:
         self.counts = world.rng.choice(GROWTHS)
         record = record._replace(partitions=self.counts[0], spare_sessions=1)
         self.created = dict.fromkeys((*STORES, *session_names(record), SUPERVISOR), record)
-        super().__init__(world, record, *arguments)
-        plant([(inheritance, "PAGE_FRAMES_MAX", world.rng.choice((3, 256))), (inheritance, "PAGE_NAMES_MAX", 20)])
-        plant([(inheritance, "LOOK_S", 0.1), (inheritance, "LOOK_AT_SWITCH_S", 0.02)])  # Polling would dominate a run's cost.
+        super().__init__(world, record, limits, *arguments)
+        self._limits = tuned(
+            limits, division_frames_max=world.rng.choice((3, 256)), division_names_max=20,
+            division_look_ms=100, division_switch_look_ms=20,  # Polling would dominate a run's cost.
+        )  # fmt: skip
 
     def start(self, name: str) -> None:
         if name in self.created or name in WORKERS[:2]:

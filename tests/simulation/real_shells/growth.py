@@ -20,12 +20,12 @@ from real_shells.world import BEGIN_S, Process
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, tuned
 from trilogue.client import Client
-from trilogue.client.commits import chunked_log, commits, state_log
+from trilogue.client.commits import commits
 from trilogue.cluster.files import SUPERVISOR
 from trilogue.durable.bookkeeping import checkpoints
 from trilogue.durable.workers import worker
 from trilogue.durable.workers.group import group_start
-from trilogue.durable.workers.rules import dispatcher, partition_progress, state_cache
+from trilogue.durable.workers.rules import dispatcher, partition_progress
 from trilogue.values.collections import paged, stored
 
 WORKERS = ("worker-0", "worker-1", "worker-2")
@@ -35,11 +35,14 @@ FAULTS = {
     "kill": 4, "take_out": 2, "vanish": 1, "pause": 3, "cut_off": 2, "reset": 3, "slow_network": 1, "fail_sync": 1,
     "join": 3, "leave": 3, "kill_in_snapshot": 4, "pause_in_snapshot": 2,
 }  # fmt: skip
-TINY = [
-    (paged, "PAGE_ITEMS_MAX", 4), (stored, "PAGE_ITEMS_MAX", 4), (chunked_log, "CHUNK_BYTES_MAX", 2_500),
-    (state_log, "RECORD_BYTES", 500), (state_log, "TAIL_BYTES_MAX", 600), (chunked_log, "RANGES_MAX", 3),
-    (state_log, "CHUNK_BYTES_MAX", 2_500),
-]  # fmt: skip
+TINY = tuned(
+    commits_kept_max=3,
+    call_tries_max=100,
+    chunk_bytes_max=2_500,
+    chunk_ranges_max=3,
+    log_record_bytes=500,
+    log_tail_bytes_max=600,
+)
 SPAN_MODULES = (checkpoints, commits, dispatcher, group_start, partition_progress)
 
 
@@ -67,16 +70,20 @@ class GrowthSystem(System):
         self.workers: dict[str, ValidatedWorker] = {}
         rng = self.world.rng
         self._rival = WORKERS[-1] if rng.random() < 0.2 else ""
-        self._checkpoint_ms = rng.choice((100, 300, 1_000))
+        checkpoint_ms = rng.choice((100, 300, 1_000))
         if rng.random() < 0.5:  # Short spans make workers load and trim alarms within a run.
             plant([(module, "SPAN_US", 700_000) for module in SPAN_MODULES])
-        # With a negative slack, a snapshot is due when the log is only a little larger than a small state.
-        plant([*TINY, (chunked_log, "SLACK_BYTES", rng.choice((-4_500, -4_000, -3_000)))])
-        plant([(state_cache, "CACHED_STATES_BYTES_MAX", rng.choice((0, 1 << 20, 1 << 20)))])
+        plant([(paged, "PAGE_ITEMS_MAX", 4), (stored, "PAGE_ITEMS_MAX", 4)])
+        self._client_limits = tuned(
+            TINY,
+            checkpoint_ms=checkpoint_ms,
+            # With a negative slack, a snapshot is due when the log is only a little larger than a small state.
+            log_slack_bytes=rng.choice((-4_500, -4_000, -3_000)),
+            cached_states_bytes_max=rng.choice((0, 1 << 20, 1 << 20)),
+        )
 
     def client(self, name: str) -> Client:
-        limits = tuned(commits_kept_max=3, call_tries_max=100, checkpoint_ms=self._checkpoint_ms)
-        return Client(name, address=f"{SUPERVISOR}:{PORT}", token=TOKEN, limits=limits, connect_timeout_s=100)
+        return Client(name, address=f"{SUPERVISOR}:{PORT}", token=TOKEN, limits=self._client_limits, connect_timeout_s=100)
 
     async def _run_program(self, name: str) -> None:
         worker_name.set(name)

@@ -13,8 +13,6 @@ from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
 
-from planting import plant
-
 from errands.callers import patiently
 from real_shells.job_actors import BatchJob, JobOrder, app, diary, now_s
 from real_shells.job_diary import PROBE_S_MAX, JobRecord
@@ -27,8 +25,6 @@ from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, tuned
 from trilogue.client import Client
 from trilogue.cluster.files import SUPERVISOR
-from trilogue.durable.workers.awaiting import call_outcomes
-from trilogue.durable.workers.rules.scheduling import scheduler
 
 WARM_UP_S = 4.0  # A new system grants nothing for 3 s.
 RECOVERY_S = 5.0
@@ -36,14 +32,14 @@ DEPLOY_S = 1.5
 RUN_S_MAX = 90.0
 JOBS_AT_ONCE = 3
 PROBES = 8
-LIMITS = tuned(calls_at_once_max=8)
-SMALL_BOUNDS = [
-    (scheduler, "LIGHT_SESSIONS_MAX", 2),
-    (scheduler, "STARTING_SESSIONS_MAX", 4),
-    (scheduler, "PARTY_SESSIONS_MAX", 4),
-    (scheduler, "PLACES_PER_RESERVED_PLACE", 8),
-    (call_outcomes, "ACTORS_AT_ONCE_MAX", 2),
-]
+LIMITS = tuned(
+    calls_at_once_max=8,
+    light_sessions_max=2,
+    starting_sessions_max=4,
+    party_sessions_max=4,
+    places_per_reserve_min=8,
+    outcome_actors_at_once_max=2,
+)
 
 
 class JobKind(NamedTuple):
@@ -164,7 +160,6 @@ class JobsRun(SystemRun):
 
     def play(self) -> list[str]:
         world = self.world
-        plant(SMALL_BOUNDS)
         for slot in CLIENTS:
             self._start_worker(slot)
         world.run(WARM_UP_S)

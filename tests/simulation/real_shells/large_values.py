@@ -1,15 +1,10 @@
 """Run the ``calls`` simulation with commits so small that each call passes large values to a second actor and back."""
 
 from dataclasses import dataclass, field
-from typing import Any
-
-from planting import plant
 
 from real_shells import calls
 from trilogue import App, Context, read_only
 from trilogue.actors.protocol.limits import tuned
-from trilogue.client.direct import value_store
-from trilogue.durable.workers.values import value_transfers
 
 COMMIT_BYTES = 16_384
 app = App("g")
@@ -48,12 +43,13 @@ class LargeValuesSystem(calls.CallsSystem):
 
     APP = app
     TALLY = Tally
-    LIMITS = tuned(commits_kept_max=3, commit_bytes_max=COMMIT_BYTES)
-
-    def __init__(self, *arguments: Any) -> None:
-        plant([(value_store, "PIECE_BYTES_MAX", COMMIT_BYTES // 3)])
-        plant([(value_transfers, "UNDER_WAY_BYTES_MAX", COMMIT_BYTES), (value_transfers, "UNQUEUED_BYTES_MAX", 0)])
-        super().__init__(*arguments)
+    LIMITS = tuned(
+        calls.CallsSystem.LIMITS,
+        commit_bytes_max=COMMIT_BYTES,
+        value_piece_bytes_max=COMMIT_BYTES // 3,
+        transfers_bytes_max=COMMIT_BYTES,
+        unqueued_bytes_max=0,
+    )
 
 
 class LargeValuesRun(calls.CallsSystemRun):

@@ -19,7 +19,6 @@ from trilogue.actors.protocol.replication.moves import ReplicaMove
 from trilogue.actors.protocol.storage.store_state import WriteJoin
 from trilogue.actors.store.compactor import Compactor
 from trilogue.actors.store.contents import StoreContents
-from trilogue.cluster.control import balance_schedule, balancer
 from trilogue.cluster.control.balance import Move
 from trilogue.cluster.control.balance_schedule import BalanceSchedule, Leftover, Orders
 
@@ -31,13 +30,13 @@ def moves_plan(seed: int) -> Plan:
     """Generate the plan for a seed. Every fifth has no faults, and then no log may ever lack a whole copy."""
     plan = plan_of(seed)
     limits = tuned(plan.limits, copy_bytes_per_s=512 * KIB, fill_frames_max=8, machines_look_ms=100, spread_after_ms=500)
+    limits = tuned(limits, balance_busy_poll_ms=150, balance_idle_poll_ms=500, balance_patience_ms=1_000)
     return Plan(max(plan.stores, 4 + seed % 3), plan.min_copies, limits, plan.steps if seed % 5 else [])
 
 
 class MovesRun(SystemRun):
     def inject_faults(self) -> None:
         update = BalanceSchedule.update
-        plant([(balancer, "BUSY_POLL_S", 0.15), (balancer, "IDLE_POLL_S", 0.5), (balance_schedule, "PATIENCE_MS", 1_000)])
         plant([(BalanceSchedule, "update", staticmethod(self._random_orders))])
         self._watch_releases()
         self._watch_whole_copies()

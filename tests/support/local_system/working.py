@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
+from typing import Any
 
 from local_system.bare import BareSystem
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
@@ -11,9 +12,9 @@ from trilogue.durable.workers.worker import HandlerWorker
 
 
 @contextlib.asynccontextmanager
-async def working(system: BareSystem, app: App) -> AsyncIterator[None]:
+async def working(system: BareSystem, app: App, **options: Any) -> AsyncIterator[None]:
     """Run a new worker inside the block. It starts with nothing in memory."""
-    async with system.client("worker") as client, asyncio.TaskGroup() as tasks:
+    async with system.client("worker", **options) as client, asyncio.TaskGroup() as tasks:
         ready, worker = asyncio.Event(), HandlerWorker(app.group, client, WorkerSlot(app.group.name, "w", 0, 1))
         tasks.create_task(worker.run(ready.set))
         await ready.wait()

@@ -1,7 +1,6 @@
 """Retention by session name, with a real store, real SessionActors and a real client in one process."""
 
 import asyncio
-from functools import partial
 from typing import Any
 
 import pytest
@@ -9,8 +8,6 @@ import pytest
 from in_process_system import TOKEN, System, in_system
 from retention_model import RetentionModel, first_available
 from trilogue import wire
-from trilogue.actors.config import SessionConfig
-from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.client import Client, Forbidden, Prefix, Rights, Unavailable, new_token
 from trilogue.cluster import App, Context, Event
@@ -20,15 +17,8 @@ from trilogue.cluster.running.locate import connection_to
 from trilogue.cluster.running.status import gather
 from trilogue.durable.workers.group.group_start import retention_warnings
 
-pytestmark = pytest.mark.quick
-
 LOOK_S = 0.02
-
-
-@pytest.fixture(autouse=True)
-def looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    limits = tuned(retention_look_ms=int(1000 * LOOK_S))
-    monkeypatch.setattr("trilogue.testing.in_process.SessionConfig", partial(SessionConfig, limits=limits))
+pytestmark = [pytest.mark.quick, pytest.mark.bounds(retention_look_ms=int(1000 * LOOK_S))]
 
 
 async def plan(system: System, rules: list[Any], keep_s: int = 0, keep_bytes: int = 0) -> list[int]:

@@ -9,7 +9,6 @@ from collections import Counter
 import numpy as np
 import pytest
 
-from trilogue.bench import limits
 from trilogue.bench.harness.trial import HISTORY
 from trilogue.bench.load import open_loop
 from trilogue.bench.load.callers import ReadingShare, Receipts, Share
@@ -28,7 +27,7 @@ def new_receipts():
 
 
 def findings(receipts, stored, counts_from_one=True):
-    checker = receipts.checker(counts_from_one=counts_from_one)
+    checker = receipts.checker(counts_from_one=counts_from_one, rows_max=3)
     for row in stored:
         checker.take(*row)
     verdict = Anomalies.total((receipts.verdict, checker.end()))
@@ -59,8 +58,7 @@ def acked(receipts, sessions, positions):
         pytest.param(lambda a1, a2, a3, b1: [a1, a2, a3, b1, ("b", 2, b"\xff" * 256)], (0, 1, 0), id="never sent"),
     ],
 )
-def test_checker_counts_lost_duplicated_and_reordered_messages(damage, expected, monkeypatch):
-    monkeypatch.setattr(limits, "ROWS_READY_MAX", 3)
+def test_checker_counts_lost_duplicated_and_reordered_messages(damage, expected):
     receipts = new_receipts()
     assert findings(receipts, damage(*acked(receipts, "aaab", [1, 2, 3, 1]))) == expected
 
@@ -114,16 +112,11 @@ class MemoryLog:
 def run_share(log, shape, process=0, processes=1):
     receipts = new_receipts()
     job = CallerJob(shape, "s", time.monotonic_ns(), seconds=3600)
-    return asyncio.run(Share(log, receipts, job, process, processes, 1).run()), receipts
-
-
-@pytest.fixture
-def few_messages(monkeypatch):
-    monkeypatch.setattr(limits, "MESSAGES_MAX", 200)
+    return asyncio.run(Share(log, receipts, job, process, processes, 1, messages_max=200).run()), receipts
 
 
 @pytest.mark.parametrize("kind", ["send", "history", "pipelined"])
-def test_workload_counts_exactly_what_the_log_stored(kind, few_messages):
+def test_workload_counts_exactly_what_the_log_stored(kind):
     log = MemoryLog()
     sample, receipts = run_share(log, Shape(kind, kind, kind, callers=2, sessions=4))
     assert sample.messages == len(log.rows()) >= 200
@@ -132,13 +125,13 @@ def test_workload_counts_exactly_what_the_log_stored(kind, few_messages):
 
 
 @pytest.mark.parametrize("shape", [HISTORY, COLD_READS], ids=lambda shape: shape.name)
-def test_read_that_misses_an_acked_message_is_detected(shape, few_messages):
+def test_read_that_misses_an_acked_message_is_detected(shape):
     log = MemoryLog(lag=1)
     sample, receipts = run_share(log, shape)
     assert findings(receipts, log.rows()) == (sample.messages, 0, 0)
 
 
-def test_processes_divide_the_sessions_between_them(few_messages):
+def test_processes_divide_the_sessions_between_them():
     logs = [MemoryLog() for _ in range(4)]
     for process, log in enumerate(logs):
         run_share(log, Shape("send", "", "send", callers=3, sessions=7), process, 4)
@@ -172,11 +165,11 @@ class LabelledLog:
         pytest.param(lambda rows: sorted(rows, key=lambda row: row[2]), "reordered", id="grouped by sender"),
     ],
 )
-def test_a_reading_workload_checks_each_sessions_messages_and_their_order(damage, kind, few_messages):
+def test_a_reading_workload_checks_each_sessions_messages_and_their_order(damage, kind):
     log, traffic = LabelledLog(damage), TRAFFIC["chat"](1)
     receipts = Receipts(traffic.bodies, traffic)
     job = CallerJob(Shape("chat", "", "bulk", 1, 1), "s", time.monotonic_ns(), seconds=3600)
-    asyncio.run(Share(log, receipts, job, 0, 1, 1).run())
+    asyncio.run(Share(log, receipts, job, 0, 1, 1, messages_max=200).run())
     verdict = asyncio.run(ReadingShare(log, receipts, "s", "", job).run()).verdict
     assert [one for one in ("lost", "duplicated", "reordered") if getattr(verdict, one)] == ([kind] if kind else [])
 
@@ -239,22 +232,21 @@ class SteppedClock:
         return task.result()
 
 
-def generate_ms(clock, request):
+def generate_ms(clock, request, *bound):
     """Run one request every 10 ms, and return the latencies and delays in milliseconds."""
-    series = asyncio.run(clock.drive(open_loop.generate([k * 10 * MS for k in range(1, 7)], request, clock)))
+    series = asyncio.run(clock.drive(open_loop.generate([k * 10 * MS for k in range(1, 7)], request, clock, *bound)))
     return [[ns / MS for ns in one] for one in series]
 
 
 @pytest.mark.parametrize(("in_flight_max", "delays"), [(100, [0] * 6), (1, [0, 0, 25, 15, 5, 0])])
-def test_system_stall_adds_latency_to_every_request_due_during_it(in_flight_max, delays, monkeypatch):
-    monkeypatch.setattr(limits, "OPEN_LOOP_REQUESTS_MAX", in_flight_max)
+def test_system_stall_adds_latency_to_every_request_due_during_it(in_flight_max, delays):
     clock = SteppedClock()
 
     async def request(k):
         if 20 * MS <= clock.now < 55 * MS:
             await clock.sleep_until(55 * MS)
 
-    assert generate_ms(clock, request) == [[0, 35, 25, 15, 5, 0], delays]
+    assert generate_ms(clock, request, in_flight_max) == [[0, 35, 25, 15, 5, 0], delays]
 
 
 def test_load_generator_stall_counts_as_latency():

@@ -16,7 +16,6 @@ from typer.main import get_group
 
 from trilogue.actors.protocol.errors import DirectoryUnusable, Unavailable
 from trilogue.actors.runtime.locks import lock_directory
-from trilogue.bench import limits
 from trilogue.bench.cli import app
 from trilogue.bench.harness import scratch, system
 from trilogue.bench.harness.measure import Bench
@@ -195,13 +194,12 @@ def test_benchmark_fails_if_a_spare_replaced_a_redis_store_during_the_run(tmp_pa
 
 def test_the_floor_benchmark_leaves_no_files_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(floor, "scratch_directory", lambda _: nullcontext(tmp_path))
-    monkeypatch.setattr(limits, "FLOOR_ALONE_S", 0.01)
 
     class Progress:
         def phase(self, name: str) -> None:
             assert name == "measuring the floor"
 
-    outcome = floor.floor(Bench(SystemOptions(), 1, Progress()))  # type: ignore[arg-type]
+    outcome = floor.floor(Bench(SystemOptions(), 1, Progress()), alone_s=0.01)  # type: ignore[arg-type]
     assert outcome.result.floor.latency_ms_p50 > 0
     assert outcome.result.messages_per_s > 0
     assert list(tmp_path.iterdir()) == []

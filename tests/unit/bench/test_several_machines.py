@@ -4,6 +4,7 @@ import itertools
 import os
 from contextlib import ExitStack
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -76,7 +77,9 @@ def test_a_job_lasts_until_the_last_ack_and_counts_every_clients_anomalies():
     [(itertools.repeat(ProgressUpdate("warming up", 1, 10, 0)), "warming up: no progress"), ([], "a client did not finish")],
 )
 def test_a_trial_fails_if_a_client_is_stuck_or_silent(reports, cause, monkeypatch):
-    monkeypatch.setattr(limits, "STUCK_S", -1.0)
+    monkeypatch.setattr(
+        "trilogue.bench.harness.measure.time", SimpleNamespace(monotonic=itertools.count(step=2 * limits.STUCK_S).__next__)
+    )
     with pytest.raises(Unavailable, match=cause):
         trial_of([Scripted([None]), Scripted(reports)])
 

@@ -31,10 +31,10 @@ def test_bodies_are_unique_and_have_the_requested_size(body_bytes: int) -> None:
     assert {len(body) for body in bodies} == {body_bytes}
 
 
-def test_round_based_workload_never_sends_to_one_session_twice_in_a_row(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "ROUND_SESSIONS", 10)
-    order = in_rounds(3, 25, 32, seed=1).order.tolist()
-    assert sorted(order) == sorted([*range(25)] * 3)
+def test_round_based_workload_never_sends_to_one_session_twice_in_a_row() -> None:
+    sessions = 5 * limits.ROUND_SESSIONS // 2
+    order = in_rounds(3, sessions, 32, seed=1).order.tolist()
+    assert sorted(order) == sorted([*range(sessions)] * 3)
     assert all(one != other for one, other in pairwise(order))
 
 

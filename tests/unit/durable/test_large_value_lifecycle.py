@@ -24,6 +24,8 @@ from trilogue.durable.bookkeeping import value_collector
 from trilogue.durable.management import operator_commands
 from trilogue.durable.management.timeline.values import arguments_of, result_of
 
+pytestmark = pytest.mark.bounds(values_collect_ms=1_000, value_quiet_ms=0, value_abandoned_ms=0)
+
 app = App("boxes", begin="first")
 DATA = random.Random(1).randbytes(2_200_000)
 VALUE = large_value(DATA)
@@ -83,12 +85,6 @@ async def until_stored(system, count: int) -> None:
 
 async def trim_all(system, session: str) -> None:
     await parts_of(system.client).history.trim(session, before=(await system.client.heads([session]))[session] + 1)
-
-
-@pytest.fixture(autouse=True)
-def quick_collector(monkeypatch):
-    for name, seconds in {"INTERVAL_S": 1, "QUIET_S": 0, "ABANDONED_S": 0}.items():
-        monkeypatch.setattr(value_collector, name, seconds)
 
 
 @in_system
@@ -230,19 +226,18 @@ async def test_an_actor_that_forgets_itself_loses_its_values(system):
         await until_stored(system, 0)
 
 
+@pytest.mark.bounds(result_lease_ms=0)
 @in_system
 async def test_an_awaited_result_outlasts_its_forgotten_actor_until_the_caller_ends(system):
-    with pytest.MonkeyPatch.context() as patch:
-        async with system.working(app):
-            handle = await system.client.actor(Box, "a").borrow.start()
-            await asyncio.sleep(5)
-        patch.setattr(value_review, "LEASE_S", 0)
-        await system.client.forget("Box/b")
-        assert await stored(system) == 1
-        async with system.working(app):
-            await handle.signal("go")
-            assert await handle.result()
-            await until_stored(system, 0)
+    async with system.working(app):
+        handle = await system.client.actor(Box, "a").borrow.start()
+        await asyncio.sleep(5)
+    await system.client.forget("Box/b")
+    assert await stored(system) == 1
+    async with system.working(app):
+        await handle.signal("go")
+        assert await handle.result()
+        await until_stored(system, 0)
 
 
 @in_system

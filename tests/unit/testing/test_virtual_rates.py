@@ -6,7 +6,9 @@ from dataclasses import dataclass
 
 import pytest
 
+from bounded_system import system_with
 from trilogue import App, CallTimeout, Context, RetryPolicy, retried
+from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.testing import TestSystem, at_every_crash_point, workers
 
@@ -106,9 +108,8 @@ def test_the_rates_apply_at_every_crash_point(system):
     assert max(Counter(served).values()) <= 2
 
 
-def test_a_blocking_call_names_the_limit_that_it_waits_for(monkeypatch):
-    monkeypatch.setattr(workers, "HINT_AFTER_S", 0.2)
-    with TestSystem(app, rates=True) as system:
+def test_a_blocking_call_names_the_limit_that_it_waits_for():
+    with system_with(tuned(test_hint_ms=200), app, rates=True) as system:
         page = system.client.actor(Page, 1)
         page.fetch(is_plain=True)
         page.fetch(is_plain=True)

@@ -5,20 +5,20 @@ A session is *active* from its turn until it is idle, needs a second call, or wa
 to be long. It is also *queued*, and not active, while its call waits only for a permit, a thread or a named limit. Rules:
 
 1. Sources take turns, and so do the parties of a source. A party that may not begin a session is passed over.
-2. A source with fewer than `LIGHT_SESSIONS_MAX` active sessions is served at once, and its sessions are *prompt*. Any other
-   waits while `STARTING_SESSIONS_MAX` sessions are starting, or while its method could fill all slots and it has its share of
+2. A source with fewer than `light_sessions_max` active sessions is served at once, and its sessions are *prompt*. Any other
+   waits while `starting_sessions_max` sessions are starting, or while its method could fill all slots and it has its share of
    them. It leaves a few slots to its light parties, and room in the checkpoint, so that alarms keep firing.
-3. A party is *held back* while `PARTY_SESSIONS_MAX` of its sessions are queued: more would only take memory. While
-   `WAITING_SESSIONS_MAX` sessions wait, all its waiting sessions count.
+3. A party is *held back* while `party_sessions_max` of its sessions are queued: more would only take memory. While
+   `waiting_sessions_max` sessions wait, all its waiting sessions count.
 4. If small parties add a quarter to that, rule 3 applies to whole methods. Awaited calls end other waits, so they are held
-   back only by a method that has `WAITING_SESSIONS_MAX` queued sessions.
-5. An alarm has no party. So a handler's alarms are *deferred* while `WAITING_SESSIONS_MAX` of its sessions wait for anything
+   back only by a method that has `waiting_sessions_max` queued sessions.
+5. An alarm has no party. So a handler's alarms are *deferred* while `waiting_sessions_max` of its sessions wait for anything
    but actors.
 """
 
 from collections import Counter, OrderedDict
 from collections.abc import Collection, Iterator
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.limits import Limits
@@ -26,12 +26,6 @@ from trilogue.durable.workers.rules.effects import CallHandlerEffect, HandledSes
 from trilogue.durable.workers.rules.scheduling.backlog import Backlog
 from trilogue.durable.workers.rules.scheduling.parties import Parties, PartyLoad, SourceLoad
 from trilogue.durable.workers.rules.scheduling.pools import PlacePool
-
-LIGHT_SESSIONS_MAX: Final = 8
-STARTING_SESSIONS_MAX: Final = 256
-PARTY_SESSIONS_MAX: Final = 256
-WAITING_SESSIONS_MAX: Final = 50_000
-PLACES_PER_RESERVED_PLACE: Final = 64
 
 
 class Alarm(NamedTuple):
@@ -42,9 +36,9 @@ class Alarm(NamedTuple):
     is_bookmark: bool = False
 
 
-def pool_with_reserves(size: int, party_max: int | None = None) -> PlacePool:
+def pool_with_reserves(size: int, limits: Limits, party_max: int | None = None) -> PlacePool:
     """Return a pool of slots or threads."""
-    return PlacePool(size, reserve=size // PLACES_PER_RESERVED_PLACE, party_max=party_max)
+    return PlacePool(size, reserve=size // limits.places_per_reserve_min, party_max=party_max)
 
 
 class CallScheduler:
@@ -52,16 +46,18 @@ class CallScheduler:
 
     def __init__(self, limits: Limits) -> None:
         slots, threads = limits.calls_at_once_max, limits.step_threads_max
+        self._light_max, self._starting_max = limits.light_sessions_max, limits.starting_sessions_max
+        self._party_max, self._waiting_max = limits.party_sessions_max, limits.waiting_sessions_max
         self.parties = Parties()
         self.backlog = Backlog(limits)
-        self.slots = pool_with_reserves(slots)
-        self.threads = pool_with_reserves(threads, party_max=threads + PARTY_SESSIONS_MAX)
+        self.slots = pool_with_reserves(slots, limits)
+        self.threads = pool_with_reserves(threads, limits, party_max=threads + limits.party_sessions_max)
         self.starting: set[HandledSession] = set()
         self.waiting: dict[HandledSession, bool] = {}  # With whether it has awaited actors.
         self.deferred: dict[str, OrderedDict[str, Alarm]] = {}  # By handler and session.
         self._queued: dict[HandledSession, bool] = {}  # With whether it will be active again.
         self._waiting_by_handler = Counter[str]()  # rule 5
-        self._heavy_slots = slots - slots // PLACES_PER_RESERVED_PLACE
+        self._heavy_slots = slots - slots // limits.places_per_reserve_min
         self._working_max = limits.checkpoint_sessions_max * 3 // 4
 
     def validate(self, busy: Collection[HandledSession]) -> None:
@@ -79,9 +75,9 @@ class CallScheduler:
 
     def has_turn(self, party: PartyLoad, working: int) -> bool:
         """Return whether one more of the party's sessions may begin, while `working` busy sessions do not wait."""
-        if party.waiting >= PARTY_SESSIONS_MAX and self._counted(party) >= PARTY_SESSIONS_MAX:
+        if party.waiting >= self._party_max and self._counted(party) >= self._party_max:
             return False
-        slots = self.slots.size if party.active < LIGHT_SESSIONS_MAX else self._heavy_slots
+        slots = self.slots.size if party.active < self._light_max else self._heavy_slots
         return self._has_room(party.source, slots, working)
 
     def next_party(self, working: int) -> PartyLoad | None:
@@ -95,22 +91,22 @@ class CallScheduler:
 
     def _has_room(self, source: SourceLoad, slots: int, working: int) -> bool:
         method = source.method
-        if method.waiting >= PARTY_SESSIONS_MAX and self._is_crowded_out(source):
+        if method.waiting >= self._party_max and self._is_crowded_out(source):
             return False
-        if source.active < LIGHT_SESSIONS_MAX:
-            return len(self.starting) < 2 * STARTING_SESSIONS_MAX
+        if source.active < self._light_max:
+            return len(self.starting) < 2 * self._starting_max
         has_slot = method.active < slots or source.active * method.active_sources < slots
-        return has_slot and working < self._working_max and len(self.starting) < STARTING_SESSIONS_MAX
+        return has_slot and working < self._working_max and len(self.starting) < self._starting_max
 
     def _counted(self, party: PartyLoad) -> int:
         """Return the number of the party's sessions that count for rule 3."""
-        return party.waiting if len(self.waiting) >= WAITING_SESSIONS_MAX else party.queued
+        return party.waiting if len(self.waiting) >= self._waiting_max else party.queued
 
     def _is_crowded_out(self, source: SourceLoad) -> bool:
         if source.is_awaited:
-            return source.method.queued >= WAITING_SESSIONS_MAX
-        is_full = 4 * len(self.waiting) >= 5 * WAITING_SESSIONS_MAX
-        return is_full and source.method.waiting >= PARTY_SESSIONS_MAX
+            return source.method.queued >= self._waiting_max
+        is_full = 4 * len(self.waiting) >= 5 * self._waiting_max
+        return is_full and source.method.waiting >= self._party_max
 
     def held_back(self) -> Iterator[str]:
         """Describe the work that a bound holds back. A party is listed from half its bound on, because its count varies."""
@@ -122,10 +118,10 @@ class CallScheduler:
             pattern = source.method.pattern
             if self._is_crowded_out(source):
                 yield f"new work for {pattern}, until fewer of its sessions wait"
-            elif 2 * source.method.waiting >= PARTY_SESSIONS_MAX:
+            elif 2 * source.method.waiting >= self._party_max:
                 for party in source.backlog:
-                    if 2 * self._counted(party) >= PARTY_SESSIONS_MAX:
-                        cause = " for a limit, a permit or a thread" if 2 * party.queued >= PARTY_SESSIONS_MAX else ""
+                    if 2 * self._counted(party) >= self._party_max:
+                        cause = " for a limit, a permit or a thread" if 2 * party.queued >= self._party_max else ""
                         sender = f"the sender {party.sender!r}" if party.sender else "a client"
                         yield f"further work of {sender} for {pattern}, until fewer of its calls wait{cause}"
 
@@ -134,7 +130,7 @@ class CallScheduler:
     def begin(self, handled: HandledSession, party: PartyLoad) -> None:
         """Give the party's turn to a session that was idle."""
         handled.party, handled.source_key = party, party.source.key
-        handled.is_prompt = party.source.active < LIGHT_SESSIONS_MAX and not party.queued
+        handled.is_prompt = party.source.active < self._light_max and not party.queued
         handled.has_had_call = False
         _count_active(handled, party, 1)
         self.starting.add(handled)
@@ -208,7 +204,7 @@ class CallScheduler:
 
     def defers(self, pattern: str, alarm: Alarm) -> bool:
         """Keep a handler's due alarm and return True, or return False if it may fire now."""
-        if self._waiting_by_handler[pattern] < WAITING_SESSIONS_MAX:
+        if self._waiting_by_handler[pattern] < self._waiting_max:
             return False
         alarms = self.deferred.setdefault(pattern, OrderedDict())
         alarms[alarm.session] = max(alarm, alarms.get(alarm.session, alarm))
@@ -217,7 +213,7 @@ class CallScheduler:
     def released(self) -> Iterator[Alarm]:
         """Remove and yield the deferred alarms for which there is room."""
         for pattern, alarms in [*self.deferred.items()]:
-            for _ in range(min(len(alarms), WAITING_SESSIONS_MAX - self._waiting_by_handler[pattern])):
+            for _ in range(min(len(alarms), self._waiting_max - self._waiting_by_handler[pattern])):
                 yield alarms.popitem(last=False)[1]
             if not alarms:
                 del self.deferred[pattern]

@@ -10,14 +10,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from indexed_log import FOR_EVER, SENDERS, SMALL, Log
-from trilogue.actors.index import bulk, bundles, disk_writer
+from indexed_log import FOR_EVER, SENDERS, TINY, Log
+from trilogue.actors.index import disk_writer
 from trilogue.actors.index.disk_index import FILE, DiskIndexDamaged
 from trilogue.actors.index.disk_writer import DiskIndexWriter
 from trilogue.actors.index.entries import FoldEntry
 from trilogue.actors.index.folds import CountedFold
 from trilogue.actors.protocol.format.folds import SenderRange
 from trilogue.actors.protocol.format.records import RUN, Run
+from trilogue.actors.protocol.limits import tuned
 from trilogue.wire import SessionStateQuery
 
 LOTS = 1 << 30
@@ -45,7 +46,7 @@ def flush_each_frame(log, keeper, *, merges):
         if merges:
             keeper.tidy(FOR_EVER, rest=True)
         else:
-            [*DiskIndexWriter(keeper.disk_index, SMALL).flush(0, index.leave())]
+            [*DiskIndexWriter(keeper.disk_index, keeper.disk_index.limits).flush(0, index.leave())]
             index.left()
 
 
@@ -74,12 +75,10 @@ def test_answers_are_the_same_after_flushes_merges_and_a_loss_of_the_filters(fra
         assert sorted((name, sender_id) for name, sender_id, places in found for _ in places) == sorted(frame)
 
 
-def test_a_flush_and_a_merge_write_one_row_for_many_new_sessions(monkeypatch):
-    monkeypatch.setattr(bundles, "BUNDLE_BYTES_MAX", 3000)
-    monkeypatch.setattr(bundles, "SLICE_BUNDLES", 10)
-    monkeypatch.setattr(bulk, "SLICE_ENTRIES", 200)
+def test_a_flush_and_a_merge_write_one_row_for_many_new_sessions():
     log, _ = log_of([[(f"{k} in {frame}", SENDERS[0]) for k in range(1000)] for frame in range(2)])
-    flush_each_frame(log, keeper := log.keeper(), merges=True)
+    limits = tuned(TINY, index_bundle_bytes_max=3000, index_step_bundles_max=10, index_step_entries_max=200)
+    flush_each_frame(log, keeper := log.keeper(limits=limits), merges=True)
     assert [segment.level for segment in keeper.disk_index.segments] == [1]
     assert keeper.disk_index.database.total_changes < 400  # With a row in each table, there would be 12,000.
 
@@ -89,7 +88,7 @@ def test_a_purge_at_any_step_of_a_merge_removes_only_the_folded_sessions():
     for steps in count():
         log, runs = log_of(frames)
         flush_each_frame(log, keeper := log.keeper(), merges=False)
-        disk, writer = keeper.disk_index, DiskIndexWriter(keeper.disk_index, SMALL)
+        disk, writer = keeper.disk_index, DiskIndexWriter(keeper.disk_index, TINY)
         merge = writer.merge()
         is_over = any(next(merge, "over") for _ in range(steps))
         folds = [(name, len(runs.pop(name))) for name in ("a", "ab", "f")]
@@ -114,10 +113,9 @@ def test_a_purge_that_fails_on_a_full_disk_hides_no_session(monkeypatch):
     assert_has(keeper.of(0), log, runs)
 
 
-def test_a_listing_reads_each_bundle_once(monkeypatch):
-    monkeypatch.setattr(bulk, "SLICE_ENTRIES", 200)
+def test_a_listing_reads_each_bundle_once():
     log, _ = log_of([[(f"{k:03}", SENDERS[0]) for k in range(200)]])
-    flush_each_frame(log, keeper := log.keeper(), merges=False)
+    flush_each_frame(log, keeper := log.keeper(limits=tuned(TINY, index_step_entries_max=200)), merges=False)
     keeper.disk_index.database.set_trace_callback((statements := []).append)
     assert len(keeper.of(0).sessions("", 999, lambda _: True)[0]) == 200
     assert sum("FROM bundles" in statement for statement in statements) <= 200 // 2 + 1
@@ -126,7 +124,7 @@ def test_a_listing_reads_each_bundle_once(monkeypatch):
 def test_bundles_are_read_after_a_restart_and_an_interrupted_merge_leaves_none_behind(tmp_path):
     log, runs = log_of([[(name, SENDERS[0]) for name in names] for names in (NAMES[::2], NAMES[1::2])])
     flush_each_frame(log, keeper := log.keeper(tmp_path), merges=False)
-    next(DiskIndexWriter(keeper.disk_index, SMALL).merge())
+    next(DiskIndexWriter(keeper.disk_index, TINY).merge())
     keeper.close()
     with contextlib.closing(log.keeper(tmp_path)) as again:
         assert_has(again.of(0), log, runs)

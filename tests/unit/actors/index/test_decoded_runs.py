@@ -5,14 +5,16 @@ from collections.abc import Iterator
 
 import pytest
 
-from indexed_log import SENDERS, Log
-from trilogue.actors.index import decoded_runs
+from indexed_log import SENDERS, TINY, Log
 from trilogue.actors.index.entries import IndexPart, RecordLocation
 from trilogue.actors.index.partition import PartitionIndex
 from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition
 from trilogue.actors.protocol.delivery.pattern_pages import LogPosition, PageQuery
 from trilogue.actors.protocol.format.records import EDIT, RUN, SKIP, messages_of
+from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.store.pattern_scan import PatternScan
+
+LITTLE_ROOM = tuned(TINY, index_decoded_bytes_max=250_000)
 
 
 class Bursts(Log):
@@ -75,10 +77,9 @@ def test_a_run_that_was_kept_without_its_bodies_is_read_again_for_them() -> None
     assert [log.one(index, seq) for seq in (7, 8, 7)] == [(7, b"", "erased"), (8, log.bodies[8], ""), (7, b"", "erased")]
 
 
-def test_the_kept_runs_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(decoded_runs, "KEPT_BYTES_MAX", 250_000)
+def test_the_kept_runs_are_bounded() -> None:
     log = Bursts(runs=3, length=100, body_bytes=1_000)
-    index = log.index()
+    index = log.index(log.keeper(limits=LITTLE_ROOM))
     reads = []
     for seq in 1, 101, 2, 201, 3, 102:
         before = log.read_bytes
@@ -88,15 +89,13 @@ def test_the_kept_runs_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("body", [None, b"new"])
-def test_following_edits_reads_each_burst_once_even_if_the_bodies_do_not_fit(
-    body: bytes | None, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(decoded_runs, "KEPT_BYTES_MAX", 250_000)
+def test_following_edits_reads_each_burst_once_even_if_the_bodies_do_not_fit(body: bytes | None) -> None:
     log = Bursts(runs=4, length=100, body_bytes=1_000)
     before = len(log.frames)
     log.edit_all(body)
     query = PageQuery(LogPosition(before), [["s"]], 1 << 30, ChangePosition(expiry_known=before + 1))
-    entries, *_ = PatternScan(log.index(), log.read, query, (), lambda: True).page(before + 1, log.frame)
+    index = log.index(log.keeper(limits=LITTLE_ROOM))
+    entries, *_ = PatternScan(index, log.read, query, (), lambda: True).page(before + 1, log.frame)
     changes = [(one.seq, one.sent_at_us, one.body) for *_, change in entries for one in messages_of(change.item)]
     assert changes == [(seq, seq, body or b"") for seq in log.order]
     assert log.read_bytes <= log.stored_bytes

@@ -8,12 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from indexed_log import FOR_EVER, SENDERS, SMALL, Log
+from indexed_log import FOR_EVER, SENDERS, TINY, Log
 from trilogue.actors.index import disk_index
 from trilogue.actors.index.disk_index import FILE, DiskIndex, DiskIndexDamaged, Segment, crc_of
 from trilogue.actors.index.disk_writer import DiskIndexWriter
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.protocol.format.records import RUN, Run, messages_of
+from trilogue.actors.protocol.limits import tuned
 from trilogue.wire import SessionStateQuery
 
 STEPS = [(k % 3, k % 2, 1 + k % 3) for k in range(40)]
@@ -62,7 +63,7 @@ def test_crash_during_a_flush_leaves_the_index_unchanged(tmp_path: Path) -> None
     written(log, tmp_path, 10)
     keeper = log.keeper(tmp_path)
     index = log.index(keeper)
-    job = DiskIndexWriter(keeper.disk_index, SMALL).flush(0, index.leave())
+    job = DiskIndexWriter(keeper.disk_index, TINY).flush(0, index.leave())
     next(job), next(job)
     keeper.close()
     again = log.keeper(tmp_path)
@@ -159,7 +160,7 @@ def test_on_a_full_disk_recent_entries_are_served_from_memory(tmp_path: Path) ->
     log = Log([(k % 3, k % 2, 1) for k in range(3000)])
     written(log, tmp_path, 10)
     now = 0.0
-    keeper = IndexManager(tmp_path, "mark", log.crc_at, SMALL, lambda: now)
+    keeper = IndexManager(tmp_path, "mark", log.crc_at, TINY, lambda: now)
     log.index(keeper, 2000)
     database = keeper.disk_index.database
     (pages,) = database.execute("PRAGMA page_count").fetchone()
@@ -181,7 +182,7 @@ def test_on_a_full_disk_recent_entries_are_served_from_memory(tmp_path: Path) ->
 
 def test_memory_is_bounded_while_a_long_journal_is_read() -> None:
     log = Log([(k % 3, k % 2, 1) for k in range(3000)])
-    limits = SMALL.__class__(index_recent_bytes_max=20_000, index_resting_bytes_max=20_000, index_merge_segments_max=2)
+    limits = tuned(TINY, index_recent_bytes_max=20_000, index_resting_bytes_max=20_000)
     keeper = IndexManager(None, "mark", log.crc_at, limits)
     largest = 0
 

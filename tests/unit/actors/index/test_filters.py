@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from indexed_log import FOR_EVER, SENDERS, SMALL, Log
+from indexed_log import FOR_EVER, SENDERS, TINY, Log
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.protocol.format.records import RUN, Run
 from trilogue.actors.protocol.limits import tuned
@@ -20,7 +20,7 @@ class Store:
 
     def __init__(self, directory: Path, filters_max: int) -> None:
         self.logs, self.heads = [Log([]), Log([])], [Counter[str](), Counter[str]()]
-        self._directory, self._limits = directory, tuned(SMALL, index_filters_max=filters_max)
+        self._directory, self._limits = directory, tuned(TINY, index_filters_max=filters_max)
         self.open()
 
     def open(self) -> None:

@@ -7,12 +7,13 @@ import zlib
 
 import pytest
 
-from indexed_log import FOR_EVER, SMALL, Log
-from trilogue.actors.index import bundles, disk_keys
+from indexed_log import FOR_EVER, TINY, Log
+from trilogue.actors.index import bundles
 from trilogue.actors.index.key_pages import valid_keys
 from trilogue.actors.index.rows import crc_of
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.records import KEYED
+from trilogue.actors.protocol.limits import tuned
 
 NOW_US = 4_000_000_000_000_000
 TWINS = "plumless", "buckeroo"
@@ -105,10 +106,10 @@ def test_an_unreadable_record_fails_only_the_search_for_its_own_key():
 
 @pytest.mark.guarantee("G5")
 @pytest.mark.parametrize("has_room", [True, False])
-def test_after_a_restart_new_keys_soon_need_few_queries(tmp_path, monkeypatch, has_room):
-    monkeypatch.setattr(disk_keys, "FILTERS_BYTES_MAX", LOTS if has_room else 0)
+def test_after_a_restart_new_keys_soon_need_few_queries(tmp_path, has_room):
+    limits = tuned(TINY, index_key_filters_bytes_max=LOTS if has_room else 0)
     indexed(log := log_of(stored := numbered(2000)), flushed=True, directory=tmp_path).close()
-    with contextlib.closing(log.keeper(tmp_path)) as keeper:
+    with contextlib.closing(log.keeper(tmp_path, limits=limits)) as keeper:
         for turn in range(2):
             keeper.disk_index.database.set_trace_callback((statements := []).append)
             assert seqs_of(keeper.of(0), "s", *(f"new-{turn}-{k}" for k in range(300))) == {}
@@ -133,18 +134,18 @@ def test_pages_list_each_valid_key_once_while_more_are_stored():
     keeper.tidy(FOR_EVER, rest=True)
     found, after = [], ["", ""]
     while after is not None:
-        page, after = valid_keys(index, tuple(after), NOW_US, SMALL, lambda count: count < 7, log.read)
+        page, after = valid_keys(index, tuple(after), NOW_US, TINY, lambda count: count < 7, log.read)
         found += [(session, key) for session, key, *_ in page]
         log.index(keeper)
     assert found == [*numbered(2, "a"), *numbered(30), ("s", "late"), *numbered(5, "t")]
-    assert valid_keys(index, ("", ""), NOW_US + SMALL.key_kept_us, SMALL, bool, log.read) == [[], None]
+    assert valid_keys(index, ("", ""), NOW_US + TINY.key_kept_us, TINY, bool, log.read) == [[], None]
     with pytest.raises(ProtocolError, match="unknown place"):
-        valid_keys(index, ("s", "key-7"), NOW_US, SMALL, bool, log.read)
+        valid_keys(index, ("s", "key-7"), NOW_US, TINY, bool, log.read)
 
 
 @pytest.mark.guarantee("G5")
-def test_a_search_waits_only_briefly_for_the_keys_of_format_10_and_a_restart_resumes_their_conversion(tmp_path, monkeypatch):
-    monkeypatch.setattr(disk_keys, "AWAITED_CONVERSION_STEPS", 2)
+def test_a_search_waits_only_briefly_for_the_keys_of_format_10_and_a_restart_resumes_their_conversion(tmp_path):
+    limits = tuned(TINY, index_conversion_steps_max=2)
     names = [f"s-{k:02}" for k in range(20)]
     keeper = indexed(log := log_of(*(numbered(4, name) for name in names)), flushed=True, directory=tmp_path)
     digest = hashlib.blake2b(digest_size=16).digest()
@@ -154,12 +155,12 @@ def test_a_search_waits_only_briefly_for_the_keys_of_format_10_and_a_restart_res
     database.executemany("INSERT INTO keys VALUES (1, ?, ?, ?, ?, ?, ?)", [(*row, crc_of(*row)) for row in rows])
     keeper.close()
     for _ in range(3):
-        with contextlib.closing(log.keeper(tmp_path)) as keeper:
+        with contextlib.closing(log.keeper(tmp_path, limits=limits)) as keeper:
             assert keeper.of(0).keys.exist(names[-1])
             assert keeper.of(0).states([(names[0], [], [])], 64, LOTS)[2][0][0] == 4
             with pytest.raises(Unavailable, match="converting"):
                 seqs_of(keeper.of(0), names[-1], "key-2")
-    with contextlib.closing(log.keeper(tmp_path)) as keeper:
+    with contextlib.closing(log.keeper(tmp_path, limits=limits)) as keeper:
         keeper.tidy(FOR_EVER, rest=True)
         assert [seqs_of(keeper.of(0), name, "key-2") for name in names] == [{"key-2": 2}] * len(names)
     with contextlib.closing(sqlite3.connect(tmp_path / "index.db")) as database:

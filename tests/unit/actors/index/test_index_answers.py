@@ -7,12 +7,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from indexed_log import FOR_EVER, SENDERS, SESSIONS, SMALL, Log
-from trilogue.actors.index import session_keys
+from indexed_log import FOR_EVER, SENDERS, SESSIONS, TINY, Log
 from trilogue.actors.index.disk_index import DiskIndexDamaged
 from trilogue.actors.index.partition import PartitionIndex
 from trilogue.actors.protocol.format.records import FLOOR, RUN, TRIM, LowWatermark, Run, TrimRecord, messages_of
 from trilogue.actors.protocol.invariants import InvariantBroken
+from trilogue.actors.protocol.limits import Limits, tuned
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.reading.bulk import parse_records_page
 from trilogue.wire import HistoryRange, SessionStateQuery
@@ -23,8 +23,8 @@ CUTS = st.lists(st.tuples(st.integers(0, 25), st.booleans()), max_size=6)
 """Each cut is (frame to index up to, whether to flush to disk afterwards)."""
 
 
-def index_of(log: Log, cuts: list[tuple[int, bool]]) -> PartitionIndex:
-    keeper = log.keeper()
+def index_of(log: Log, cuts: list[tuple[int, bool]], limits: Limits = TINY) -> PartitionIndex:
+    keeper = log.keeper(limits=limits)
     for upto, write in sorted(cuts):
         index = log.index(keeper, min(upto, len(log.frames)))
         if write:
@@ -173,13 +173,9 @@ def test_session_states_are_returned_in_pages_in_the_order_of_the_request(
 @pytest.mark.guarantee("G5")
 def test_an_idempotency_key_maps_to_its_newest_message(log: Log, cuts: list[tuple[int, bool]], session: str, few: int) -> None:
     """For a session with few keys, the response may list all keys instead of only the requested ones."""
-    index, known = index_of(log, cuts), log.keys[session]
+    index, known = index_of(log, cuts, tuned(TINY, index_whole_keys_max=few)), log.keys[session]
     wanted = ["k3", "k6", "often", "never"]
-    before, session_keys.KEYS_WHOLE = session_keys.KEYS_WHOLE, few
-    try:
-        [[*_, keys, whole]] = index.states([SessionStateQuery(session, [], wanted)], 64, LOTS)[2]
-    finally:
-        session_keys.KEYS_WHOLE = before
+    [[*_, keys, whole]] = index.states([SessionStateQuery(session, [], wanted)], 64, LOTS)[2]
     told = {key: tuple(value) for key, value in keys.items()}
     assert told == (known if whole else {key: known[key] for key in wanted if key in known})
     assert whole or few < 64
@@ -192,7 +188,7 @@ def test_merging_index_segments_drops_only_expired_idempotency_keys(last_at_us: 
     keeper = log.keeper()
     for upto in range(1, len(log.frames) + 1):
         log.index(keeper, upto)
-        keeper.of(0).recent.last_stored_at_us = SMALL.key_kept_us + last_at_us
+        keeper.of(0).recent.last_stored_at_us = TINY.key_kept_us + last_at_us
         keeper.tidy(FOR_EVER, rest=True)
     assert max(segment.level for segment in keeper.disk_index.segments) > 0, "they were merged"
     [[*_, keys, _]] = keeper.of(0).states([SessionStateQuery("s", [], ["k3"])], 64, LOTS)[2]

@@ -15,14 +15,14 @@ from collections import Counter, defaultdict
 
 import pytest
 
-from indexed_log import FOR_EVER, SMALL, Log
-from trilogue.actors.index import bulk, bundles, disk_writer, recent
+from indexed_log import FOR_EVER, SMALL, TINY, Log
 from trilogue.actors.index.disk_index import FILE, DiskIndexDamaged
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.index.rows import crc_of
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError
 from trilogue.actors.protocol.format.records import KEYED, RUN, SKIP, TRIM
 from trilogue.actors.protocol.invariants import InvariantBroken
+from trilogue.actors.protocol.limits import tuned
 from trilogue.wire import SessionStateQuery
 
 LOTS = 1 << 30
@@ -122,11 +122,10 @@ class Traffic(Log):
 @pytest.mark.sampled("core", every=4)
 @pytest.mark.guarantee("G3", "G5")
 @pytest.mark.parametrize("seed", range(24))
-def test_answers_match_the_records_in_memory_on_disk_after_merges_and_after_restarts(seed, tmp_path, monkeypatch):
-    monkeypatch.setattr(recent, "BULK_RECORDS_MIN", (1, 10, LOTS)[seed % 3])
-    monkeypatch.setattr(disk_writer, "BUNDLED_ENTRIES_MAX", (2, 12)[seed % 2])
+def test_answers_match_the_records_in_memory_on_disk_after_merges_and_after_restarts(seed, tmp_path):
+    limits = tuned(TINY, index_bulk_records_min=(1, 10, LOTS)[seed % 3], index_bundled_entries_max=(2, 12)[seed % 2])
     log = Traffic(seed)
-    keeper = log.keeper(tmp_path)
+    keeper = log.keeper(tmp_path, limits=limits)
     for turn in range(12):
         log.add_frame()
         index = log.index(keeper)
@@ -136,7 +135,7 @@ def test_answers_match_the_records_in_memory_on_disk_after_merges_and_after_rest
             keeper.tidy(FOR_EVER, rest=True)
         elif chance < 0.5:
             keeper.close()
-            keeper = log.keeper(tmp_path)
+            keeper = log.keeper(tmp_path, limits=limits)
     log.check(log.index(keeper))
     keeper.close()
 
@@ -162,14 +161,14 @@ def test_small_frames_are_indexed_together_up_to_one_that_cannot_be_read():
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_columns_and_single_records_give_the_same_index(seed, monkeypatch):
+def test_columns_and_single_records_give_the_same_index(seed):
     log = Traffic(seed)
     for _ in range(8):
         log.add_frame()
     dumps = []
     for records_min in (1, LOTS):
-        monkeypatch.setattr(recent, "BULK_RECORDS_MIN", records_min)
-        size_bytes = log.index(keeper := log.keeper()).size_bytes
+        keeper = log.keeper(limits=tuned(TINY, index_bulk_records_min=records_min))
+        size_bytes = log.index(keeper).size_bytes
         keeper.tidy(FOR_EVER, rest=True)
         dumps.append([size_bytes, *keeper.disk_index.database.iterdump()])
     assert dumps[0] == dumps[1]
@@ -199,16 +198,7 @@ def test_a_malformed_run_among_many_is_refused(field, value):
 
 
 @pytest.mark.parametrize("sessions", [5, 1200], ids=["rooms", "orders"])
-def test_indexing_and_flushing_need_far_fewer_python_calls_and_objects_than_there_are_runs(sessions, monkeypatch):
-    for module, name, value in (
-        (bulk, "SLICE_ENTRIES", 4096),
-        (bundles, "BUNDLE_BYTES_MAX", 3800),
-        (disk_writer, "BUNDLED_ENTRIES_MAX", 64),
-        (disk_writer, "PART_ENTRIES", 40),
-        (disk_writer, "SLICE_ROWS", 128),
-        (disk_writer, "SORTED_AT_ONCE", 4096),
-    ):
-        monkeypatch.setattr(module, name, value)
+def test_indexing_and_flushing_need_far_fewer_python_calls_and_objects_than_there_are_runs(sessions):
     log, heads, rng = Log([]), Counter(), random.Random(1)
     for _ in range(2):
         records = []

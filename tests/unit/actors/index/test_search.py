@@ -7,11 +7,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from indexed_log import FOR_EVER, SENDERS, Log
-from trilogue.actors.index import disk_writer
+from indexed_log import FOR_EVER, SENDERS, TINY, Log
 from trilogue.actors.index.disk_index import part_crc
 from trilogue.actors.index.search import find_times, list_sessions
 from trilogue.actors.protocol.format.records import GONE, RUN, SKIP, TRIM
+from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.protocol.name_filter import NameFilter
 
 pytestmark = pytest.mark.quick
@@ -99,12 +99,11 @@ def test_a_listing_reads_no_records(flushes):
     assert (page, reads) == ([["long", 1, 100, 100], ["short", 1, 2, 200]], [])
 
 
-def test_a_listing_falls_back_to_the_journal_for_timestamps_missing_from_the_index(monkeypatch):
+def test_a_listing_falls_back_to_the_journal_for_timestamps_missing_from_the_index():
     """An index of format 7 has no bundles, and lacks the time of a session's last message."""
-    monkeypatch.setattr(disk_writer, "BUNDLED_ENTRIES_MAX", 0)
     log = Log([])
     log.append([(RUN, "s", SENDERS[0], 1, 1, 17, [0], [b""])])
-    index = log.index(keeper := log.keeper())
+    index = log.index(keeper := log.keeper(limits=tuned(TINY, index_bundled_entries_max=0)))
     keeper.tidy(FOR_EVER, rest=True)
     database = keeper.disk_index.database
     [(*key, entries)] = database.execute("SELECT session, first_seq, at, last_seq, entries FROM parts")

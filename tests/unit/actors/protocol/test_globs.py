@@ -67,7 +67,7 @@ def test_the_worst_patterns_never_reach_the_regex_compiler(
 
 def test_a_page_with_costly_patterns_ends_inside_a_chunk_when_its_time_is_over() -> None:
     patterns, name = WORST["searches"]
-    chunks = chunks_of([Run(0, name if k == 200 else f"other-{k}", "ann", 1, 1, 0, [0], [b""]) for k in range(256)])
+    chunks = chunks_of([Run(0, name if k == 200 else f"other-{k}", "ann", 1, 1, 0, [0], [b""]) for k in range(256)], 256)
     positions, entries = [LogPosition()], []
     while not positions[-1].frame:
         builder = PageBuilder(PageQuery(positions[-1], [patterns], 1 << 20), lambda: False)

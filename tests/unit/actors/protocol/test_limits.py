@@ -15,11 +15,15 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB, MIB, Limits, tu
 pytestmark = pytest.mark.quick
 
 
-@pytest.mark.parametrize("name", [field.name for field in dataclasses.fields(tuned())])
+@pytest.mark.parametrize("name", [field.name for field in dataclasses.fields(Limits)])
 @pytest.mark.parametrize("value", [0, -1])
 def test_every_limit_must_be_positive(name: str, value: int) -> None:
     with pytest.raises(InvariantBroken, match="positive"):
-        tuned(**{name: value})
+        Limits(**{name: value})
+
+
+def test_every_fixed_limit_is_positive() -> None:
+    assert [name for name, value in vars(tuned()).items() if value <= 0] == []
 
 
 @pytest.mark.parametrize(
@@ -68,7 +72,7 @@ def test_limits_are_immutable() -> None:
 
 
 def test_every_limit_has_a_unit_in_its_name() -> None:
-    units = ("_percent", "_bytes_max", "_bytes_high", "_messages_max", "_max", "_ms", "_bytes", "_bytes_target", "_per_s")
+    units = ("_percent", "_bytes_high", "_max", "_min", "_ms", "_bytes", "_bytes_target", "_per_s")
     assert [field.name for field in dataclasses.fields(tuned()) if not field.name.endswith(units)] == []
 
 

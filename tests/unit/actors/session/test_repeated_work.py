@@ -1,6 +1,8 @@
 """Retries and timeouts add little work for a SessionActor, its stores and its workers. The tests count requests."""
 
 import asyncio
+import copy
+import itertools
 from collections import Counter, defaultdict
 from dataclasses import dataclass
 from functools import partial
@@ -17,21 +19,22 @@ from trilogue import App, Client, read_only, wire
 from trilogue.actors.config import SessionConfig, StoreConfig
 from trilogue.actors.net.dialling import connect
 from trilogue.actors.net.frame_reader import FrameReader
+from trilogue.actors.protocol.delivery.fan_out import SHORT_PAGE_MESSAGES_MAX
 from trilogue.actors.protocol.errors import Corrupt, Unavailable
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.ids import partition_of
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits, tuned
 from trilogue.actors.protocol.sequencing.uncached_names import UncachedNames
-from trilogue.actors.replication import replicated_log
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.session import actor as session_actor
-from trilogue.actors.session import page_reads
 from trilogue.actors.session.call_results import CallResults
 from trilogue.actors.session.open_partition import OpenPartition
+from trilogue.actors.session.page_reads import PageReads
 from trilogue.actors.session.read_only_calls import ReadOnlyCalls
 from trilogue.actors.session.recalls import Recalls
 from trilogue.actors.session.signs_of_life import SignsOfLife
 from trilogue.actors.store import actor as store_actor
+from trilogue.actors.store import reader
 from trilogue.actors.store.reader import StoreReader
 from trilogue.client.client import parts_of
 from trilogue.client.outbox.partition_flow import PartitionFlow
@@ -128,7 +131,19 @@ async def test_a_retry_that_already_waits_for_its_original_is_not_read_again(sys
 @pytest.mark.parametrize("kind", [wire.States, wire.Recalls, wire.Records], ids=lambda kind: kind.label())
 @in_system
 async def test_a_store_that_has_time_for_one_session_per_request_is_not_asked_for_all_others_each_time(system, stores, kind):
-    with mock.patch("trilogue.actors.store.reader.STATES_SLICE_S", 0.0), mock.patch.object(UncachedNames, "excludes") as is_new:
+    reading, now_s = StoreReader.reading, reader.monotonic
+
+    def slow_reading(*request):
+        """During a read, each look at the clock takes a whole slice."""
+        read = reading(*request)
+
+        def slowly():
+            with mock.patch.object(reader, "monotonic", itertools.count(now_s(), 1.01 * reader.STATES_SLICE_S).__next__):
+                return read()
+
+        return slowly
+
+    with mock.patch.object(StoreReader, "reading", slow_reading), mock.patch.object(UncachedNames, "excludes") as is_new:
         is_new.return_value = False
         sender = await Sender().open(system)
         acks, _ = await sender.submit(RUNS)
@@ -229,7 +244,7 @@ class Book(dict):
         return self[name]
 
 
-def reads_of_three_stores(root, stores, delay_s, waves):
+def reads_of_three_stores(root, stores, delay_s, waves, limits=DEFAULT_LIMITS):
     """Read each session's history, in this many waves. Return how many requests the stores have received for each."""
 
     async def read():
@@ -239,7 +254,9 @@ def reads_of_three_stores(root, stores, delay_s, waves):
         }
         for name, store in actors.items():
             book[name] = await store.ready()
-        writer = session_actor.SessionActor(SessionConfig("writer", stores=tuple(book), copies=3, min_copies=3, **shared), book)
+        writer = session_actor.SessionActor(
+            SessionConfig("writer", stores=tuple(book), copies=3, min_copies=3, limits=limits, **shared), book
+        )
         await ask(await writer.ready(), TOKEN, wire.Take(0, 0))
         async with Client("ann", address=await writer.ready(), token=TOKEN) as client:
             await asyncio.gather(*(client.send(session, b"x") for session in SESSIONS))
@@ -250,7 +267,8 @@ def reads_of_three_stores(root, stores, delay_s, waves):
             await asyncio.sleep(600)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(page_reads, "SHORT_PAGE_MESSAGES_MAX", 0)  # Each page then has its own request.
+        read_page, long = PageReads.read, SHORT_PAGE_MESSAGES_MAX + 1  # Each page then has its own request.
+        patch.setattr(PageReads, "read", lambda pages, query: read_page(pages, copy.replace(query, limit=long)))
         for module in (session_actor, store_actor):
             patch.setattr(module, "settle_process", lambda: None)
         asyncio.run(read())
@@ -258,10 +276,9 @@ def reads_of_three_stores(root, stores, delay_s, waves):
 
 
 @pytest.mark.parametrize("is_bounded", [True, False])
-def test_the_reads_of_a_busy_store_are_not_repeated_on_the_others(tmp_path, stores, monkeypatch, is_bounded):
-    if not is_bounded:
-        monkeypatch.setattr(replicated_log, "READS_AT_ONCE_MAX", 1_000)
-    assert (reads_of_three_stores(tmp_path, stores, lambda _: 0.01, waves=1) == 1) == is_bounded
+def test_the_reads_of_a_busy_store_are_not_repeated_on_the_others(tmp_path, stores, is_bounded):
+    limits = DEFAULT_LIMITS if is_bounded else tuned(reads_at_once_max=1_000)
+    assert (reads_of_three_stores(tmp_path, stores, lambda _: 0.01, waves=1, limits=limits) == 1) == is_bounded
 
 
 @pytest.mark.part("core")

@@ -6,10 +6,9 @@ from pathlib import Path
 import pytest
 
 from trilogue import wire
-from trilogue.actors.index import frame_batches
 from trilogue.actors.journal.control_records import Position
 from trilogue.actors.protocol.format.records import FLOOR
-from trilogue.actors.store import compactor as compactor_module
+from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.store import reader as reader_module
 from trilogue.actors.store.frame_positions import FramePositions
 from trilogue.actors.store.pacing import Pacing, Slice
@@ -55,10 +54,9 @@ def test_spare_store_rests_between_indexing_steps_unless_a_request_waits_for_the
 
 
 def test_closed_segments_are_summarised_even_while_the_index_is_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    store = Store(tmp_path)
+    store = Store(tmp_path, limits=tuned(SMALL, index_batch_bytes=1))  # So each frame takes a tick of the clock.
     for k in range(200):
         store.append(run("s", 4 * k + 1))
-    monkeypatch.setattr(frame_batches, "BATCH_BYTES", 1)  # So each frame takes a tick of the clock.
     ticks = count()
     monkeypatch.setattr(reader_module, "monotonic", lambda: next(ticks) * SLICE_S / 8)
     monkeypatch.setattr(store.indexes, "_clock", reader_module.monotonic)
@@ -90,9 +88,8 @@ def test_trimmed_messages_are_compacted_even_while_the_index_is_behind(tmp_path:
     for k in range(20):
         store.append(run("u", 4 * k + 1))
     monkeypatch.setattr(store.indexes, "advance", lambda *_: False)
-    reader = StoreReader(store.journal, store.held, store.indexes, store.found_bad, SMALL)
+    reader = StoreReader(store.journal, store.held, store.indexes, store.found_bad, tuned(SMALL, compaction_deferred_ms=0))
     reader.keep_warm(0, True)
-    monkeypatch.setattr(compactor_module, "DEFERRED_S_MAX", 0)
     before = store.disk_bytes()
     assert all(reader.work_slice(busy=True, rest=False).warm_frames for _ in range(100))
     assert store.disk_bytes() < before / 2

@@ -96,9 +96,8 @@ def test_retention_frees_the_last_message_of_a_session_only_after_a_newer_one_ar
         assert {(store.runs(name, 0), *seqs(store.runs(name, 1))) for name in names} == {(2, 2)}
 
 
-def test_a_segment_that_is_trimmed_gradually_keeps_shrinking(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("trimmed_store.SMALL", tuned(journal_file_bytes=8 * MIB))
-    with contextlib.closing(Store(tmp_path / "store")) as store:
+def test_a_segment_that_is_trimmed_gradually_keeps_shrinking(tmp_path: Path) -> None:
+    with contextlib.closing(Store(tmp_path / "store", limits=tuned(journal_file_bytes=8 * MIB))) as store:
         for k in range(90):
             store.append(run("s", 100 * k + 1, count=100))
         for before in (7_001, 9_001):

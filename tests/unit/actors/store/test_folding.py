@@ -5,13 +5,12 @@ import pytest
 from folding_stores import Log, Store
 from sizes import full_size
 from trilogue import wire
-from trilogue.actors.index import authors
 from trilogue.actors.protocol.delivery.pattern_pages import RemovedMessages, unpacked_entries
 from trilogue.actors.protocol.errors import Corrupt
-from trilogue.actors.protocol.format import folds
 from trilogue.actors.protocol.format.compacted_frame import header_of, payload_of_records
 from trilogue.actors.protocol.format.records import EDIT, FOLD, REVISED, Alias, Run, Skip, unpack_items
 from trilogue.actors.protocol.format.spans import ChainFollower
+from trilogue.actors.protocol.limits import tuned
 from trilogue.cluster.verify.log_checker import Findings, PartitionChecker
 from trimmed_store import LOG_ID, SMALL
 
@@ -23,8 +22,8 @@ SESSIONS = ["room-1", "room-2", "room-" + "long" * 50, "$trilogue/commits/g/a~0"
 def new_store(tmp_path):
     stores = []
 
-    def make():
-        stores.append(Store(tmp_path / f"store-{len(stores)}"))
+    def make(**bounds):
+        stores.append(Store(tmp_path / f"store-{len(stores)}", tuned(SMALL, **bounds)))
         return stores[-1]
 
     yield make
@@ -233,10 +232,8 @@ def test_a_removal_erases_folded_bodies_that_were_too_few_to_compact(new_store, 
     assert not has_text()
 
 
-def test_a_store_finds_the_messages_of_a_sender_whether_or_not_they_are_folded(new_store, monkeypatch):
-    monkeypatch.setattr(authors, "PAGE_MESSAGES_MAX", 7)
-    monkeypatch.setattr(folds, "FULL_PIECES", 40)
-    log = Log([store := new_store()])
+def test_a_store_finds_the_messages_of_a_sender_whether_or_not_they_are_folded(new_store):
+    log = Log([store := new_store(sent_by_messages_max=7, fold_pieces_max=40)])
     write(log, 600, aliases=False)
     fold_everything(log, store)
     write(log, 100, aliases=False)

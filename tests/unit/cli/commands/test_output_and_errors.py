@@ -19,7 +19,7 @@ from trilogue.cli import main as cli
 from trilogue.cli.commands import sessions
 from trilogue.cli.console import OutputConsole
 from trilogue.cli.operations import messages
-from trilogue.client.connection.queries import LIMIT_MAX, SEQ_MAX
+from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.cluster.health.kinds import ACTORS_MISSING
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.terminal import shell_command_line
@@ -64,7 +64,7 @@ def test_an_out_of_range_timeout_is_refused_with_the_options_name(timeout_s: flo
 @pytest.mark.parametrize(
     ("after", "limit", "named"),
     [
-        (None, LIMIT_MAX + 1, "--limit 1000001: must be at most 1,000,000"),
+        (None, 1_000_001, "--limit 1000001: must be at most 1,000,000"),
         (-1, None, "--after -1"),
         (SEQ_MAX + 1, 5, "--after 4611"),
     ],

@@ -73,8 +73,8 @@ def test_a_repeated_option_with_one_value_is_reported(errors_of, tmp_path):
     assert "warning" not in errors_of("export", "--to", tmp_path, "--session", "a", "--session", "b", "--all", "--all", code=2)
 
 
-def test_a_certificate_that_outlasts_its_authority_is_reported(errors_of, tmp_path, monkeypatch):
-    monkeypatch.setattr(certs, "AUTHORITY_DAYS", 100)
+def test_a_certificate_that_outlasts_its_authority_is_reported(errors_of, tmp_path):
+    certs.issue(tmp_path, days=1, authority_days=100)
     assert errors_of("certs", tmp_path, "--days", 100) == ""
     assert "the authority expires on" in errors_of("certs", tmp_path, "--days", 102)
 

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from trilogue.cli.operations import source_watch
 from trilogue.cli.operations.source_watch import SourceWatch, stamp_of
 
 
@@ -18,13 +17,12 @@ def write(path: str, text: str = "x = 1") -> None:
 @pytest.fixture
 def watch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SourceWatch:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(source_watch, "REST_FACTOR", -1)
     for path in ("project/app.py", "project/rules/__init__.py", "new/__init__.py", "shared/a.py", "b.py", "library/c.py"):
         write(path)
     write("project/env/pyvenv.cfg")
     for link, target in (("shared", "../shared"), ("b.py", "../b.py"), ("loop", "."), ("knot", "knot")):
         os.symlink(target, f"project/{link}")
-    watch = SourceWatch("project")
+    watch = SourceWatch("project", rest_factor=-1)
     watch.note_import("library/c.py", stamp_of("library/c.py"))
     return watch
 

@@ -34,7 +34,6 @@ def test_a_refused_retry_is_a_success_only_if_this_command_has_added_the_token(m
 
     for module in (changes, token_rotation):
         monkeypatch.setattr(module, "check_system_responds", mock.AsyncMock())
-    monkeypatch.setattr(changes, "EFFECT_S_MAX", 0)
     rotate(status(0, 1), status(1, 2))
     with pytest.raises(Unavailable, match="two tokens are valid already"):
         rotate(status(1, 2), status(1, 2))

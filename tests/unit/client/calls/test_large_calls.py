@@ -37,11 +37,10 @@ from trilogue.client.calls.outcomes import failure_in
 from trilogue.client.calls.schedules import new_schedule
 from trilogue.client.client import parts_of
 from trilogue.client.direct.value_store import LEASE_S, ValueStore
-from trilogue.client.outbox import outbox
 from trilogue.cluster import App, exposed, read_only
 from trilogue.cluster.gateway import Gateway
-from trilogue.durable.workers.calls import read_only_calls
 from trilogue.durable.workers.values import held_values
+from trilogue.values.value_format import VALUE_BYTES_MAX
 
 app = App("large")
 SIZE = 2_200_000
@@ -245,20 +244,18 @@ async def test_a_call_keeps_its_place_while_partitions_are_added(system):
     assert await stored_sizes(system) == [SIZE, 1]
 
 
+@pytest.mark.bounds(attached_bytes_high=SIZE, attached_bytes_max=2 * SIZE)
 @in_system
 async def test_an_outbox_bounds_its_large_arguments(system):
     put = system.client.actor(Shelf, "a").put
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(outbox, "ATTACHED_BYTES_HIGH", SIZE)
-        patch.setattr(outbox, "ATTACHED_BYTES_MAX", 2 * SIZE)
-        with stalled_pieces() as is_stalled:
-            calls = asyncio.gather(put.send(TEXT), put.send(TEXT), put.send(TEXT + "a"))
-            draining = asyncio.create_task(system.client.drain())
-            await is_stalled.wait()
-            with pytest.raises(Overloaded, match="drain"):
-                await put.send(TEXT + "bb")
-            assert not draining.done()
-        await asyncio.gather(draining, calls)
+    with stalled_pieces() as is_stalled:
+        calls = asyncio.gather(put.send(TEXT), put.send(TEXT), put.send(TEXT + "a"))
+        draining = asyncio.create_task(system.client.drain())
+        await is_stalled.wait()
+        with pytest.raises(Overloaded, match="drain"):
+            await put.send(TEXT + "bb")
+        assert not draining.done()
+    await asyncio.gather(draining, calls)
     assert await stored_sizes(system) == [SIZE, SIZE, SIZE + 1]
 
 
@@ -279,11 +276,10 @@ async def test_equal_arguments_share_one_copy_which_ends_with_their_calls(system
 @in_system
 async def test_refused_arguments_store_nothing_and_block_no_later_call(system):
     shelf = system.client.actor(Shelf, "a")
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(large_calls, "VALUE_BYTES_MAX", SIZE)
-        for method in (shelf.put, shelf.repeat, shelf.put.schedule(after=1)):
-            with pytest.raises(MessageTooLarge, match=r"2,200,0\d\d bytes .* 64 MiB: split"):
-                await method(TEXT)
+    too_long = "a" * VALUE_BYTES_MAX
+    for method in (shelf.put, shelf.repeat, shelf.put.schedule(after=1)):
+        with pytest.raises(MessageTooLarge, match=r"67,174,4\d\d bytes .* 64 MiB: split"):
+            await method(too_long)
     async with client_of(system, Rights("ann", read=["*"], write=["*"])) as ann:
         for method in (ann.actor(Shelf, "a").put, ann.actor(Shelf, "a").repeat):
             with pytest.raises(MessageTooLarge, match="tokens with rights allow 2,097,152"):
@@ -357,13 +353,12 @@ async def test_http_and_the_command_line_get_large_results(system):
 # ---------------------------------------------------------------------- read-only calls
 
 
+@pytest.mark.bounds(held_pool_bytes=1, held_tick_ms=3_600_000)
 @in_system
 async def test_read_only_calls_take_turns_and_store_nothing(system):
     async with system.working(app):
         repeat = system.client.actor(Shelf, "a").repeat
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(held_values, "POOL_BYTES", 1)
-            patch.setattr(held_values, "TICK_S", 3_600)
             patch.delattr(ValueStore, "_write")
             results = await asyncio.gather(repeat(TEXT), repeat(TEXT, 0), repeat("a", SIZE), repeat("b", SIZE))
         assert results == [TEXT, "", "a" * SIZE, "b" * SIZE]
@@ -392,14 +387,12 @@ async def test_a_read_only_call_begins_again_if_its_worker_loses_the_value(syste
 @in_system
 async def test_a_read_only_call_names_the_limit(system):
     async with system.working(app):
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(read_only_calls, "VALUE_BYTES_MAX", SIZE)
-            with pytest.raises(CallFailed, match="64 MiB"):
-                await system.client.actor(Shelf, "a").repeat("a", SIZE)
+        with pytest.raises(CallFailed, match="64 MiB"):
+            await system.client.actor(Shelf, "a").repeat("a", VALUE_BYTES_MAX)
 
 
 def test_a_restricted_caller_cannot_hold_a_body_or_get_the_outcome_of_another_actor():
-    held = held_values.HeldValues()
+    held = held_values.HeldValues(SIZE)
     held.hold("Shelf/a", b"token", "repeat", b"secret", False)
     for action in (transfers.PUT, transfers.GET, transfers.DROP):
         assert held.respond("Shelf/b", transfers.TransferStep(action, b"token", 0, 6), True) == transfers.LOST

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 import pytest
 
 from in_process_system import in_system
+from trilogue.actors.protocol.limits import tuned
 from trilogue.client import CallTimeout, ConflictingKey, NoResult
-from trilogue.client.calls import originals
 from trilogue.cluster import App
 
 app = App("repeats")
@@ -93,7 +93,7 @@ async def with_late_result(system):
     return add.options(key="x")
 
 
-@pytest.mark.parametrize("bound", [None, "KEPT_US", "KEPT_CALLS_MAX", "KEPT_BYTES_MAX"])
+@pytest.mark.parametrize("bound", [None, "original_kept_ms", "originals_kept_max", "originals_bytes_max"])
 def test_repeats_of_an_acked_call_are_sent_only_beyond_a_bound(tmp_path, monkeypatch, bound):
     @in_system
     async def check(system):
@@ -101,10 +101,8 @@ def test_repeats_of_an_acked_call_are_sent_only_beyond_a_bound(tmp_path, monkeyp
         assert await add(1) == 1
         assert await messages_sent(system) == (5 if bound else 2)
 
-    monkeypatch.setattr(originals, "KEPT_US", 10**9)
-    if bound:
-        monkeypatch.setattr(originals, bound, 0)
-    check(tmp_path, monkeypatch)
+    patient = tuned(original_kept_ms=10**6)
+    check(tmp_path, monkeypatch, tuned(patient, **{bound: 0}) if bound else patient)
 
 
 @in_system

@@ -25,7 +25,6 @@ from trilogue.client.client import parts_of
 from trilogue.client.commits.chunked_log import states_of
 from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.cluster import App, Context, read_only
-from trilogue.durable import states
 from trilogue.durable.management import operator_commands
 from trilogue.durable.workers.rules import state_cache
 
@@ -153,18 +152,16 @@ async def test_a_state_exceeds_a_commit_and_its_items_exceed_a_chunk(system):
     assert ([turn.text for turn in state.turns], len(state.seen)) == ([text_of(k, 3_000_000) for k in range(3)], 5001)
 
 
+@pytest.mark.bounds(state_bytes_max=2 << 20, cached_states_bytes_max=1 << 20)
 @in_system
 async def test_a_call_past_the_limit_fails_and_the_actor_goes_on(system):
     app, cls = chats()
     chat = system.client.actor(cls, "a")
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(states, "STATE_BYTES_MAX", 2 << 20)
-        patch.setattr(state_cache, "CACHED_STATES_BYTES_MAX", 1 << 20)
-        async with system.working(app):
-            await chat.say(0, 2, 1_000_000)
-            with pytest.raises(CallFailed, match="the limit is 2 MiB"):
-                await chat.say(2, 1, 100_000)
-            assert await chat.say(2) == 3
+    async with system.working(app):
+        await chat.say(0, 2, 1_000_000)
+        with pytest.raises(CallFailed, match="the limit is 2 MiB"):
+            await chat.say(2, 1, 100_000)
+        assert await chat.say(2) == 3
 
 
 @in_system
@@ -282,9 +279,8 @@ async def test_a_token_that_may_read_an_actor_and_its_commits_may_read_the_whole
             await other.history(CHUNKS)
 
 
-def test_the_cache_drops_the_least_recently_used_states_beyond_its_bound(monkeypatch):
-    monkeypatch.setattr(state_cache, "CACHED_STATES_BYTES_MAX", 250_000)
-    cache = state_cache.StateCache()
+def test_the_cache_drops_the_least_recently_used_states_beyond_its_bound():
+    cache = state_cache.StateCache(250_000)
     for session in "aba":
         cache.put(session, state_cache.StoredState(b"1", bytes(100_000)))
     cache.put("c", state_cache.StoredState(b"1", bytes(100_000)))

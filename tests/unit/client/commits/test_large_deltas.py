@@ -5,7 +5,6 @@ from random import Random
 import msgpack
 import pytest
 
-from trilogue.client.commits import byte_delta
 from trilogue.client.commits.byte_delta import PatchedString, delta_bytes, patched
 from trilogue.client.commits.large_delta import large_delta_of
 
@@ -38,9 +37,8 @@ def test_a_delta_holds_only_what_has_changed(old, new, changed_bytes):
     assert delta_bytes(delta) < changed_bytes + 200
 
 
-def test_a_series_of_deltas_is_exact_for_any_bytes(monkeypatch):
-    monkeypatch.setattr(byte_delta, "PIECE_BYTES_MIN", 500)
-    dice, string, old = Random(0), PatchedString(), b""
+def test_a_series_of_deltas_is_exact_for_any_bytes():
+    dice, string, old = Random(0), PatchedString(piece_bytes_min=500), b""
     for turn in range(400):
         new = old if turn % 5 else msgpack.packb([one[:20_000] for one in dice.choices([A, B, C, bytes(SIZE)], k=3)])
         at = dice.choice([dice.randrange(8), dice.randrange(len(new) + 1)])

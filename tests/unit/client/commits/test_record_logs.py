@@ -11,13 +11,13 @@ import pytest
 from in_process_system import TOKEN, in_system
 from trilogue import exposed
 from trilogue.actors.net.tokens import token_with_patterns
+from trilogue.actors.protocol.limits import tuned
 from trilogue.client import CallFailed, Client, Forbidden, Rights, UsageError
 from trilogue.client.client import parts_of
 from trilogue.client.commits.cancelling import cancel_timer
 from trilogue.client.commits.partition_io import access_to
 from trilogue.client.direct.write_requests import Writes
 from trilogue.cluster import App, Context, TerminalError
-from trilogue.durable.handlers import timer_table
 from trilogue.durable.management import operator_commands
 from trilogue.durable.management.timeline.building import timeline_of
 from trilogue.durable.management.timeline.reading import read_past
@@ -184,20 +184,18 @@ async def test_an_operator_sees_skips_cancels_and_rebuilds_logged_schedules(syst
             await other.history((await jobs.stored(TIMERS))[0].session)
 
 
-@pytest.mark.parametrize(("limit", "value"), [("TIMERS_MAX", 20), ("TIMERS_BYTES_MAX", 205_000)])
+@pytest.mark.parametrize(("bounds", "value"), [(tuned(timers_max=20), 20), (tuned(timers_bytes_max=205_000), 205_000)])
 @in_system
-async def test_schedules_have_limits_of_which_restricted_callers_get_half(system, limit, value):
+async def test_schedules_have_limits_of_which_restricted_callers_get_half(system, value):
     jobs = Jobs(system)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(timer_table, limit, value)
-        async with system.working(jobs.app), jobs.client_with(read=["*"], write=["*"]) as eve:
-            for number in range(15):
-                await eve.actor(jobs.cls, "a").fire.schedule(after=DAY_S)(number, bytes(10_000))
-            await jobs.job.plan(100, 10, size=10_000)
-            with pytest.raises(CallFailed, match=f"21 schedules .* exceed .*{value:,}"):
-                await jobs.job.plan(110, 1, size=10_000)
-            await jobs.job.plan(109, 1, size=10_000)
-            assert await numbers_of(jobs.job) == [*range(10), *range(100, 110)]
+    async with system.working(jobs.app), jobs.client_with(read=["*"], write=["*"]) as eve:
+        for number in range(15):
+            await eve.actor(jobs.cls, "a").fire.schedule(after=DAY_S)(number, bytes(10_000))
+        await jobs.job.plan(100, 10, size=10_000)
+        with pytest.raises(CallFailed, match=f"21 schedules .* exceed .*{value:,}"):
+            await jobs.job.plan(110, 1, size=10_000)
+        await jobs.job.plan(109, 1, size=10_000)
+        assert await numbers_of(jobs.job) == [*range(10), *range(100, 110)]
 
 
 @pytest.mark.parametrize("how", ["client", "context", "group", "unschedule"])

@@ -5,13 +5,14 @@ from random import Random
 import pytest
 
 from trilogue.actors.protocol.format.handler_sessions import LogKind
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.client.commits import chunked_log, sorted_tree
+from trilogue.actors.protocol.limits import tuned
 from trilogue.client.commits.commit_codec import commit_of, pack_commit
 from trilogue.client.commits.commits import HandlerCommit, Parked
 from trilogue.client.commits.record_logs import LogsWrite, RecordReader, unread_log, with_records
-from trilogue.durable.handlers import timer_table
+from trilogue.client.commits.sorted_tree import tree_of
 from trilogue.durable.handlers.timer_table import TimerTable
+
+SMALL = tuned(inline_timers_bytes_max=400, log_slack_bytes=500)
 
 
 class Chunks:
@@ -21,7 +22,7 @@ class Chunks:
         self.bodies, self.head = {}, 0
 
     def write(self, commit):
-        write, seqs = LogsWrite(commit, DEFAULT_LIMITS), {}
+        write, seqs = LogsWrite(commit, SMALL), {}
         for kind, append in write.appends.items():
             for chunk in append.chunks or ():
                 self.head += 1
@@ -61,13 +62,10 @@ def change(dice, table, model, grows):
 
 @pytest.mark.sampled("core", every=3)
 @pytest.mark.parametrize("seed", range(6))
-def test_timers_keep_their_contents_and_order_in_every_form(seed, monkeypatch):
-    monkeypatch.setattr(sorted_tree, "NODE_ITEMS_MAX", 4)
-    monkeypatch.setattr(timer_table, "INLINE_TIMERS_BYTES_MAX", 400)
-    monkeypatch.setattr(chunked_log, "SLACK_BYTES", 500)
+def test_timers_keep_their_contents_and_order_in_every_form(seed):
     dice, chunks, commit, model, forms = Random(seed), Chunks(), HandlerCommit(0), [], []
     for turn in range(400):
-        table = TimerTable(commit.timers)
+        table = TimerTable(commit.timers, SMALL)
         if model:
             name, (due_us, _) = model[at := dice.randrange(len(model))]
             table.set(name, due_us, b"kept", keeps_place=True)
@@ -86,3 +84,23 @@ def test_timers_keep_their_contents_and_order_in_every_form(seed, monkeypatch):
             assert not model or one.first_timer() == min(model, key=lambda one: (one[1][0], one[0][0] != "!"))[0]
         forms.append(bool(chunks.bodies))
     assert forms[99::100] == [True, False, True, False]
+
+
+def test_a_tree_equals_a_dict_and_knows_its_changes_while_it_grows_to_three_levels_and_shrinks():
+    dice, model, tree, depths = Random(0), {}, tree_of({}), []
+    for turn in range(40):
+        former, replayed = tree, dict(model)
+        for _ in range(100):
+            if turn < 20:
+                model[key := dice.randrange(5_000)] = object()
+            else:
+                model.pop(key := dice.choice([*model] or [0]), None)
+            tree = tree.changed(key, model.get(key))
+        replayed |= tree.changes_since(former)
+        assert {key: value for key, value in replayed.items() if value is not None} == model
+        start = dice.randrange(5_000)
+        assert [*tree.items_from(start)] == [(key, model[key]) for key in sorted(model) if key >= start]
+        assert [*map(tree.get, range(0, 5_000, 25))] == [*map(model.get, range(0, 5_000, 25))]
+        assert [*tree_of(model).items_from(0)] == [*tree.items_from(0)]
+        depths.append(1 if tree.is_leaf else 2 if tree.values[0].is_leaf else 3)
+    assert (max(depths), model) == (3, {})

@@ -11,7 +11,6 @@ import pytest
 
 from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.actors.protocol.limits import Limits
-from trilogue.client.commits import byte_delta
 from trilogue.client.commits.byte_delta import PatchedString, patched
 from trilogue.client.commits.state_log import StateReader, next_write, snapshot
 from trilogue.client.commits.table_delta import delta_with_tables
@@ -132,9 +131,8 @@ def test_a_wide_window_writes_a_few_bytes_for_each_column():
     assert log.load().state == state
 
 
-def test_deltas_of_damaged_tables_are_exact(monkeypatch):
-    monkeypatch.setattr(byte_delta, "PIECE_BYTES_MIN", 50)
-    dice, string, old = Random(0), PatchedString(), b""
+def test_deltas_of_damaged_tables_are_exact():
+    dice, string, old = Random(0), PatchedString(piece_bytes_min=50), b""
     value = SHAPES["arrow"](np.random.default_rng(0), 3_000)
     for _ in range(150):
         new = bytearray(packed_window(value, dice.randrange(300), dice.choice([0, 2_000, 2_001, 2_500])))

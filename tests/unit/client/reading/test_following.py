@@ -13,7 +13,6 @@ import pytest
 from in_process_system import TOKEN, System, in_system
 from trilogue import wire
 from trilogue.actors.net.tokens import token_with_patterns
-from trilogue.actors.protocol.delivery import feeds
 from trilogue.actors.protocol.delivery.feeds import Feeds
 from trilogue.actors.protocol.delivery.pattern_pages import LogPosition
 from trilogue.actors.protocol.format.records import EXPIRY, Expiry
@@ -170,6 +169,7 @@ async def test_a_reader_is_told_about_trimmed_and_forgotten_messages_and_can_con
     assert await all_of(client.follow("chat-[012]", live=False)) == got
 
 
+@pytest.mark.bounds(feed_commits_behind_max=2)
 @in_system
 async def test_readers_of_other_sessions_do_no_work_for_sends_edits_trims_and_deletions(
     system: System, scans: list[Any]
@@ -181,7 +181,6 @@ async def test_readers_of_other_sessions_do_no_work_for_sends_edits_trims_and_de
     )
     await asyncio.sleep(1)
     async with contextlib.AsyncExitStack() as stack:
-        stack.enter_context(mock.patch.object(feeds, "COMMITS_BEHIND_MAX", 2))
         readers = [await stack.enter_async_context(client.follow(pattern, "now")) for pattern in own]
         waiting = asyncio.gather(*map(anext, readers))
         await asyncio.sleep(0.1)

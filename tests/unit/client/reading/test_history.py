@@ -10,7 +10,7 @@ import pytest
 from fake_session_actor import in_loop, system, until
 from trilogue import wire
 from trilogue.actors.protocol.format.refusals import Code
-from trilogue.actors.protocol.limits import WINDOW_MESSAGES
+from trilogue.actors.protocol.limits import WINDOW_MESSAGES, tuned
 from trilogue.client import (
     ClientClosed,
     InvalidRange,
@@ -62,12 +62,9 @@ async def test_history_without_a_limit_returns_everything_up_to_the_head_at_the_
 
 
 @in_loop
-@pytest.mark.parametrize(("bound", "value"), [("LIMIT_MAX", 20), ("WHOLE_BYTES_MAX", 40)])
-async def test_history_without_a_limit_raises_beyond_its_bounds(
-    monkeypatch: pytest.MonkeyPatch, bound: str, value: int
-) -> None:
-    monkeypatch.setattr(f"trilogue.client.connection.queries.{bound}", value)
-    async with system(25) as (client, actor):
+@pytest.mark.parametrize("limits", [tuned(returned_items_max=20), tuned(returned_bytes_max=40)], ids=["count", "size"])
+async def test_history_without_a_limit_raises_beyond_its_bounds(limits: Limits) -> None:
+    async with system(25, limits=limits) as (client, actor):
         actor.page_messages = 7
         with pytest.raises(InvalidRange, match=r"25 messages of session 'room'.*last=.*limit="):
             await client.history("room")

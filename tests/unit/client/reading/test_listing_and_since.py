@@ -16,6 +16,7 @@ from local_system.gateway import KEY_FILE, token_of
 from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.tokens import token_with_patterns
+from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.session.log_time import LogTime
 from trilogue.actors.store import reader
 from trilogue.client import Client, Forbidden, HistoryTrimmed, InvalidRange, InvalidSession, Rights
@@ -72,11 +73,10 @@ async def test_a_listing_without_a_limit_is_whole_or_raises(system):
     rooms = [f"room-{k:03}" for k in range(250)]
     await fill(system, rooms)
     assert names(await system.client.sessions()) == rooms
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("trilogue.client.reading.listing.LIMIT_MAX", 200)
-        assert names(await system.client.sessions(after=rooms[49])) == rooms[50:]
+    async with system.new_client(tuned(returned_items_max=200)) as client:
+        assert names(await client.sessions(after=rooms[49])) == rooms[50:]
         with pytest.raises(InvalidRange, match=r"more than 200 sessions.*limit="):
-            await system.client.sessions(after=rooms[48])
+            await client.sessions(after=rooms[48])
 
 
 @pytest.mark.guarantee("G15")

@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import itertools
+import math
 from collections import Counter, defaultdict
 from datetime import UTC, datetime
 
@@ -10,7 +12,6 @@ import pytest
 from in_process_system import TOKEN, in_system
 from source_patches import fails_without
 from trilogue import Client, HistoryTrimmed, wire
-from trilogue.actors.index import manager
 from trilogue.actors.index.partition import PartitionIndex
 from trilogue.actors.net.tokens import token_with_patterns
 from trilogue.actors.protocol.delivery.fan_out import PartitionSubscriptions
@@ -46,10 +47,13 @@ async def read(reader, count):
 async def flush_indexes(system):
     reader = system._actors._actors[0]._reader
     await system.client.sessions("*")  # The store now indexes all committed frames.
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(manager, "IDLE_FLUSH_S", 0)
-        while (await reader.answer(lambda: reader.work_slice(busy=False, rest=True))).more:
-            pass
+
+    def flush_as_if_long_idle():
+        reader._indexes._wrote_at = -math.inf
+        return reader.work_slice(busy=False, rest=True).more or reader._indexes._recent_bytes()
+
+    while await reader.answer(flush_as_if_long_idle):
+        pass
     assert all(index._disk_index.newest(log) and not index.recent.sessions for log, index in reader._indexes.indexes.items())
 
 
@@ -97,7 +101,7 @@ async def test_every_kind_of_session_is_delivered_in_its_current_form(system, st
 @in_system
 async def test_batches_that_are_cut_short_lose_nothing(system):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(catch_up, "STEP_S", -1)
+        patch.setattr(catch_up, "monotonic", itertools.count().__next__)  # Each look at the clock takes a second.
         await check_every_kind_of_session(system, "on disk")
 
 
@@ -121,7 +125,7 @@ async def test_uncached_sessions_need_neither_a_state_nor_a_page_nor_a_search_ea
         asked.clear()
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(PartitionIndex, "newest_part", None)
-            patch.setattr(catch_up, "STEP_S", 1000)
+            patch.setattr(catch_up, "monotonic", lambda: 0)
             async with client.subscribe(dict.fromkeys(ROOMS, 0)) as reader:
                 assert await read(reader, len(ROOMS)) == {room: [(1, b"hello", {})] for room in ROOMS}
     assert asked[wire.CatchUp] == 2

@@ -1,6 +1,7 @@
 """However a program mixes single messages, batches and tables, it gets each message once, and a position just after it."""
 
 import random
+from functools import partial
 
 import msgpack
 import pytest
@@ -8,7 +9,6 @@ import pytest
 from trilogue.actors.protocol.delivery.pattern_pages import SCATTERED, LogPosition
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.records import RUN
-from trilogue.client.reading import page_steps
 from trilogue.client.reading.packed_messages import messages_of_packed
 from trilogue.client.reading.page_steps import Stretch, messages_in, next_batch, steps_of, table_in
 from trilogue.client.reading.pattern_source import PatternPage
@@ -17,14 +17,14 @@ pytestmark = [pytest.mark.quick, pytest.mark.guarantee("G17")]
 
 
 def generated(rng):
-    """Return a page, and for each message its position in the log and its content."""
+    """Return a page, and for each message its position in the log and its content. A few runs fill a piece."""
     entries, wanted, seq = [], [], 1
     for frame in range(rng.randint(1, 4)):
         runs, places, passed, is_scattered = [], [], 0, rng.random() < 0.5
         for _ in range(rng.choice([1, 5, 60])):
             passed += rng.randrange(3) * is_scattered
             count, sender = rng.choice([1, 1, 1, 2, 12]), rng.choice(["ann", "b/ö"])
-            bodies = [rng.randbytes(20) for _ in range(count)]
+            bodies = [rng.randbytes(20) * 400 for _ in range(count)]
             headers = [rng.choice([{}, {"k": str(seq + k)}]) for k in range(count)]
             packed = [msgpack.packb(one) if one else b"" for one in headers]
             run = [RUN, f"s{frame}", f"{sender}/{'0' * 32}", seq + 7, seq, 9, [*range(seq, seq + count)], bodies]
@@ -39,14 +39,12 @@ def generated(rng):
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_each_position_lies_between_the_messages_that_were_taken_and_the_rest(seed, monkeypatch):
-    monkeypatch.setattr(page_steps, "PIECE_BYTES", 500)
-    monkeypatch.setattr(page_steps, "BATCH_MESSAGES", 10)
+def test_each_position_lies_between_the_messages_that_were_taken_and_the_rest(seed):
     rng = random.Random(seed)
     page, wanted = generated(rng)
     steps, taken = steps_of(0, page)[::-1], 0
     while steps:
-        way = rng.choices([messages_in, table_in, None], [10, 1, 30])[0]
+        way = rng.choices([partial(messages_in, enough=10), table_in, None], [10, 1, 30])[0]
         if way is not None:
             batch, _, position, left, steps_left = next_batch(steps, way)
             steps[left:] = steps_left

@@ -1,5 +1,8 @@
 """Which nodes of a cluster with an autoscaler the system and its workers use."""
 
+import time
+from types import SimpleNamespace
+
 import pytest
 
 from trilogue.actors.protocol.errors import LaunchError
@@ -97,7 +100,8 @@ def test_a_silent_head_is_named_in_the_warning_and_asked_again(cluster, monkeypa
     with pytest.warns(SettingsWarning, match="does not tell whether it has an autoscaler.*share 1 machine"):
         autoscaling.warn_of_autoscaler(settings_of(data=tmp_path), RECORD, {"store-1": "head"}, NODES)
     monkeypatch.setattr(autoscaling, "_ask_head", lambda: ("", [None]))
-    monkeypatch.setattr(autoscaling, "DOUBT_S_MAX", -1)
+    later_s = time.monotonic() + autoscaling.DOUBT_S_MAX + 1
+    monkeypatch.setattr(autoscaling, "time", SimpleNamespace(monotonic=lambda: later_s))
     assert not autoscaling.scaling_of(NODES).releases
 
 

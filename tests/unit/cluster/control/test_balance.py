@@ -11,7 +11,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster.config.placement import session_actor_to_rebalance, writers_to_move
 from trilogue.cluster.control.assignment import ActorDisconnectedEvent, ActorReportedEvent, Assignment
 from trilogue.cluster.control.balance import Move, Site, plan_moves
-from trilogue.cluster.control.balance_schedule import PATIENCE_MS, BalanceSchedule, LogReport, Orders, StoreReport, WriterPace
+from trilogue.cluster.control.balance_schedule import BalanceSchedule, LogReport, Orders, StoreReport, WriterPace
 
 
 def spread(counts: Any) -> int:
@@ -107,6 +107,7 @@ def test_writers_and_spares_settle_evenly_on_up_to_64_machines(runs: int) -> Non
 
 # ---------------------------------------------------------------------- the schedule
 
+PATIENCE_MS = DEFAULT_LIMITS.balance_patience_ms
 OLD = StoreReport("m", "z", PATIENCE_MS, frozenset({0, 1}), log_bytes={0: 1_000, 1: 1_000})
 NEW = StoreReport("m", "z", PATIENCE_MS)
 LOG = LogReport(("a", "b", "c"))

@@ -1,7 +1,6 @@
 """A node joins under a reachable address or says why it cannot, and commands on its machine find its system."""
 
 import os
-from types import SimpleNamespace
 
 import click
 import pytest
@@ -71,10 +70,9 @@ def test_only_a_failure_that_may_pass_is_retried(error, code, words):
     assert (failure_of(error).code, words in failure_of(error).reason) == (code, True)
 
 
-def test_a_slow_join_is_not_reported_as_a_refusal(monkeypatch):
-    monkeypatch.setattr(head, "DEFAULT_LIMITS", SimpleNamespace(ray_welcome_ms=1))
+def test_a_slow_join_is_not_reported_as_a_refusal():
     with pytest.raises(LaunchError, match="may be overloaded, so try again"):
-        head.check_ray_accepts_token("127.0.0.1:1")
+        head.check_ray_accepts_token("127.0.0.1:1", timeout_ms=1)
 
 
 def test_up_on_the_data_of_a_node_joins_its_ray_and_starts_no_private_one(tmp_path, monkeypatch):

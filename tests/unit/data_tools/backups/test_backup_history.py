@@ -37,12 +37,11 @@ def test_the_first_states_of_one_moment_go_when_there_are_too_many():
     assert history.kept_states(states, 1, 0, {state.manifest for state in states}) == tuple(states[2:])
 
 
-def test_too_many_states_are_thinned_and_still_cover_the_period(monkeypatch):
-    monkeypatch.setattr(history, "STATES_MAX", 20)
+def test_too_many_states_are_thinned_and_still_cover_the_period():
     states = ()
     for second in range(500):
         states = [*states, KeptState(manifest_path(f"{second:010d}-00000000"), 1000 * second, 0, ())]
-        states = history.kept_states(states, 100, 1000 * (second + 1), {state.manifest for state in states})
+        states = history.kept_states(states, 100, 1000 * (second + 1), {state.manifest for state in states}, states_max=20)
         assert len(states) <= 20
         assert states[0].made_ms <= 1000 * max(0, second + 1 - 100)
         assert all(later.made_ms - one.made_ms <= 15_000 for one, later in pairwise(states))

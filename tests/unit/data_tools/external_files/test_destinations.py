@@ -61,8 +61,8 @@ def test_a_place_below_a_mount_point_needs_its_disk(tmp_path, monkeypatch):
     row = "/dev/sdb1 {}/ ext4 nofail 0 2\n".format(str(disk).replace(" ", r"\040"))
     (tmp_path / "fstab").write_text(f"# /dev/sdc1 {tmp_path} ext4\n\n/dev/sda2 none swap sw 0 0\n{row}")
     (tmp_path / "mounts").write_text("/dev/sda1 / ext4 rw 0 0\n")
-    monkeypatch.setattr(destinations, "FSTAB", tmp_path / "fstab")
-    monkeypatch.setattr(destinations, "MOUNTS", tmp_path / "mounts")
+    mount_points = destinations._mount_points
+    monkeypatch.setattr(destinations, "_mount_points", lambda table: mount_points(tmp_path / table.name))
     with pytest.raises(DirectoryUnusable, match="nothing is mounted"):
         destinations.check_destination(disk / "copy", "c", None)
     assert destinations.check_destination(tmp_path / "copy", "c", None) == []

@@ -10,6 +10,7 @@ import pyarrow as pa
 import pytest
 
 from in_process_system import TOKEN, System, in_system
+from trilogue.actors.protocol.limits import tuned
 from trilogue.client import Client, Limits, Unavailable, Unsent, UsageError
 from trilogue.data_tools.importing.block_rows import BlockRow, Fields, Kept, rows_of
 from trilogue.data_tools.importing.block_writer import Written, write_rows
@@ -142,15 +143,11 @@ async def test_rows_pass_a_small_outbox_in_order_up_to_a_bad_one(system: System)
     assert await system.bodies("s") == [b"%d" % k for k in range(45)]
 
 
-@pytest.fixture
-def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("trilogue.data_tools.importing.block_writer.OUTAGE_S_MAX", 0.2)
-
-
 @in_system
-async def test_a_long_outage_ends_the_task(system: System, impatient: None):
+async def test_a_long_outage_ends_the_task(system: System):
     with suppress(Unsent):
-        async with Client("ann", address=",".join(system.known.addresses), token=TOKEN, close_timeout_s=0) as client:
+        address, limits = ",".join(system.known.addresses), tuned(import_outage_ms=200)
+        async with Client("ann", address=address, token=TOKEN, close_timeout_s=0, limits=limits) as client:
             await client.send("s", b"x")
             await system.close()
             with pytest.raises(Unavailable, match="repeat the call"):

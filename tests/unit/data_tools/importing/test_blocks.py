@@ -13,7 +13,7 @@ import pytest
 
 from trilogue.client import InvalidImport
 from trilogue.cluster import import_messages
-from trilogue.data_tools.importing import sorting, staging
+from trilogue.data_tools.importing import staging
 from trilogue.data_tools.importing.findings import InputFindings
 from trilogue.data_tools.importing.ordering import Ordering
 from trilogue.data_tools.importing.rows import Row
@@ -55,9 +55,7 @@ def test_a_column_of_times_is_read_as_each_of_its_times(spelling) -> None:
 
 @pytest.mark.parametrize("is_reversed", [False, True])
 @pytest.mark.parametrize("by", ["position", "order", "seq", "shuffled seq"])
-def test_sessions_that_exceed_the_memory_are_sorted_and_hashed_as_a_whole(by, is_reversed, monkeypatch) -> None:
-    monkeypatch.setattr(sorting, "MEMORY_BYTES", 10_000)
-    monkeypatch.setattr(staging, "PAGE_MESSAGES_MAX", 7)
+def test_sessions_that_exceed_the_memory_are_sorted_and_hashed_as_a_whole(by, is_reversed) -> None:
     rng = Random(by)
     seqs = rng.sample(range(1, 400), 300) if "seq" in by else [None] * 300
     rows = [
@@ -73,7 +71,7 @@ def test_sessions_that_exceed_the_memory_are_sorted_and_hashed_as_a_whole(by, is
         )
         for k, seq in enumerate(sorted(seqs) if by == "seq" else seqs)
     ]
-    with closing(staging.Staging(InputFindings(""))) as staged:
+    with closing(staging.Staging(InputFindings(""), memory_bytes=10_000, page_messages_max=7)) as staged:
         for start in range(0, 300, 10):
             staged.add("row", range(start, start + 10), rows[start : start + 10])
         staged.arrange(int, Ordering(is_reversed=is_reversed))

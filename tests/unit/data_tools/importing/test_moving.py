@@ -9,13 +9,13 @@ from unittest import mock
 import polars
 import pytest
 
+from bounded_system import give_clients
 from moving import export_to, load, located
 from trilogue.actors.protocol.format.stored_kinds import STORED_KINDS
 from trilogue.actors.protocol.sequencing.mutations import CREATE, Mutation
 from trilogue.client import InvalidImport, Prefix, Rights, new_token
 from trilogue.client.client import Client, parts_of
 from trilogue.cluster import App, Context
-from trilogue.data_tools.export import grants
 from trilogue.data_tools.export.comparison import compare
 from trilogue.data_tools.export.left_behind import KINDS, kind_of
 from trilogue.testing import TestSystem
@@ -51,7 +51,7 @@ def new(old) -> Iterator[TestSystem]:
 
 
 def test_the_last_round_gives_the_grants_once(old, new, tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(grants, "FILE_GRANTS", 2)
+    give_clients(monkeypatch, export_file_items_max=2)
     old.client.actor(Door, "front").admit("zoë~")
     old.settle()
     assert export_to(old, tmp_path)["grants"] == 3

@@ -16,6 +16,7 @@ from unittest import mock
 import polars
 import pytest
 
+from bounded_system import give_clients
 from moving import abandon, closed, export_to, load, located
 from trilogue import App, Context, DurableList, RetryPolicy, retried
 from trilogue.client import CallFailed, InvalidImport, SessionParked
@@ -24,7 +25,6 @@ from trilogue.client.commits.partition_io import access_to
 from trilogue.client.direct.write_requests import Writes
 from trilogue.client.sync import with_client
 from trilogue.cluster import ImportReport
-from trilogue.data_tools.export import state_files
 from trilogue.data_tools.export.comparison import compare
 from trilogue.data_tools.export.states import StateExport
 from trilogue.data_tools.export.target import ExportTarget
@@ -215,7 +215,7 @@ def states_in(place: Path) -> bytes:
 
 @pytest.mark.part("programs")
 def test_schedules_and_collections_continue(old, new, tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(state_files, "FILE_BYTES", 100_000)
+    give_clients(monkeypatch, export_state_file_bytes=100_000)
     old.client.actor(Till, "many").plan(300)
     old.client.actor(Till, "daily").add.schedule(every=timedelta(days=1))(7)
     old.client.actor(Order, "list").extend(300)

@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 
 import pytest
 
+from bounded_system import give_clients
 from moving import abandon, closed, export_to, load, located
 from trilogue import App, SyncClient, launch, wire
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
@@ -109,7 +110,7 @@ def test_both_systems_stay_closed_after_restarts_and_the_retention_rules_move(tm
 
 
 def test_the_last_round_waits_until_the_workers_are_stopped(old, new, tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr("trilogue.data_tools.export.closing.WORKERS_LEAVE_S", 0)
+    give_clients(monkeypatch, workers_leave_ms=0)
     old.start(app)
     assert old.client.actor(Plan, "a").pay.options(key="january")() == 1
     with pytest.raises(UsageError, match="handlers stop billing"):

@@ -5,6 +5,7 @@ from unittest import mock
 
 import pytest
 
+from bounded_system import give_clients
 from moving import export_to, load, located
 from trilogue.actors.protocol.sequencing.mutations import APPEND, CREATE, Mutation
 from trilogue.client import InvalidImport, Prefix, Rights, SessionClosed, UsageError, new_token
@@ -139,7 +140,7 @@ def test_excluded_sessions_and_dry_runs_change_nothing(old, new, move) -> None:
 
 
 def test_a_lost_description_is_reported_and_written_again(old, new, move, tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(sessions, "FILE_ITEMS_MAX", 2)
+    give_clients(monkeypatch, export_file_items_max=2)
     for seq in (1, 2, 3):
         old.client.replace("room", seq, b"new")
     export_to(old, tmp_path / "moved")

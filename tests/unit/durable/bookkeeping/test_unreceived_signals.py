@@ -2,6 +2,7 @@
 
 import contextlib
 from dataclasses import dataclass
+from functools import partial
 
 import pytest
 
@@ -130,18 +131,17 @@ def test_forgetting_the_actor_erases_its_reports(system, ending):
     assert [one[2] for one in reported(system)] == ["again", "other"]
 
 
-def test_reports_are_trimmed_by_their_count_and_by_their_age(system, monkeypatch):
-    async def stored_after_review(client):
+def test_reports_are_trimmed_by_their_count_and_by_their_age(system):
+    async def stored_after_review(client, entries_max=2):
         access, names = await partition_for(parts_of(client), "desk", "Claim/a")
-        await unreceived_signals.trim_reports(access, names)
+        await unreceived_signals.trim_reports(access, names, entries_max)
         heads = await access.heads([names.unreceived_list, *(names.unreceived_signals(f"Claim/{id}") for id in "ab")])
         return [sum(len(run.bodies) for run in await access.whole(*item)) for item in heads.items()]
 
     for number, id in enumerate("aba"):
         begin(system, id).signal("other", number)
         system.advance(days=2)
-    assert with_client(system.client, stored_after_review) == [3, 2, 1]
-    monkeypatch.setattr(unreceived_signals, "LISTED_MAX", 2)
+    assert with_client(system.client, partial(stored_after_review, entries_max=10)) == [3, 2, 1]
     assert with_client(system.client, stored_after_review) == [2, 1, 1]
     system.advance(days=4)
     assert [one[3] for one in reported(system)] == [2]

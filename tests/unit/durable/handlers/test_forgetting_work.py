@@ -7,10 +7,9 @@ from datetime import timedelta
 
 import pytest
 
+from bounded_system import system_with
 from trilogue import App, Context, TerminalError
 from trilogue.client import UsageError
-from trilogue.durable.replay import recorder
-from trilogue.testing import TestSystem
 
 app = App("forgetting-work")
 charges = []
@@ -63,10 +62,10 @@ class User:
 
 
 @pytest.fixture
-def system():
+def system(bounds):
     for one in (charges, has_begun, may_end):
         one.clear()
-    with TestSystem(app) as system:
+    with system_with(bounds, app) as system:
         system.allow_failures()
         yield system
         may_end.set()
@@ -77,10 +76,10 @@ def user(system):
     return system.client.actor(User, "ann")
 
 
-@pytest.mark.parametrize("how", ["awaits", "starts", "fails", "long journal"])
-def test_an_unfinished_child_must_be_stopped_first(system, user, how, monkeypatch):
-    if how == "long journal":
-        monkeypatch.setattr(recorder, "INLINE_ENTRIES_MAX", 0)
+@pytest.mark.parametrize(
+    "how", ["awaits", "starts", "fails", pytest.param("long journal", marks=pytest.mark.bounds(journal_inline_entries_max=0))]
+)
+def test_an_unfinished_child_must_be_stopped_first(system, user, how):
     handle = user.subscribe.start(how)
     system.settle()
     with pytest.raises(UsageError, match=r"(has begun|'Plan/1' would go on).*cancel\(running=True\)"):

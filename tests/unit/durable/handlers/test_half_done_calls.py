@@ -8,15 +8,14 @@ from uuid import UUID, uuid4
 
 import pytest
 
+from bounded_system import system_with
 from trilogue import App, CallFailed, CallStalled, Context, DurableList, RetryPolicy, TerminalError, retried
 from trilogue.client.agents.openai import run_agent
-from trilogue.client.calls import caller
 from trilogue.cluster.health.groups import problems_of_group
 from trilogue.durable.management.failures.failure_counts import status_with_failures
 from trilogue.durable.retries import DeadLetter
-from trilogue.testing import TestSystem
 
-pytestmark = pytest.mark.real_clock
+pytestmark = [pytest.mark.real_clock, pytest.mark.bounds(stall_patience_ms=50)]
 
 app = App("shop")
 done = []
@@ -248,12 +247,11 @@ CHANGES = {
 
 
 @pytest.fixture
-def system(monkeypatch):
-    monkeypatch.setattr(caller, "PATIENCE_S", 0.05)
+def system(bounds):
     done.clear()
     outages.clear()
     outages.add("mail")
-    with TestSystem(app) as system:
+    with system_with(bounds, app) as system:
         system.allow_failures()
         yield system
 

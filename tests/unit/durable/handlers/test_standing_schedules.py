@@ -109,8 +109,11 @@ def test_a_named_schedule_with_another_time_or_other_arguments_runs(system, ann)
     assert paid == ["a", "a", "b"]
 
 
-def test_a_past_schedule_whose_run_may_be_forgotten_is_refused(system, ann, monkeypatch):
-    monkeypatch.setattr(schedule_rules, "RUNS_MAX", 2)
+def test_a_past_schedule_whose_run_may_be_forgotten_is_refused(system, ann):
+    for k in range(schedule_rules.RUNS_MAX - 2):  # These are the newest, so they leave room for two others.
+        ann.pay.schedule(at=NOW - DAY, name=f"other {k}")("other")
+    system.settle()
+    paid.clear()
 
     def set_for(days):
         ann.pay.schedule(at=NOW - days * DAY, name=str(days))(str(days))

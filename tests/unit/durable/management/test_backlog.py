@@ -128,8 +128,9 @@ async def test_a_stuck_worker_is_noticed_beside_one_that_works(system, patches):
             assert await behind(system) == NOTHING, "a worker may be a little late"
             await asyncio.sleep(10)
             status = await group_status.status(system.client, "g")
-    patches.setattr(groups, "BACKLOG_AGE_MINUTES_MAX", 0.2)
-    assert [one.kind.name for one in groups.problems_of_group(status)] == ["backlog_old"]
+    assert status["delayed"]["for_s"] > 12
+    later = status | {"delayed": status["delayed"] | {"for_s": 16 * 60}}
+    assert [one.kind.name for one in groups.problems_of_group(later)] == ["backlog_old"]
     found = status["behind"]
     assert 0 < found["timers"] == found["messages"] < 10
     assert found["oldest_s"] == pytest.approx(15, abs=1)

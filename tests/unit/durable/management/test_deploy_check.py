@@ -6,12 +6,13 @@ from datetime import date, timedelta
 
 import pytest
 
+from bounded_system import system_with
 from trilogue import App, Context, RetryPolicy, SyncClient
+from trilogue.actors.protocol.limits import tuned
 from trilogue.client import UsageError
 from trilogue.client.client import parts_of
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.sync import with_client
-from trilogue.durable.management import deploy_check
 from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.real_clock
@@ -284,10 +285,9 @@ def test_sleeping_handlers_scheduled_calls_and_large_journals_are_tried():
 
 
 @pytest.mark.part("programs")
-def test_it_reads_more_than_one_page_of_calls(monkeypatch):
-    monkeypatch.setattr(deploy_check, "PAGE_SESSIONS", 20)
+def test_it_reads_more_than_one_page_of_calls():
     (old, order), (new, _) = shop(), shop(fee=1)
-    with TestSystem(old, replays=False) as system:
+    with system_with(tuned(checked_sessions_max=20), old, replays=False) as system:
         for number in range(90, 135):
             system.client.actor(order, str(number)).place.send(number, "sleep")
         system.settle()

@@ -12,14 +12,13 @@ from typing import Any
 import pydantic
 import pytest
 
+from bounded_system import system_with
 from trilogue.client.calls.call_messages import CALL, pack_call
 from trilogue.client.client import parts_of
 from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.direct.write_requests import Writes
 from trilogue.client.sync import with_client
 from trilogue.cluster import App, Context, TerminalError, read_only
-from trilogue.durable.management import sent_replies
-from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.real_clock
 
@@ -27,8 +26,8 @@ SESSION = "Concert/1"
 
 
 @pytest.fixture
-def system():
-    with TestSystem() as system:
+def system(bounds):
+    with system_with(bounds) as system:
         yield system
 
 
@@ -329,8 +328,10 @@ def test_errors_that_went_to_the_receiver_of_replies_are_passed_over(system):
     assert is_rebuilt(system, Shop(state=CountedTickets).app)
 
 
-@pytest.mark.parametrize("loss", ["trimmed", "erased", "forgotten", "too large"])
-def test_after_a_reply_is_gone_a_rebuild_may_only_add_fields(system, loss, monkeypatch):
+@pytest.mark.parametrize(
+    "loss", ["trimmed", "erased", "forgotten", pytest.param("too large", marks=pytest.mark.bounds(sent_replies_bytes_max=1))]
+)
+def test_after_a_reply_is_gone_a_rebuild_may_only_add_fields(system, loss):
     _, fan = Shop().open(system)
     for _ in range(3):
         fan.buy()
@@ -341,8 +342,6 @@ def test_after_a_reply_is_gone_a_rebuild_may_only_add_fields(system, loss, monke
         system.client.erase("Fan/ann", 4)
     elif loss == "forgotten":
         system.client.forget("Fan/ann")
-    else:
-        monkeypatch.setattr(sent_replies, "KEPT_BYTES_MAX", 1)
     assert "call 1 (sell) is no longer stored" in refusal(system, Shop(changed_at(2)).app)
     assert is_rebuilt(system, Shop(state=CountedTickets).app)
 

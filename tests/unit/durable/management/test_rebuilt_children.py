@@ -11,7 +11,6 @@ from trilogue import App, CallFailed, Context, TerminalError
 from trilogue.client.client import parts_of
 from trilogue.durable.management.timeline.building import timeline_of
 from trilogue.durable.management.timeline.reading import read_past
-from trilogue.durable.replay import journal_ends
 
 
 def shop(script, mark=""):
@@ -122,11 +121,6 @@ async def test_a_call_that_has_awaited_others_is_rebuilt_and_shown(system, scrip
     assert (await fixed.state(system.client, "Order/1")).notes == [f"fixed {note}" for note in notes]
 
 
-@pytest.fixture
-def no_ends(monkeypatch):
-    monkeypatch.setattr(journal_ends, "END_BYTES_MAX", 0)
-
-
 async def catching_all(ctx, take):
     try:
         return await take("a")()
@@ -134,7 +128,7 @@ async def catching_all(ctx, take):
         return "failed"
 
 
-@pytest.mark.usefixtures("no_ends")
+@pytest.mark.bounds(journal_end_bytes_max=0)
 @pytest.mark.parametrize("script", [last, catching_all, in_order_of_arrival, started])
 @in_system
 async def test_an_outcome_that_no_commit_has_refuses_the_rebuild_and_is_no_error_of_the_method(system, script):

@@ -6,10 +6,10 @@ from dataclasses import dataclass
 
 import pytest
 
+from bounded_system import system_with
 from trilogue import App, CallFailed, Context, RetryPolicy, retried
+from trilogue.actors.protocol.limits import tuned
 from trilogue.client import MessageTooLarge
-from trilogue.durable.replay import journal
-from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.real_clock
 
@@ -103,9 +103,9 @@ class Host:
 
 
 @pytest.fixture
-def system():
+def system(bounds):
     seen.clear()
-    with TestSystem(app) as system:
+    with system_with(bounds, app) as system:
         yield system
 
 
@@ -138,9 +138,8 @@ def test_the_parent_of_a_stopped_call_does_not_look_stopped(system):
 
 
 @pytest.mark.parametrize("kind", ["call", "step", "wait"])
-@pytest.mark.parametrize(("bound", "value"), [("REQUESTS_MAX", 11), ("JOURNAL_BYTES_MAX", 1_500)])
-def test_a_full_journal_fails_the_call_once(system, monkeypatch, kind, bound, value):
-    monkeypatch.setattr(journal, bound, value)
+@pytest.mark.parametrize(("bounds", "value"), [(tuned(journal_requests_max=11), 11), (tuned(journal_bytes_max=1_500), 1_500)])
+def test_a_full_journal_fails_the_call_once(system, kind, value):
     system.replays = False  # They would count as attempts.
     with pytest.raises(MessageTooLarge, match=f"{value:,}"):
         system.client.actor(Host, "h").exceed(kind)

@@ -7,20 +7,18 @@ from dataclasses import dataclass, field
 
 import pytest
 
+from bounded_system import system_with
 from source_patches import fails_without
 from trilogue.client import CallFailed, TerminalError
-from trilogue.client.commits import cancelling
 from trilogue.cluster import App, Context, RetryPolicy, read_only, retried
-from trilogue.durable.replay import attempt, compensation, once
+from trilogue.durable.replay import once
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.compensation import Compensation
 from trilogue.durable.replay.stopping import Stop
 from trilogue.durable.replay.waits import WaitRunner
-from trilogue.durable.workers.calls import call_table, call_tasks
 from trilogue.durable.workers.calls.step_work import StepWork
 from trilogue.durable.workers.rules import dispatcher
 from trilogue.durable.workers.rules.failed_events import Failures
-from trilogue.testing import TestSystem
 
 app = App("compensation")
 ran = []
@@ -28,6 +26,7 @@ failures = []
 threads = []
 has_begun, may_continue, may_start = threading.Event(), threading.Event(), threading.Event()
 pytestmark = [
+    pytest.mark.bounds(stop_verdict_ms=0, call_sweep_ms=10),  # A call that pauses claims its session first.
     pytest.mark.filterwarnings("ignore:.*(has blocked its worker)"),
     pytest.mark.real_clock,
 ]
@@ -256,14 +255,12 @@ class Trip:
 
 
 @pytest.fixture
-def system(monkeypatch):
-    monkeypatch.setattr(cancelling, "STOP_VERDICT_S_MAX", 0)  # Return once the stop is stored.
-    monkeypatch.setattr(call_tasks, "SWEEP_S", 0.01)  # A call that pauses claims its session first.
-    monkeypatch.setattr(call_table, "SWEEP_S", 0.01)
+def system(bounds):
+    """`cancel` returns as soon as the stop is stored."""
     for one in (ran, failures, has_begun, may_continue):
         one.clear()
     may_start.set()
-    with TestSystem(app) as system:
+    with system_with(bounds, app) as system:
         system.allow_failures()
         yield system
         may_continue.set()
@@ -344,8 +341,8 @@ def test_a_second_crash_continues_the_compensation_of_an_unrecorded_step(system)
 
 
 @fails_without(Attempt, "record_request", "is_decisive=has_paused", "is_decisive=False")
-def test_a_step_after_a_long_pause_is_recorded_before_it_begins(system, monkeypatch):
-    monkeypatch.setattr(attempt, "UNRECORDED_PAUSE_S_MAX", 0.1)
+@pytest.mark.bounds(unrecorded_pause_ms=100)
+def test_a_step_after_a_long_pause_is_recorded_before_it_begins(system):
     stop_after_crash(system, handle := start(system, "pay_late"))
     assert (ending(system, handle), ran[-1]) == ("CallCancelled", "refund")
 
@@ -492,8 +489,8 @@ def test_a_shielded_task_finishes_its_steps_before_the_compensation(system):
     assert (ending(system, stop_in_step(system, "transfer")), ran) == ("CallCancelled", ["debit", "credit", "release"])
 
 
-def test_a_task_that_is_blocked_on_a_queue_parks_the_call_at_once(system, monkeypatch):
-    monkeypatch.setattr(compensation, "IDLE_BRANCHES_S_MAX", float("inf"))
+@pytest.mark.bounds(idle_branches_ms=10**9)
+def test_a_task_that_is_blocked_on_a_queue_parks_the_call_at_once(system):
     check_parked(system, stop_in_step(system, "stream"), "produce neither ends")
     assert (ran[-1], ran.count("release")) == ("release", 1)
 

@@ -10,13 +10,12 @@ from functools import partial
 
 import pytest
 
+from bounded_system import system_with
 from local_system.waiting import eventually
 from trilogue import App, Context, RetryPolicy, TerminalError, retried
 from trilogue.client import CallFailed, UsageError
 from trilogue.client.sync import with_client
 from trilogue.durable.management.operator_commands import order
-from trilogue.durable.replay import step_endings
-from trilogue.durable.workers.calls import step_work
 from trilogue.durable.workers.calls.step_work import StepWork
 from trilogue.testing import TestSystem
 
@@ -256,12 +255,12 @@ async def timed(event, ctx):
 
 
 @pytest.fixture
-def system():
+def system(bounds):
     ran.clear()
     tasks.clear()
     for event in EVENTS:
         event.clear()
-    with TestSystem(app, replays=False) as system:  # The methods differ between their attempts on purpose.
+    with system_with(bounds, app, replays=False) as system:  # The methods differ between their attempts on purpose.
         yield system
         may_end.set()
 
@@ -346,8 +345,8 @@ def test_a_compensation_waits_for_the_thread_of_a_failed_attempt(job):
     assert ran == ["begin", "end", "undo"]
 
 
-def test_a_step_waits_for_a_thread_that_it_has_left_in_this_worker_and_says_why(system, job, monkeypatch, caplog):
-    monkeypatch.setattr(step_work, "EARLIER_RUN_WARNING_S", 0.01)
+@pytest.mark.bounds(earlier_run_warning_ms=10)
+def test_a_step_waits_for_a_thread_that_it_has_left_in_this_worker_and_says_why(system, job, caplog):
     handle = job.retry_thread.start(DEADLINE_S)
     assert has_begun.wait(DEADLINE_S)
     for command in ("pause", "retry"):
@@ -359,8 +358,8 @@ def test_a_step_waits_for_a_thread_that_it_has_left_in_this_worker_and_says_why(
     assert ran == ["begin", "end"] * 2
 
 
-def test_a_step_that_ignores_its_cancellation_gets_another(job, monkeypatch):
-    monkeypatch.setattr(step_endings, "CLEAN_UP_S_MAX", 0.3)
+@pytest.mark.bounds(step_clean_up_ms=300)
+def test_a_step_that_ignores_its_cancellation_gets_another(job):
     with pytest.raises(ConnectionError):
         job.fail_once("stubborn")
     assert may_end.wait(DEADLINE_S)

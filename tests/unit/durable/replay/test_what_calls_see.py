@@ -11,6 +11,7 @@ from uuid import UUID, uuid4
 import pytest
 from pydantic import AfterValidator, BaseModel, Field, FutureDatetime, StrictInt, field_validator, model_validator
 
+from bounded_system import system_with
 from source_patches import fails_without
 from trilogue import RetryPolicy, retried
 from trilogue.client import InvalidArguments, Overloaded
@@ -19,10 +20,9 @@ from trilogue.cluster import App, Context, read_only
 from trilogue.durable.handlers.method_runner import ActorRunner
 from trilogue.durable.replay.waits import WaitRunner
 from trilogue.durable.workers.calls.handler_call import HandlerCall
-from trilogue.testing import TestSystem
 from trilogue.values.methods.arguments import UntypedArgumentDecoder
 
-pytestmark = pytest.mark.real_clock
+pytestmark = [pytest.mark.real_clock, pytest.mark.bounds(signal_verdict_ms=60_000)]
 
 app = App("sights")
 seen = []
@@ -170,11 +170,10 @@ class Desk:
 
 
 @pytest.fixture
-def system(monkeypatch):
-    monkeypatch.setattr(signalling, "VERDICT_S_MAX", 60)
+def system(bounds):
     seen.clear()
     valid.add("a")
-    with TestSystem(app) as system:
+    with system_with(bounds, app) as system:
         yield system
 
 

@@ -8,7 +8,6 @@ import pytest
 
 from in_process_system import in_system
 from trilogue import App, CallStalled, Context, RetryPolicy, TerminalError
-from trilogue.durable.workers.awaiting import sleeping_calls
 
 app = App("job")
 service = app.limit("service", rate=1, per=65)
@@ -157,13 +156,10 @@ class Busy:
             beside.cancel()  # A failed attempt would wait for it.
 
 
-@pytest.fixture
-def small_bounds(monkeypatch):
-    for name, value in {"DEPTH_CALLS_MAX": 3, "FIRST_CALLS_MAX": 2, "JOURNAL_READ_BYTES_MAX": 50_000}.items():
-        monkeypatch.setattr(sleeping_calls, name, value)
+small_bounds = pytest.mark.bounds(sleep_depth_calls_max=3, sleep_first_calls_max=2, sleep_journal_bytes_max=50_000)
 
 
-@pytest.mark.usefixtures("small_bounds")
+@small_bounds
 @in_system
 async def test_a_queue_times_out_only_behind_a_stuck_actor(system):
     working = ["step", "second_step", "retries", "no_step", "scheduled", "step_beside_a_sleep", "descendant", "last_child"]
@@ -181,7 +177,7 @@ async def test_a_queue_times_out_only_behind_a_stuck_actor(system):
 
 
 @pytest.mark.sampled("programs", every=2)
-@pytest.mark.usefixtures("small_bounds")
+@small_bounds
 @pytest.mark.parametrize(("step_s", "journal_bytes"), [(40, 0), (10_000, 0), (0, 100_000)])
 @in_system
 async def test_neither_a_step_nor_a_large_journal_hides_a_deadlock(system, step_s, journal_bytes):

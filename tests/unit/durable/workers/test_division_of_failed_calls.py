@@ -11,6 +11,7 @@ import pytest
 from division_load import each_growth, under_load
 from in_process_system import in_system
 from trilogue import App, Context, RetryPolicy, TerminalError, retried
+from trilogue.actors.protocol.limits import tuned
 from trilogue.client.client import parts_of
 from trilogue.client.commits.partition_io import all_partitions
 from trilogue.durable.bookkeeping.failures import failure_eviction
@@ -87,8 +88,7 @@ async def test_each_copy_of_a_list_evicts_the_failures_of_its_own_partition(syst
                 await fail(system, order, id, refuses=True)
     await system.divide(6)
     assert len(await app.calls(system.client, status="failed")) == 3 * len(IDS)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(failure_eviction, "LISTED_REFUSALS_MAX", 1)
-        for partition in await all_partitions(parts_of(system.client), "shop"):
+    async with system.new_client(tuned(listed_refusals_max=1)) as client:
+        for partition in await all_partitions(parts_of(client), "shop"):
             await failure_eviction.FloodGuard(print).bound_lists(*partition)
     assert [one.seq for one in await app.calls(system.client, status="failed")] == [3, 3]

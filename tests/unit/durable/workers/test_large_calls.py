@@ -5,15 +5,16 @@ from dataclasses import dataclass, field
 
 import pytest
 
+from bounded_system import system_with
 from trilogue import App, Context, RetryPolicy
 from trilogue.client import CallFailed, Limits
 from trilogue.client.calls.call_messages import SEND, pack_call
 from trilogue.client.calls.large_values import detach_arguments
 from trilogue.client.direct.value_store import ValueStore
-from trilogue.durable.replay import call_values, journal
 from trilogue.durable.retries import DeadLetter
 from trilogue.durable.workers.rules import dispatcher
-from trilogue.testing import TestSystem, at_every_crash_point
+from trilogue.testing import at_every_crash_point
+from trilogue.values.value_format import VALUE_BYTES_MAX
 
 pytestmark = pytest.mark.real_clock
 
@@ -136,8 +137,8 @@ async def forward(event, ctx):
 
 
 @pytest.fixture
-def system():
-    with TestSystem(app) as system:
+def system(bounds):
+    with system_with(bounds, app) as system:
         yield system
 
 
@@ -203,8 +204,8 @@ def test_schedules_have_large_arguments(system):
     assert seen(system) == [LARGE, 2_500_000, LARGE]
 
 
-def test_a_replayed_gather_has_only_references_in_its_journal_and_writes_nothing_again(system, written, monkeypatch):
-    monkeypatch.setattr(journal, "JOURNAL_BYTES_MAX", 100_000)
+@pytest.mark.bounds(journal_bytes_max=100_000)
+def test_a_replayed_gather_has_only_references_in_its_journal_and_writes_nothing_again(system, written):
     handle = source(system).fan_out.start(4)
     system.advance(seconds=61)
     assert handle.result() == [0, 1, 2, 3]
@@ -255,16 +256,15 @@ def test_a_replay_gets_the_result_of_an_actor_that_has_forgotten_itself(system):
     assert handle.result() == LARGE
 
 
-def assert_all_refused(system, text):
-    for call in (lambda one: one.ask("echo", LARGE), lambda one: one.tell("take", [LARGE]), lambda one: one.fetch(LARGE)):
+def assert_all_refused(system, text, size=LARGE):
+    for call in (lambda one: one.ask("echo", size), lambda one: one.tell("take", [size]), lambda one: one.fetch(size)):
         with pytest.raises(CallFailed, match=text):
             call(source(system))
     assert seen(system) == []
 
 
-def test_values_above_the_limit_are_refused_with_their_size(system, monkeypatch):
-    monkeypatch.setattr(call_values, "VALUE_BYTES_MAX", LARGE - 1)
-    assert_all_refused(system, r"would take 1,100,0\d\d bytes .* the limit is 64 MiB")
+def test_values_above_the_limit_are_refused_with_their_size(system):
+    assert_all_refused(system, r"would take 67,174,4\d\d bytes .* the limit is 64 MiB", VALUE_BYTES_MAX)
 
 
 @at_every_crash_point

@@ -6,7 +6,6 @@ import contextlib
 import random
 from dataclasses import dataclass
 from datetime import timedelta
-from unittest import mock
 
 import pytest
 
@@ -15,7 +14,6 @@ from trilogue import App, Context, RetryPolicy, read_only, retried
 from trilogue.client import CallFailed, InvalidRange, UsageError
 from trilogue.durable.management import group_status
 from trilogue.durable.workers.limits.permits import Permits
-from trilogue.durable.workers.rules.scheduling import scheduler
 
 
 class Service:
@@ -142,7 +140,7 @@ async def test_a_service_gets_its_rate_however_slow_it_is(system, seconds):
     assert service.times_s[-1] - service.times_s[-51] < 10 / 0.9
 
 
-@mock.patch.object(scheduler, "PARTY_SESSIONS_MAX", 3)
+@pytest.mark.bounds(party_sessions_max=3)
 @in_system
 async def test_calls_do_not_begin_while_many_of_their_kind_wait_for_a_limit_but_begin_once_those_run(system):
     service, begun = Service(rate=1), []

@@ -1,12 +1,11 @@
 """A call that this code cannot read or continue waits for other code, and no caller can use that to park an actor."""
 
-from unittest import mock
-
 import pytest
 
 from trilogue.client import CallFailed, InvalidArguments, NoResult
 
-pytestmark = pytest.mark.real_clock
+# A call that parks neither accepts nor refuses a signal, so the client waits in real time for as long as it may.
+pytestmark = [pytest.mark.real_clock, pytest.mark.bounds(signal_verdict_ms=50)]
 
 ORDER = """
 @dataclass
@@ -90,12 +89,6 @@ def begun(shop, caller="client"):
     return outer, order
 
 
-def signal_and_park(handle, *signal):
-    """A call that parks neither accepts nor refuses the signal, so the client would wait in real time for as long as it may."""
-    with mock.patch("trilogue.client.commits.signalling.VERDICT_S_MAX", 0.05):
-        assert handle.signal(*signal)
-
-
 def edited(name):
     old, new, _ = EDITS[name]
     return ORDER.replace(old, new)
@@ -108,7 +101,7 @@ def edited(name):
 def test_a_begun_call_that_the_code_cannot_read_is_parked_until_a_rollback(shop, edit, caller):
     outer, order = begun(shop, caller)
     shop.deploy(edited(edit))
-    signal_and_park(order, "approval")
+    assert order.signal("approval")
     shop.system.advance(hours=3)
     assert EDITS[edit][2] in (reason := shop.reason())
     assert "A fix or a rollback continues the call" in reason
@@ -136,7 +129,7 @@ def test_a_method_cannot_catch_its_way_past_what_it_cannot_read(shop):
 def test_a_stopped_call_stays_parked_until_it_can_compensate_or_is_skipped(shop, edit, is_rolled_back):
     outer, order = begun(shop)
     shop.deploy(edited(edit))
-    signal_and_park(order, "approval")
+    assert order.signal("approval")
     shop.reason()
     assert order.cancel(running=True)
     assert EDITS[edit][2] in shop.reason()
@@ -202,7 +195,7 @@ def test_a_caught_failure_of_a_child_parks_its_parent_if_its_class_is_renamed(sh
     handle = shop.order().place.start("tea")
     shop.system.settle()
     shop.deploy(source.replace("OfferDeclined", "OfferRefused"))
-    signal_and_park(handle, "size", "large")
+    assert handle.signal("size", "large")
     assert "failure of the call of price" in shop.reason()
 
 

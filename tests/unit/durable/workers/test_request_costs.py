@@ -10,7 +10,7 @@ from in_process_system import in_system
 from trilogue import App, Context, wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.session.router import MessageRouter
-from trilogue.client.calls import caller, early_results
+from trilogue.client.calls import caller
 from trilogue.durable.replay.last_ack import LastAck
 
 app = App("costs")
@@ -105,12 +105,11 @@ async def test_a_worker_gets_the_results_of_its_calls_without_asking(system, ser
     assert (served[wire.Await], took_s < caller.REMIND_S) == (0, True)
 
 
+@pytest.mark.bounds(early_results_bytes_max=1_000)
 @in_system
 async def test_it_asks_at_once_if_it_has_dropped_results(system, served):
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(early_results, "EARLY_BYTES_MAX", 1_000)
-        async with system.working(app):
-            results, took_s = await timed(system.client.actor(Job, "1").at_once(1_200))
+    async with system.working(app):
+        results, took_s = await timed(system.client.actor(Job, "1").at_once(1_200))
     assert results == [*range(1_200)]
     assert (served[wire.Await] > 0, took_s < caller.REMIND_S) == (True, True)
 

@@ -10,14 +10,10 @@ from in_process_system import in_system
 from trilogue import App, Context
 from trilogue.actors.protocol.limits import tuned
 from trilogue.durable.management import group_status
-from trilogue.durable.workers.rules.scheduling import scheduler
+
+pytestmark = pytest.mark.bounds(party_sessions_max=4)
 
 FEW_SLOTS = tuned(calls_at_once_max=4)
-
-
-@pytest.fixture(autouse=True)
-def small_parties(monkeypatch):
-    monkeypatch.setattr(scheduler, "PARTY_SESSIONS_MAX", 4)
 
 
 class Office:

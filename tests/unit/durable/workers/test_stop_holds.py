@@ -8,8 +8,7 @@ import pytest
 
 from in_process_system import in_system
 from trilogue import App, Context
-from trilogue.client.commits import cancelling
-from trilogue.durable.workers.awaiting import stop_holds
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.durable.workers.awaiting.call_outcomes import CallOutcomes
 
 office, press = App("office"), App("press")
@@ -94,19 +93,18 @@ async def stopped_book(system, kind, depth=0):
 
 
 async def assert_only_compensates(handle):
-    await handle.result(timeout_s=stop_holds.HOLD_S_MAX / 2)
+    await handle.result(timeout_s=DEFAULT_LIMITS.stop_hold_ms / 2000)
     await asyncio.sleep(4)
     assert world.printed == ["cover", "apology"]
 
 
 @pytest.mark.sampled("programs", every=2)
 @pytest.mark.parametrize(("kind", "depth"), [("limit", 0), ("limit", 2), ("step", 0), ("cap", 0), ("one actor", 0)])
+@pytest.mark.bounds(cancelled_calls_max=3)
 @in_system
 async def test_only_shielded_and_compensating_calls_work_after_a_stop(system, kind, depth):
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(cancelling, "CANCELLED_CALLS_MAX", 3)
-        async with system.working(office), system.working(press):
-            await assert_only_compensates(await stopped_book(system, kind, depth))
+    async with system.working(office), system.working(press):
+        await assert_only_compensates(await stopped_book(system, kind, depth))
 
 
 @in_system
@@ -120,12 +118,11 @@ async def test_a_hold_outlasts_the_worker_of_its_job(system):
             await assert_only_compensates(handle)
 
 
+@pytest.mark.bounds(stop_hold_ms=3_000)
 @in_system
 async def test_a_hold_expires_if_its_job_has_no_worker(system):
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(stop_holds, "HOLD_S_MAX", 3)
-        async with system.working(press):
-            async with system.working(office) as worker:
-                await stopped_book(system, "one actor")
-                worker.cancel()
-            await system.client.actor(Poster, "busy").plain("another customer")
+    async with system.working(press):
+        async with system.working(office) as worker:
+            await stopped_book(system, "one actor")
+            worker.cancel()
+        await system.client.actor(Poster, "busy").plain("another customer")

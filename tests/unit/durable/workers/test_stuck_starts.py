@@ -7,15 +7,18 @@ from dataclasses import dataclass
 
 import pytest
 
+from bounded_system import system_with
 from trilogue import App
+from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.session.actor import SessionActor
 from trilogue.actors.store.actor import StoreActor
 from trilogue.client import UsageError
 from trilogue.durable.workers import worker
-from trilogue.testing import HandlerFailed, NotSettled, TestSystem, in_process, system, workers
+from trilogue.testing import HandlerFailed, NotSettled, TestSystem, in_process, workers
 
 pytestmark = pytest.mark.real_clock
+IMPATIENT = tuned(test_blocked_ms=10)
 
 LIMIT_S = 3600
 
@@ -48,7 +51,6 @@ def hurry(monkeypatch):
             waiters.append(waiter := asyncio.get_running_loop().create_future())
             await waiter
 
-    monkeypatch.setattr(system, "BLOCKED_S", 0.01)
     monkeypatch.setattr(workers.WorkerRunner, "note_wait", noted)
     return hurry
 
@@ -59,7 +61,7 @@ def test_a_stuck_worker_names_its_wait_and_can_be_started_again(app, hurry, monk
         await hurry()
         await asyncio.Event().wait()
 
-    with TestSystem(timeout_s=LIMIT_S) as opened:
+    with system_with(IMPATIENT, timeout_s=LIMIT_S) as opened:
         with monkeypatch.context() as patch:
             patch.setattr(worker, step, stuck_here)
             with pytest.raises(NotSettled, match=r"(?s)^the worker of counting has not started within 3600 s.*in stuck_here"):
@@ -72,8 +74,7 @@ def test_a_start_that_needs_a_timer_names_a_frozen_clock(app, monkeypatch):
     """The worker finds no writer, and would look again after a delay."""
     monkeypatch.setattr(ReplicatedLog, "take", lambda *_: None)
     monkeypatch.setattr(time, "monotonic", lambda: 1000.0)
-    monkeypatch.setattr(system, "BLOCKED_S", 0.01)
-    with TestSystem(timeout_s=LIMIT_S) as opened:
+    with system_with(IMPATIENT, timeout_s=LIMIT_S) as opened:
         opened._workers.start_s_max = 0.1
         with pytest.raises(NotSettled, match=r"time.monotonic\(\) is frozen"):
             opened.start(app)
@@ -84,7 +85,7 @@ def test_the_set_up_of_a_resource_may_take_any_time(app, hurry):
     async def slow():
         await hurry()
 
-    with TestSystem(app, timeout_s=LIMIT_S) as opened:
+    with system_with(IMPATIENT, app, timeout_s=LIMIT_S) as opened:
         assert opened.client.actor(Counter, "a").one() == 1
 
 
@@ -99,12 +100,12 @@ def test_a_slow_tear_down_does_not_hide_why_a_start_has_failed(app, hurry, monke
 
     monkeypatch.setattr(worker, "publish_classes", refuse)
     with pytest.raises(HandlerFailed, match="the name is taken"):
-        TestSystem(app, timeout_s=LIMIT_S)
+        system_with(IMPATIENT, app, timeout_s=LIMIT_S)
 
 
 def test_without_a_timeout_a_start_may_take_any_time(app, hurry, monkeypatch):
     monkeypatch.setattr(worker, "check_class_names", lambda *_: hurry())
-    with TestSystem(app, timeout_s=None) as opened:
+    with system_with(IMPATIENT, app, timeout_s=None) as opened:
         assert opened.client.actor(Counter, "a").one() == 1
 
 

@@ -11,7 +11,6 @@ from in_process_system import PARTITIONS, in_system
 from trilogue import App, Context, exposed
 from trilogue.actors.protocol.limits import tuned
 from trilogue.client import CallFailed
-from trilogue.client.direct import value_store
 from trilogue.client.direct.value_store import ValueStore
 from trilogue.durable.handlers import method_runner
 from trilogue.durable.replay import stalls
@@ -95,7 +94,6 @@ def patch(monkeypatch):
 
 @pytest.fixture
 def third_piece(monkeypatch):
-    monkeypatch.setattr(value_store, "PIECES_AT_ONCE_MAX", 1)
     return Gate(monkeypatch, "_append", lambda number: number == 4)
 
 
@@ -106,9 +104,8 @@ async def until(condition):
 
 @in_system
 async def test_reads_are_bounded_and_hold_up_no_small_call(system, patch):
-    patch.setattr(value_transfers, "UNDER_WAY_BYTES_MAX", 2.5 * LARGE)
     notes, reads = Gate(patch, "note_use", lambda _: False), Gate(patch, "_read")
-    async with system.working(app, limits=tuned(calls_at_once_max=2)):
+    async with system.working(app, limits=tuned(calls_at_once_max=2, transfers_bytes_max=5 * LARGE // 2)):
         handle = await system.client.actor(Node, "root").spread.start(5, 0)
         await until(lambda: notes.calls == 5 and reads.calls >= 2)
         for name in "abcdef":
@@ -118,13 +115,14 @@ async def test_reads_are_bounded_and_hold_up_no_small_call(system, patch):
         assert await handle.result() == 5 * LARGE
 
 
+@pytest.mark.bounds(transfers_bytes_max=1)
 @in_system
-async def test_chains_of_calls_whose_values_each_exceed_the_bound_finish(system, patch):
-    patch.setattr(value_transfers, "UNDER_WAY_BYTES_MAX", 1)
+async def test_chains_of_calls_whose_values_each_exceed_the_bound_finish(system):
     async with system.working(app):
         assert await system.client.actor(Node, "root").spread(2, 1) == 2 * LARGE
 
 
+@pytest.mark.bounds(value_pieces_at_once_max=1)
 @in_system
 async def test_a_worker_is_killed_between_pieces(system, third_piece):
     async with system.working(app) as killed:
@@ -135,6 +133,7 @@ async def test_a_worker_is_killed_between_pieces(system, third_piece):
         assert await handle.result()
 
 
+@pytest.mark.bounds(value_pieces_at_once_max=1)
 @in_system
 async def test_the_result_of_a_superseded_worker_does_not_count(system, third_piece):
     drawer = system.client.actor(Node, "drawer")
@@ -148,6 +147,7 @@ async def test_the_result_of_a_superseded_worker_does_not_count(system, third_pi
         assert crc32(await handle.result()) == checksum
 
 
+@pytest.mark.bounds(value_pieces_at_once_max=1)
 @in_system
 async def test_partitions_are_added_between_pieces(system, third_piece):
     async with system.working(app):
@@ -189,11 +189,11 @@ async def test_a_replay_keeps_its_order_however_long_a_result_takes_to_read(syst
         await until(lambda: orders and orders[-1])
         await handle.signal("go")
         await until(lambda: len(orders[-1]) == 2)
-    patch.setattr(stalls, "PATIENCE_S", 0)
     reads = Gate(patch, "_read")
     async with system.working(app):
         await handle.signal("end")
         await reads.reached.wait()
+        await asyncio.sleep((stalls.BUSY_OWNER_FACTOR + 1) * stalls.PATIENCE_S)
         for _ in range(20):
             await system.client.actor(Node, "other").ping()
         reads.opened.set()

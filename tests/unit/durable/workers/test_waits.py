@@ -10,7 +10,6 @@ from types import SimpleNamespace
 import pytest
 
 from in_process_system import System, in_system
-from trilogue.actors.protocol.delivery import result_waiters
 from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.session.router import MessageRouter
 from trilogue.client.client import parts_of
@@ -19,7 +18,6 @@ from trilogue.client.commits.partition_io import all_partitions
 from trilogue.cluster import App, Context, RetryPolicy, retried
 from trilogue.durable.management import group_status
 from trilogue.durable.workers import worker as worker_module
-from trilogue.durable.workers.rules.scheduling import scheduler
 
 app = App("harbour")
 world = SimpleNamespace()
@@ -153,16 +151,13 @@ async def test_schedules_run_while_long_steps_hold_all_slots(system):
         assert await trips(system, Ship, 160) == [1] * 160
 
 
-@pytest.fixture
-def little_memory(monkeypatch):
-    for name in ("WAITING_SESSIONS_MAX", "PARTY_SESSIONS_MAX"):
-        monkeypatch.setattr(scheduler, name, 3)
-    monkeypatch.setattr(result_waiters, "WAITERS_MAX", 6)
+little_memory = pytest.mark.bounds(waiting_sessions_max=3, party_sessions_max=3, result_waiters_max=6)
 
 
 @pytest.mark.parametrize("is_scheduled", [False, True], ids=["sent", "scheduled"])
+@little_memory
 @in_system
-async def test_beyond_the_bounds_only_more_work_of_the_same_kind_is_held_back(system, little_memory, is_scheduled):
+async def test_beyond_the_bounds_only_more_work_of_the_same_kind_is_held_back(system, is_scheduled):
     async with system.working(app, limits=SMALL):
         for k in range(SHIPS):
             sail = system.client.actor(Ship, k).sail
@@ -174,8 +169,9 @@ async def test_beyond_the_bounds_only_more_work_of_the_same_kind_is_held_back(sy
         assert await trips(system, Ship, SHIPS) == [1] * SHIPS
 
 
+@little_memory
 @in_system
-async def test_a_wait_that_the_session_actor_had_no_room_for_still_ends(system, little_memory):
+async def test_a_wait_that_the_session_actor_had_no_room_for_still_ends(system):
     handles = [await system.client.actor(Pilot, "p").greet.start() for _ in range(10)]
     results = asyncio.gather(*(handle.result(timeout_s=60) for handle in handles))
     await asyncio.sleep(20)

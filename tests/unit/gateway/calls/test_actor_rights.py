@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
 from typing import Any
-from unittest.mock import patch
 
 import msgpack
 import pytest
@@ -376,8 +375,8 @@ async def test_a_restricted_caller_cannot_cancel_a_failing_schedule_of_another_p
         assert await waiting == []
 
 
+@pytest.mark.bounds(timers_bytes_max=1_000_000)
 @in_system
-@patch("trilogue.durable.handlers.timer_table.TIMERS_BYTES_MAX", 1_000_000)
 async def test_the_schedules_of_restricted_callers_leave_room_for_those_of_others(system):
     async with system.working(app), client_of(system) as ann:
         note = ann.actor(Wallet, "a").note

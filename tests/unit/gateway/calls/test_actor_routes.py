@@ -31,7 +31,6 @@ from trilogue.cli.operations.actor_calls import CommandLineCall
 from trilogue.client import CallTimeout, Client, ConflictingKey, TrilogueError, UsageError
 from trilogue.cluster import App, Context, TerminalError, exposed, read_only
 from trilogue.cluster.gateway import Gateway
-from trilogue.durable.catalogue import publishing
 from trilogue.durable.management import operator_commands
 from trilogue.durable.workers.worker import HandlerWorker
 
@@ -434,13 +433,12 @@ async def test_a_class_name_belongs_to_one_group_until_that_group_is_removed(sys
     assert [(one.name, one.group) for one in await actor_calls.classes(system.known, None)] == [("Counter", "c")]
 
 
+@pytest.mark.bounds(descriptions_bytes_max=500)
 @in_system
 async def test_a_class_with_oversized_schemas_can_still_be_called_from_python(system):
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(publishing, "DESCRIPTIONS_BYTES_MAX", 500)
-        async with system.working(app), serving(system) as http:
-            assert "only from Python" in (await http("POST", "actor/Account/ann/who")).json["detail"]
-            assert await system.client.actor(Account, "ann").deposit(Decimal(1)) == 1
+    async with system.working(app), serving(system) as http:
+        assert "only from Python" in (await http("POST", "actor/Account/ann/who")).json["detail"]
+        assert await system.client.actor(Account, "ann").deposit(Decimal(1)) == 1
 
 
 # ---------------------------------------------------------------------- the command line

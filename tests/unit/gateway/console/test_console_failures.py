@@ -21,11 +21,9 @@ from trilogue.client.calls.continuations import CONTINUED, Continuation
 from trilogue.client.client import parts_of
 from trilogue.cluster import App, Context, RetryPolicy, TerminalError, exposed, retried
 from trilogue.cluster.gateway import Gateway
-from trilogue.durable.management.failures import timeline_failures
 from trilogue.durable.management.operator_commands import order as give_order
 from trilogue.durable.management.timeline.building import timeline_of
 from trilogue.durable.management.timeline.reading import read_past
-from trilogue.gateway.console import failed_calls
 
 app = App("shop")
 OPERATOR = {"watch": True, "read": ["*", "$trilogue/commits/*"], "trim": ["*"]}
@@ -192,6 +190,7 @@ async def test_a_parent_shows_the_child_that_it_continues_and_a_second_continuat
         assert "did not run, and has the outcome of call 2" in "\n".join(timeline_lines(child, []))
 
 
+@pytest.mark.bounds(timeline_page_notes_max=4, timeline_notes_max=12, timeline_work_bytes_max=15_000)
 @in_system
 async def test_a_page_reads_a_bounded_part_of_the_failures_and_says_what_it_lacks(system):
     order = system.client.actor(Order, "17")
@@ -199,11 +198,8 @@ async def test_a_page_reads_a_bounded_part_of_the_failures_and_says_what_it_lack
         for _ in range(30):
             await order.pay.start()
         await order.pay.start(size=20_000)
-        with pytest.MonkeyPatch.context() as patch:
-            for name, value in {"PAGE_NOTES": 4, "NOTES_MAX": 12, "WORK_BYTES_MAX": 15_000}.items():
-                patch.setattr(timeline_failures, name, value)
-            newest, oldest = await timeline(system, limit=3), await timeline(system, before=4)
-            [alone] = (await timeline(system, limit=1))["entries"]
+        newest, oldest = await timeline(system, limit=3), await timeline(system, before=4)
+        [alone] = (await timeline(system, limit=1))["entries"]
         assert (newest["failures_more"], oldest["failures_more"]) == (False, True)
         assert [one["failure"]["is_too_large"] for one in newest["entries"]] == [True, False, False]
         assert (newest["entries"][0]["error"]["type"], len(alone["steps"])) == ("KeyError", 1)
@@ -273,15 +269,14 @@ async def test_a_closed_call_is_counted_apart_and_resumed_only_alone(system):
         assert (await console.post("/console/api/resume", alone)).json["results"] == [{"seq": 2}]
 
 
+@pytest.mark.bounds(console_failures_max=2)
 @in_system
 async def test_a_group_that_is_too_large_to_count_says_so(system):
     async with serving(system) as console:
         for actor_id in "abc":
             await system.client.actor(Order, actor_id).pay.start()
         await asyncio.sleep(1)
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(failed_calls, "COUNTED_CALLS_MAX", 2)
-            [kind], selection = (await console.get("failures")).json["kinds"], (await console.get("selection", **PAY)).json
+        [kind], selection = (await console.get("failures")).json["kinds"], (await console.get("selection", **PAY)).json
         assert (kind["count"], kind["has_more"], len(selection["calls"]), selection["has_more"]) == (2, True, 2, True)
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from in_process_system import TOKEN, in_system
 from members import begun, holder, keyed_gateway, member
-from trilogue.actors.session import grant_holders
+from trilogue.actors.protocol.limits import tuned
 from trilogue.client import Client, Forbidden, Rights, UnexpectedSeq, new_token
 from trilogue.client.direct.grants import Grants
 from trilogue.cluster import App, Context
@@ -113,17 +113,15 @@ async def test_compacted_later_and_divided_grants_all_end(system):
     await client.close()
 
 
-@pytest.mark.parametrize("kept", [0, 3, 12])
+@pytest.mark.parametrize("bounds", [tuned(grants_kept_max=kept) for kept in (0, 3, 12)], ids=["0", "3", "12"])
 @in_system
-async def test_grants_end_although_there_are_too_many_to_keep_in_memory(system, kept):
+async def test_grants_end_although_there_are_too_many_to_keep_in_memory(system):
     client, names = system.client, [f"member-{k}" for k in range(8)]
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(grant_holders, "KEPT_GRANTS_MAX", kept)
-        for rooms, deleted in ("ab", "a"), ("acdefghijk", "aab"), ("b", "bcdefghij"):
-            await asyncio.gather(*(client.grant(name, room) for name in names for room in rooms))
-            for room in deleted:
-                await client.delete(room)
-                assert not [name for name in names if room in await client.grants(name)]
+    for rooms, deleted in ("ab", "a"), ("acdefghijk", "aab"), ("b", "bcdefghij"):
+        await asyncio.gather(*(client.grant(name, room) for name in names for room in rooms))
+        for room in deleted:
+            await client.delete(room)
+            assert not [name for name in names if room in await client.grants(name)]
     assert [await client.grants(name) for name in names] == [{"k": "write"}] * len(names)
 
 

@@ -26,7 +26,6 @@ from trilogue.client.client import parts_of
 from trilogue.client.commits.commits import pack
 from trilogue.cluster.gateway import Gateway
 from trilogue.cluster.running import locate
-from trilogue.gateway.sync import rooms
 from unread import numbers_of
 
 
@@ -267,17 +266,16 @@ async def test_many_rooms_open_in_order_beyond_the_limit_of_one_connection(syste
         assert await total(system, "subscriptions") == 0
 
 
+@pytest.mark.bounds(member_rooms_max=3)
 @in_system
 async def test_a_member_with_too_many_rooms_is_told_so(system: System) -> None:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(rooms, "MEMBER_PLACES_MAX", 3)
-        async with chatting(system) as chat:
-            await chat.read("ann", a=0, b=0)
-            first, second = await chat.open("ann"), Stream(await chat.request("ann", "GET", "sync"))
-            await second.until(lambda: second.of("problem"))
-            assert (second.of("problem")[0]["status"], second.is_ready) == (429, False)
-            await first.request.leave()
-            assert len((await chat.open("ann")).rows) == 2
+    async with chatting(system) as chat:
+        await chat.read("ann", a=0, b=0)
+        first, second = await chat.open("ann"), Stream(await chat.request("ann", "GET", "sync"))
+        await second.until(lambda: second.of("problem"))
+        assert (second.of("problem")[0]["status"], second.is_ready) == (429, False)
+        await first.request.leave()
+        assert len((await chat.open("ann")).rows) == 2
 
 
 async def expected_rows(system: System, member: str, positions: dict[str, int]) -> dict[str, Any]:

@@ -7,14 +7,16 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from bounded_system import system_with
 from sizes import examples
-from trilogue.client import DEFAULT_LIMITS, CallFailed, DurableDict, DurableList, TerminalError
-from trilogue.client.commits import chunked_log, state_log
+from trilogue.actors.protocol.limits import tuned
+from trilogue.client import CallFailed, DurableDict, DurableList, TerminalError
+from trilogue.client.commits import state_log
 from trilogue.client.commits.byte_delta import delta_bytes, patched
 from trilogue.client.commits.table_delta import delta_with_tables
 from trilogue.cluster import App, Context, read_only
 from trilogue.durable.states import StateCodec
-from trilogue.testing import TestSystem, at_every_crash_point
+from trilogue.testing import at_every_crash_point
 from trilogue.values.collections import paged, stored
 
 pytestmark = pytest.mark.real_clock
@@ -53,6 +55,7 @@ operations = st.tuples(
 )
 events = st.tuples(st.lists(operations, max_size=6), st.sampled_from([False, False, False, True]))
 """(the operations, whether the event then fails)"""
+TINY = tuned(chunk_bytes_max=150, log_record_bytes=80, log_tail_bytes_max=120, tail_snapshot_bytes_max=40, log_slack_bytes=0)
 SETTINGS = {"deadline": None, "suppress_health_check": [HealthCheck.function_scoped_fixture, HealthCheck.too_slow]}
 
 
@@ -105,13 +108,9 @@ class Holder:
 
 
 @pytest.fixture(autouse=True)
-def tiny_pages_and_chunks(monkeypatch):
+def tiny_pages(monkeypatch):
     monkeypatch.setattr(paged, "PAGE_ITEMS_MAX", 4)
     monkeypatch.setattr(stored, "PAGE_ITEMS_MAX", 4)
-    sizes = {"CHUNK_BYTES_MAX": 150, "RECORD_BYTES": 80, "TAIL_BYTES_MAX": 120, "TAIL_SNAPSHOT_BYTES_MAX": 40, "SLACK_BYTES": 0}
-    for name, size in sizes.items():
-        for module in [module for module in (chunked_log, state_log) if hasattr(module, name)]:
-            monkeypatch.setattr(module, name, size)
 
 
 @pytest.mark.part("programs")
@@ -128,7 +127,7 @@ def test_a_state_that_is_loaded_from_its_change_log_equals_the_plain_one(commits
             if fails:
                 break
             (state, holder), expected = codec.save(holder), changed
-        if (write := state_log.next_write(former, state, DEFAULT_LIMITS)) is None:
+        if (write := state_log.next_write(former, state, TINY)) is None:
             former = state_log.inline(state)
             continue
         new = [chunk for append in write.appends.values() for chunk in append.chunks]
@@ -162,7 +161,7 @@ def test_an_actor_equals_the_plain_one_after_failed_calls_and_a_crash_at_any_poi
             assert holder.show() == contents(expected)
         assert contents(app.state(system.client, "Holder/a")) == contents(expected)
 
-    with TestSystem(app) as system:
+    with system_with(TINY, app) as system:
         check(system)
 
 

@@ -9,7 +9,6 @@ import pydantic
 import pytest
 
 from trilogue.client import DurableDict, DurableList
-from trilogue.durable import states
 from trilogue.durable.states import StateCodec, has_changed
 from trilogue.values.collections.references import data_of
 
@@ -61,9 +60,9 @@ def board(item, sequence=DurableList, mapping=DurableDict):
     return make_dataclass("Board", [(name, hint, field(default_factory=hint)) for name, hint in hints.items()])
 
 
-def after(kind, stored, *events, splits=True):
+def after(kind, stored, *events, splits=True, **options):
     """Return the serialized state after these events of one call. Each is a statement about the state `s`."""
-    codec = StateCodec(kind, splits=splits)
+    codec = StateCodec(kind, splits=splits, **options)
     state = codec.load(stored)
     for event in events:
         names = {"s": state, "L": type(state.a), "copy": copy, "replace": replace, "Old": Old, "Owned": Owned}
@@ -159,9 +158,8 @@ def test_each_change_stores_a_bounded_number_of_the_defaults_that_reads_have_see
     assert all(one["rank"] == 0 for one in data_of(stored)["a"])
 
 
-def test_storing_defaults_fails_no_call(monkeypatch):
+def test_storing_defaults_fails_no_call():
     stored = old_items(50)
     unfit = make_dataclass("Unfit", [("name", int)], bases=(Tagged,))
     assert not stored_ids(after(board(unfit), stored, "s.anything.append(1)"))
-    monkeypatch.setattr(states, "STATE_BYTES_MAX", stored.size_bytes)
-    assert len(data_of(after(board(Tagged), stored, "del s.a[0]"))["a"]) == 49
+    assert len(data_of(after(board(Tagged), stored, "del s.a[0]", bytes_max=stored.size_bytes))["a"]) == 49

@@ -31,6 +31,7 @@ from trilogue import DurableDict, DurableList
 from trilogue.durable.replay.inputs import IN_PARTS, Inputs, StoredInputs
 from trilogue.durable.replay.matching.call_records import call_record, same_arguments
 from trilogue.values.codec import ValueCodec
+from trilogue.values.comparing import step_inputs
 from trilogue.values.comparing.surroundings import Surroundings
 from trilogue.values.value_format import Memory
 
@@ -337,7 +338,7 @@ def test_a_large_argument_is_not_kept_nor_copied_more_than_once(make):
 
 
 def test_what_steps_capture_is_read_in_whole_only_up_to_a_bound(monkeypatch):
-    monkeypatch.setattr("trilogue.values.comparing.step_inputs.CAPTURED_ITEMS_MAX", 15_000)
+    monkeypatch.setattr(step_inputs, "InputReader", partial(step_inputs.InputReader, captured_items_max=15_000))
     reader, seen = inputs(), []
     for shape, make in ("closure", middle), ("closure", middle), ("closure", int), ("argument", middle):
         stored = record(SHAPES[shape](make(1)), reader=reader)

@@ -7,7 +7,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trilogue.actors.protocol.delivery import pattern_index
 from trilogue.actors.protocol.delivery.pattern_index import HITS_KEPT_MAX, IDLE_MS, PatternIndex
 from trilogue.actors.protocol.delivery.pattern_pages import LogPosition
 from trilogue.actors.protocol.globs import are_cheap, matcher
@@ -62,7 +61,7 @@ def test_a_reader_skips_to_its_next_hit_unless_that_is_forgotten() -> None:
     assert [index.skip(ROOM, LogPosition(frame)) for frame in (10, 15)] == [10, 21]
 
 
-def test_only_watches_without_readers_expire(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_watches_without_readers_expire() -> None:
     index, idle = PatternIndex[str](0), (("room", "r*"),)
     index.add(ROOM, "stays")
     index.add(idle, "leaves")
@@ -71,9 +70,15 @@ def test_only_watches_without_readers_expire(monkeypatch: pytest.MonkeyPatch) ->
     assert index.skip(idle, LogPosition()) == 1
     assert index.committed(2, ["room"], IDLE_MS) == ["stays"]
     assert index.skip(idle, LogPosition()) == 0
-    monkeypatch.setattr(pattern_index, "IDLE_BYTES_MAX", 0)
-    index.remove(ROOM, "stays", IDLE_MS)
-    assert index.skip(ROOM, LogPosition()) == 0
+
+
+@pytest.mark.parametrize(("room_bytes", "skipped"), [(1 << 20, 1), (0, 0)])
+def test_a_watch_without_readers_is_dropped_at_once_if_there_is_no_room(room_bytes: int, skipped: int) -> None:
+    index = PatternIndex[str](0, room_bytes)
+    index.add(ROOM, "leaves")
+    index.committed(1, [], 0)
+    index.remove(ROOM, "leaves", 0)
+    assert index.skip(ROOM, LogPosition()) == skipped
 
 
 def test_a_commit_that_needs_too_many_lookups_wakes_everybody() -> None:

@@ -18,7 +18,7 @@ from trilogue.actors.protocol.delivery.slotted_runs import SlottedCache
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.records import GONE, RUN, Run, TrimmedRun, pack_records, part_of
 from trilogue.actors.protocol.ids import SLOTS, slot_of
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, tuned
 
 pytestmark = pytest.mark.quick
 
@@ -32,7 +32,8 @@ class World:
         self.slots, self.cache = slots, SlottedCache()
         self.random, self.now_ms = random.Random(seed), 0
         self.frames: list[list[Run | TrimmedRun]] = []
-        self.feeds, self.heads = Feeds(0, DEFAULT_LIMITS), Counter[str]()
+        self.limits = tuned(feed_chunk_runs_max=1 + seed % 4)
+        self.feeds, self.heads = Feeds(0, self.limits), Counter[str]()
         self.gone: set[tuple[str, int]] = set()
         self.served = Counter[str]()
         self.index = PatternIndex[str](0)
@@ -62,7 +63,7 @@ class World:
         self.feeds.tick(self.now_ms)
 
     def take_over(self) -> None:
-        self.feeds = Feeds(0, DEFAULT_LIMITS)
+        self.feeds = Feeds(0, self.limits)
         self.index = PatternIndex(len(self.frames))
 
     def page(self, position: LogPosition) -> PageBuilder:
@@ -120,11 +121,10 @@ def read_part_of_a_page(world: World, position: LogPosition, got: dict[str, int]
 
 @pytest.mark.guarantee("G17")
 @pytest.mark.parametrize("slots", [None, (0, SLOTS), (slot_of("chat-a"), slot_of("chat-a") + 1)], ids=str)
-def test_every_message_is_delivered_once_in_order_or_reported_as_a_gap(monkeypatch: pytest.MonkeyPatch, slots) -> None:
+def test_every_message_is_delivered_once_in_order_or_reported_as_a_gap(slots) -> None:
     """This holds whether a page comes from the feed or from a store."""
     served = Counter[str]()
     for seed in range(60):
-        monkeypatch.setattr(pattern_pages, "CHUNK_RUNS_MAX", 1 + seed % 4)
         world, position, got = World(seed, slots), LogPosition(), {"chat-a": 0}
         if slots in (None, (0, SLOTS)):
             got["chat-b"] = 0
@@ -154,7 +154,7 @@ def test_workers_and_pattern_readers_get_the_same_runs_of_a_large_commit() -> No
         builder = PageBuilder(PageQuery(position, [["chat-*"]], 200_000), lambda: True)
         assert feeds.fill(builder, 1, 0, may_serve=True)
         assert len(msgpack.packb(builder.page)) < 200_000
-        assert sum(not isinstance(entry, bytes) for *_, entry in builder.entries) <= 2 * pattern_pages.CHUNK_RUNS_MAX
+        assert sum(not isinstance(entry, bytes) for *_, entry in builder.entries) <= 2 * DEFAULT_LIMITS.feed_chunk_runs_max
         got += [run for *_, run in unpacked(builder)]
         position = builder.position
     assert got == runs

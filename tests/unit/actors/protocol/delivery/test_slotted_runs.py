@@ -9,9 +9,8 @@ def frame(session):
     return pack_records([[RUN, session, "sender", 1, 1, 0, [0], [bytes(10_000)]]])
 
 
-def test_a_frame_is_sorted_once_while_it_is_among_the_last_used(monkeypatch):
-    monkeypatch.setattr(slotted_runs, "CACHED_BYTES_MAX", 25_000)
-    cache = SlottedCache()
+def test_a_frame_is_sorted_once_while_it_is_among_the_last_used():
+    cache = SlottedCache(bytes_max=25_000)
     a, b = cache.get(frame("a"), None), cache.get(frame("b"), None)
     assert cache.get(frame("a"), None) is a
     cache.get(frame("c"), None)

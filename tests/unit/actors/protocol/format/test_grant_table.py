@@ -4,7 +4,6 @@ import random
 
 import pytest
 
-from trilogue.actors.protocol.format import grants
 from trilogue.actors.protocol.format.grants import GrantTable, PartialGrant, change_bodies, grants_session
 from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation
 
@@ -20,8 +19,7 @@ def read(log: list[bytes], trimmed: int) -> GrantTable:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_interleaved_and_abandoned_compactions_change_no_grant(seed, monkeypatch):
-    monkeypatch.setattr(grants, "MESSAGE_SESSIONS_MAX", 2)
+def test_interleaved_and_abandoned_compactions_change_no_grant(seed):
     choices, model, log, trimmed = random.Random(seed), {}, [], 0
     compactions: list[tuple[int, list[bytes]]] = []
     follower, partial = GrantTable(), [PartialGrant("read", 3), PartialGrant("write", 3), PartialGrant("write", 7)]
@@ -33,7 +31,7 @@ def test_interleaved_and_abandoned_compactions_change_no_grant(seed, monkeypatch
             log += change_bodies({session: level})
         elif step < 0.45:
             table = read(log, trimmed)
-            compactions.append((table.upto, table.snapshot()))
+            compactions.append((table.upto, table.snapshot(sessions_max=2)))
         elif compactions:
             upto, bodies = one = compactions.pop(choices.randrange(len(compactions)))
             if not bodies:

@@ -13,7 +13,6 @@ from trilogue.client.commits.failures import notes
 from trilogue.client.commits.failures.notes import all_kept
 from trilogue.client.commits.partition_io import all_partitions
 from trilogue.durable.bookkeeping.failures.failure_budget import even_share
-from trilogue.durable.management.failures import failure_counts as counting
 from trilogue.durable.management.failures.discarding import discard
 from trilogue.durable.management.failures.failed_calls import open_failures
 from trilogue.durable.management.failures.failure_counts import failure_counts
@@ -152,6 +151,7 @@ async def test_a_call_that_was_resumed_since_the_count_is_discarded_only_after_i
     assert await resumed.result() == len(DOCUMENT)
 
 
+@pytest.mark.bounds(failures_counted_max=2)
 @in_system
 async def test_a_count_reads_no_notes_from_before_its_sample(system):
     async with system.working(app):
@@ -159,7 +159,6 @@ async def test_a_count_reads_no_notes_from_before_its_sample(system):
             await fail(system.client.actor(Inbox, "1").store, 1, b"")
     read, unpack_note = [], notes.unpack_note
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(counting, "COUNTED_ENTRIES_MAX", 2)
         patch.setattr(notes, "unpack_note", lambda body: read.append(body) or unpack_note(body))
         counts = await failure_counts(system.client, "bytes")
     assert (counts["errors"], counts["exact"], len(read)) == (2, False, 2)

@@ -273,7 +273,7 @@ async def test_a_scheduled_call_is_gone_after_a_forgetting_that_knows_no_failed_
         await fail_later(b"new")
     world.broken.clear()
     async with system.working(app):
-        await asyncio.sleep(failure_review.FIRST_PAUSE_S + 1)
+        await asyncio.sleep(system.limits.failures_first_review_ms / 1000 + 1)
         assert SECRET not in await kept(system)
         await app.resume(system.client, await failed(system))
         assert await order(system).count() == 1
@@ -353,7 +353,7 @@ async def test_after_a_restricted_removal_the_call_cannot_be_resumed_and_a_worke
         await handle.resume()
     assert SECRET in await kept(system)
     async with system.working(app):
-        await asyncio.sleep(failure_review.FIRST_PAUSE_S + 1)
+        await asyncio.sleep(system.limits.failures_first_review_ms / 1000 + 1)
     assert (await kept(system), await failed(system)) == (b"", [])
     if how != "replace":
         await until_off_disk(system, SECRET)
@@ -401,7 +401,7 @@ async def test_a_call_that_was_replaced_before_it_ran_is_kept_with_its_new_argum
     await order(system, "2").add.start(b"new")
     await system.client.replace("Order/1", 1, *await system.bodies("Order/2"))
     async with system.working(app):
-        await asyncio.sleep(failure_review.FIRST_PAUSE_S + 1)
+        await asyncio.sleep(system.limits.failures_first_review_ms / 1000 + 1)
         world.broken.clear()
         assert await (await handle.resume()).result() == 3
 
@@ -547,7 +547,7 @@ async def test_trims_and_retention_leave_a_failure_and_a_later_erasure_takes_it(
         first, _, _ = [await fail(order(system).pay, card) for card in (b"a", b"ab", SECRET)]
         await system.client.trim("Order/1", before=2)
         await expire_messages_and_results(system)
-        await asyncio.sleep(failure_review.FIRST_PAUSE_S + 1)
+        await asyncio.sleep(system.limits.failures_first_review_ms / 1000 + 1)
         await remove(system.client, "erase", 3)
         assert [call.seq for call in await failed(system)] == [1, 2]
         world.broken.clear()
@@ -583,11 +583,9 @@ async def values_after_retention(system) -> int:
 
 
 async def values_after_expiry(system) -> int:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(failure_review, "EXPIRY_AGES", dict.fromkeys(notes.Shelf, timedelta(0)))
-        await asyncio.sleep(1)
-        for partition in await all_partitions(parts_of(system.client), "kept"):
-            await failure_review.review_failures(*partition)
+    await asyncio.sleep(1)
+    for partition in await all_partitions(parts_of(system.client), "kept"):
+        await failure_review.review_failures(*partition, ages=dict.fromkeys(notes.Shelf, timedelta(0)))
     return await values_after_retention(system)
 
 

@@ -11,7 +11,6 @@ from trilogue.client.commits.failures.kept import keep_work
 from trilogue.client.commits.failures.notes import all_kept, all_lists
 from trilogue.client.commits.partition_io import all_partitions
 from trilogue.client.sync import with_client
-from trilogue.durable.bookkeeping.failures import failure_eviction
 from trilogue.durable.workers.failures import failure_keeper
 
 pytestmark = pytest.mark.real_clock
@@ -120,8 +119,8 @@ def test_work_whose_commit_was_never_written_is_freed_too(system, monkeypatch):
 
 @pytest.mark.part("programs")
 @pytest.mark.parametrize("actors", [1, 7, 80])
-def test_a_flood_of_refusals_with_steps_keeps_the_newest_and_evicts_no_other_kind(system, monkeypatch, actors):
-    monkeypatch.setattr(failure_eviction, "LISTED_REFUSALS_MAX", 8)
+@pytest.mark.bounds(listed_refusals_max=8)
+def test_a_flood_of_refusals_with_steps_keeps_the_newest_and_evicts_no_other_kind(system, actors):
     system.start(app)
     error, other = system.client.actor(Order, "0").pay.start(), system.client.actor(Order, "other").decline.start()
     handles = []
@@ -146,8 +145,8 @@ def test_a_flood_of_refusals_with_steps_keeps_the_newest_and_evicts_no_other_kin
     [{"step_bytes": 300_000}, {"data": bytes(300_000)}, {"data": bytes(5_000_000)}],
     ids=["steps", "arguments", "large"],
 )
-def test_refusals_are_bounded_by_their_size_and_the_newest_stays(system, monkeypatch, arguments):
-    monkeypatch.setattr(failure_eviction, "LISTED_REFUSAL_BYTES_MAX", 1_000_000)
+@pytest.mark.bounds(listed_refusal_bytes_max=1_000_000)
+def test_refusals_are_bounded_by_their_size_and_the_newest_stays(system, arguments):
     system.start(app)
     handles = [system.client.actor(Order, "1").refuse.start(**arguments) for _ in range(8)]
     system.settle()
@@ -157,8 +156,8 @@ def test_refusals_are_bounded_by_their_size_and_the_newest_stays(system, monkeyp
 
 
 @pytest.mark.part("programs")
-def test_refusals_that_arrive_at_once_leave_nothing_that_no_list_has(system, monkeypatch):
-    monkeypatch.setattr(failure_eviction, "LISTED_REFUSALS_MAX", 2)
+@pytest.mark.bounds(listed_refusals_max=2)
+def test_refusals_that_arrive_at_once_leave_nothing_that_no_list_has(system):
     system.start(app)
     for _ in range(3):
         system.stop(app)
@@ -169,8 +168,8 @@ def test_refusals_that_arrive_at_once_leave_nothing_that_no_list_has(system, mon
         assert counts["r"] == counts["rd"] == counts["r:"] <= 102
 
 
-def test_evicting_errors_gives_a_warning_and_takes_the_refusal_that_began_their_chain(system, monkeypatch, caplog):
-    monkeypatch.setattr(failure_eviction, "LISTED_ERRORS_MAX", 3)
+@pytest.mark.bounds(listed_errors_max=3)
+def test_evicting_errors_gives_a_warning_and_takes_the_refusal_that_began_their_chain(system, caplog):
     system.start(app)
     order = system.client.actor(Order, "1")
     refused = order.worsen.start()

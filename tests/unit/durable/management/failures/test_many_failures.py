@@ -4,13 +4,12 @@ from dataclasses import dataclass
 
 import pytest
 
+from bounded_system import system_with
 from trilogue import App, TerminalError
 from trilogue.client import NoResult
-from trilogue.client.commits.failures import kept
 from trilogue.client.commits.failures.notes import ActorFailures
-from trilogue.testing import TestSystem
 
-pytestmark = pytest.mark.real_clock
+pytestmark = [pytest.mark.real_clock, pytest.mark.bounds(many_notes_min=5)]
 
 FAILURES = 30
 app = App("till")
@@ -31,9 +30,8 @@ class Till:
 
 
 @pytest.fixture
-def system(monkeypatch):
-    monkeypatch.setattr(kept, "MANY_NOTES", 5)
-    with TestSystem(app) as started:
+def system(bounds):
+    with system_with(bounds, app) as started:
         yield started
 
 

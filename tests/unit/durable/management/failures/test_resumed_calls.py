@@ -10,7 +10,6 @@ from trilogue import App, CallFailed, Context, NoResult, RetryPolicy, TerminalEr
 from trilogue.client import UsageError
 from trilogue.client.sync import with_client
 from trilogue.durable.management.operator_commands import order as give_order
-from trilogue.durable.workers.rules import endings
 from trilogue.testing import at_every_crash_point
 
 pytestmark = pytest.mark.real_clock
@@ -344,8 +343,8 @@ def test_a_continuation_that_was_stored_in_time_runs_however_long_it_waits(syste
     assert (resumed.result(), len(world.charges)) == (30, 1)
 
 
-def test_a_flood_of_refusals_is_kept_in_part_and_hides_no_other_failure(system, monkeypatch):
-    monkeypatch.setattr(endings, "REFUSALS_IN_BURST_MAX", 5)
+@pytest.mark.bounds(refusals_in_burst_max=5)
+def test_a_flood_of_refusals_is_kept_in_part_and_hides_no_other_failure(system):
     system.start(app)
     fail(system)
     for _ in range(50):

@@ -7,10 +7,9 @@ from dataclasses import dataclass
 
 import pytest
 
+from bounded_system import system_with
 from trilogue import App, CallFailed, Context, RetryPolicy, TerminalError, retried
-from trilogue.client.commits import cancelling
 from trilogue.durable.workers.calls.step_work import StepWork
-from trilogue.testing import TestSystem
 
 app = App("giving-up")
 effects, outages = [], []
@@ -182,12 +181,12 @@ class Trip:
 
 
 @pytest.fixture
-def system(monkeypatch):
+def system(bounds, monkeypatch):
     join = StepWork._join  # A thread ends only once something waits for it.
     monkeypatch.setattr(StepWork, "_join", lambda *arguments: may_end.set() or join(*arguments))
     for one in (effects, outages, has_begun, may_end):
         one.clear()
-    with TestSystem(app) as system:
+    with system_with(bounds, app) as system:
         system.allow_failures()
         yield system
         may_end.set()
@@ -330,8 +329,8 @@ def test_a_stopped_parent_compensates_after_its_child(system, trip):
     assert effects == ["reserve hotel", "release hotel", "apologize"]
 
 
-def test_a_stop_reaches_more_calls_than_a_busy_actor_can_remember(system, trip, monkeypatch):
-    monkeypatch.setattr(cancelling, "CANCELLED_CALLS_MAX", 3)
+@pytest.mark.bounds(cancelled_calls_max=3)
+def test_a_stop_reaches_more_calls_than_a_busy_actor_can_remember(system, trip):
     system.client.actor(Service, "hotel").be_busy.start(7200)
     handle = trip.hold.start(10)
     system.settle()

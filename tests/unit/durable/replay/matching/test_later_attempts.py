@@ -7,11 +7,12 @@ from dataclasses import dataclass, field
 
 import pytest
 
+from bounded_system import system_with
 from left_sends import leave_early
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, tuned
 from trilogue.client import UsageError
 from trilogue.cluster import App, Context, RetryPolicy, retried
-from trilogue.durable.replay import journal
-from trilogue.testing import HandlerFailed, TestSystem
+from trilogue.testing import HandlerFailed
 
 app = App("attempts")
 versions = []
@@ -44,10 +45,10 @@ class Job:
         return result
 
 
-def run(*attempts):
+def run(*attempts, limits=DEFAULT_LIMITS):
     """Run one function in each attempt, and return the last result and the payments."""
     versions[:] = attempts
-    with TestSystem(app) as system:
+    with system_with(limits, app) as system:
         handle = system.client.actor(Job, "j").run.start()
         system.advance(10)
         result = handle.result()
@@ -275,8 +276,7 @@ def test_a_large_journal_replays_its_steps_and_calls():
     assert sorted(runs) == people
 
 
-def test_a_call_beyond_the_limit_of_requests_fails_before_the_step_runs(monkeypatch):
-    monkeypatch.setattr(journal, "REQUESTS_MAX", 3)
+def test_a_call_beyond_the_limit_of_requests_fails_before_the_step_runs():
     runs = []
 
     async def version(ctx):
@@ -284,5 +284,5 @@ def test_a_call_beyond_the_limit_of_requests_fails_before_the_step_runs(monkeypa
             await ctx.once(f"step {k}", runs.append, k)
 
     with pytest.raises(UsageError, match="'step 3' cannot run: a call may have 3 steps"):
-        run(version)
+        run(version, limits=tuned(journal_requests_max=3))
     assert runs == [0, 1, 2]

@@ -1,11 +1,14 @@
 """Beyond its bound on tracebacks, a worker's log still names the failed calls."""
 
+import asyncio
 import contextlib
+import logging
 from dataclasses import dataclass
 
 import pytest
 
 from trilogue import App
+from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
 from trilogue.durable.workers.failures import failure_log
 
 pytestmark = pytest.mark.real_clock
@@ -20,10 +23,9 @@ class Order:
         raise KeyError("trackng")
 
 
-def test_further_failures_get_one_short_line_each_up_to_a_second_bound(system, caplog, monkeypatch):
-    monkeypatch.setattr(failure_log, "BRIEF_LINES_PER_MINUTE_MAX", 3)
+def test_further_failures_get_one_short_line_each(system, caplog):
     system.start(app)
-    for number in range(25):
+    for number in range(22):
         with contextlib.suppress(KeyError):
             system.client.actor(Order, number).ship()
     lines = [line for line in caplog.messages if "has failed at" in line]
@@ -31,5 +33,15 @@ def test_further_failures_get_one_short_line_each_up_to_a_second_bound(system, c
     assert lines[20:] == [
         "@logged/Order/20 has failed at message 1 with KeyError",
         "@logged/Order/21 has failed at message 1 with KeyError",
-        "@logged/Order/22 has failed at message 1 with KeyError (similar events are suppressed for a minute)",
     ]
+
+
+def test_the_short_lines_have_a_bound_too(caplog):
+    async def fail_often():
+        for number in range(1_030):
+            logging.getLogger(f"{HANDLER_LOGS}.worker").error("long", extra=failure_log.or_briefly(f"short {number}"))
+
+    failure_log.bound_failure_logs()
+    asyncio.run(fail_often())
+    last = "short 1019 (similar events are suppressed for a minute)"
+    assert caplog.messages[20:] == [*(f"short {number}" for number in range(20, 1_019)), last]

@@ -88,7 +88,7 @@ async def test_frames_that_arrive_during_a_sync_share_the_next_and_none_is_confi
     rig.may_end.set()
     await until(lambda: len(rig.sent) == 4, "all frames are confirmed")
     assert rig.disk == [[b"11"], [b"12", b"13"]]
-    assert [index for _, _, _, index, *_ in rig.sent] == [11, 11, 12, 13]
+    assert [stored.index for stored in rig.sent] == [11, 11, 12, 13]
 
 
 @pytest.mark.parametrize("cause", ["fence", "backlog", "hang", "new segment"])

@@ -114,7 +114,7 @@ gate-setup: $(SERVERS)
 # A collection compiles the tests and what they import, which each process of the next stages would otherwise do by itself.
 gate-imports:
 	$(COMPILE_SOURCE)
-	$(BIN)/pytest --collect-only -qqq --disable-warnings --part gate tests
+	$(BIN)/pytest --collect-only -qqq --disable-warnings --part gate tests | tail -n 3
 
 # These are the gate's stages after `test`.
 gate-fast: $(SERVERS)

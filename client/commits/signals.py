@@ -53,6 +53,7 @@ class Unreceived(NamedTuple):
     name: str
     value: bytes | str
     refusal: str  # Why a wait has refused the value, or "" if the call has ended without the signal.
+    is_settled: bool = False  # If true, this withdraws the earlier reports with its seq, its name and its kind of reason.
 
     @property
     def reason(self) -> str:

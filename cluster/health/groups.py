@@ -182,7 +182,7 @@ def problems_of_group(status: GroupStatus, named: Sequence[object] = (), *, is_u
     if signals := [one for one in status.get("unreceived_signals", ()) if one["reported_s"] < UNRECEIVED_REPORTED_S]:
         named_ones = [f"{one['name']!r} for {one['session']!r}" for one in signals[:SESSIONS_NAMED_MAX]]
         sentence = f"in the last day, {counted(len(signals), 'signal')} for calls of {group} went unreceived"
-        remedy = f"`{details}` shows why: do what each was sent for, or tell its sender"
+        remedy = f"`{details}` shows why: resume a failed call, or else do what its signal was sent for, or tell the sender"
         yield kinds.SIGNALS_UNRECEIVED.problem(f"{sentence} ({_listed(named_ones, len(signals))})", remedy, group)
     if "failed" in status:
         yield from _of_failed_calls(group, status["failed"], named)

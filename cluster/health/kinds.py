@@ -314,7 +314,7 @@ FAILED_CALLS_DROPPED: Final = _add(ProblemKind(
 ))
 SIGNALS_UNRECEIVED: Final = _add(ProblemKind(
     "signals_unreceived", "warning", "5m", "in the last day, signals for calls of {group} went unreceived",
-    "`trilogue handlers status` lists them; do by hand what each was sent for, or tell its sender",
+    "`trilogue handlers status` lists them; resume a failed call, or else do what its signal was sent for, or tell the sender",
     about="group", topic="calls", fails=(),
 ))
 CALLS_FAILED: Final = _add(ProblemKind(

@@ -4,10 +4,13 @@
 2. The commit that drops such signals sends them to the actor's session of reports, and then the actor's name to the group's
    list. So each is reported exactly once. The list only points to actors, and forgetting an actor erases its reports.
 3. A review trims the reports after `KEPT_FOR`, and the oldest beyond `LISTED_MAX` entries of the list.
+4. A later report *settles* a signal that a continuation has inherited, or a refused one whose question has got another answer.
+   An operator who acted on such a signal would repeat the call's work.
 """
 
 from collections import Counter
 from datetime import timedelta
+from itertools import chain
 from typing import Final
 
 from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND
@@ -31,12 +34,16 @@ async def read_reports(
     actors = {names.unreceived_signals(actor): actor for actor in counts}
     heads = await access.heads(actors)
     spans = (SeqRange(name, max(0, head - counts[actors[name]]), head) for name, head in heads.items())
-    return [
-        (actors[run.session], run.stored_at_us, Unreceived(*fields[: len(Unreceived._fields)]))
-        async for run in access.runs(*spans)
-        for body in filter(None, run.bodies)
-        for fields in unpack(body)
-    ]
+    found: dict[tuple[str, int, str, bool], list[tuple[str, int, Unreceived]]] = {}
+    async for run in access.runs(*spans):
+        for fields in chain.from_iterable(map(unpack, filter(None, run.bodies))):
+            one = Unreceived(*fields[: len(Unreceived._fields)])
+            key = run.session, one.seq, one.name, bool(one.refusal)
+            if one.is_settled:
+                found.pop(key, None)
+            else:
+                found.setdefault(key, []).append((actors[run.session], run.stored_at_us, one))
+    return [*chain.from_iterable(found.values())]
 
 
 async def trim_reports(access: PartitionAccess, names: GroupSessionNames, entries_max: int = LISTED_MAX) -> None:

@@ -127,8 +127,10 @@ from trilogue.durable.workers.rules.failed_events import Failures, NextCommit, p
 from trilogue.durable.workers.rules.imports import as_arrived, pause_before
 from trilogue.durable.workers.rules.log_keeper import parked_without_log, with_cached_timers
 from trilogue.durable.workers.rules.long_calls import (
+    corrected,
     first_stopped,
     has_progressed,
+    inherited,
     is_due,
     is_late,
     kept_message,
@@ -788,7 +790,7 @@ class Dispatcher:
             self.effects.append(WarnEffect(f"lost chain {handled.handler.pattern}", str(found)))
             self._commit(handled, passed_with(handled, commit, outcome_of_lost(found, effect.continuation), self._limits))
         elif (changed := inheriting(commit, found)) is not commit:
-            self._commit(handled, changed)
+            self._commit(handled, changed, reporting(self._names, handled.session, inherited(found.signals)))
         else:
             handled.continuing = RunningContinuation(effect.event.seq, effect.continuation)
         self._advance(handled)
@@ -1042,6 +1044,8 @@ class Dispatcher:
             commit = commit._replace(signals=[one for one in commit.signals if one.seq > commit.cursor] or ())
             sends = [*sends, *reporting(self._names, handled.session, unreceived)]
             self.effects += (warning_of(handled, one) for one in unreceived)
+        if commit.taken and (answers := corrected(handled, commit)):
+            sends = [*sends, *reporting(self._names, handled.session, answers)]
         if commit.moved is not None:
             commit = commit._replace(moved=commit.moved.after(commit.cursor, self.now_us))
         parked, due_us = commit.parked, None

@@ -57,8 +57,23 @@ def with_signals(commit: HandlerCommit, last: HandlerCommit, report: WaitReport 
 
 
 def reporting(names: GroupSessionNames, session: str, signals: Sequence[Unreceived]) -> list[tuple[str, bytes]]:
-    """Return the sends of the commit that drops these signals (``bookkeeping.unreceived_signals``)."""
-    return [(names.unreceived_signals(session), pack(signals)), (names.unreceived_list, session.encode())]
+    """Return the sends of the commit that reports these signals, if any (``bookkeeping.unreceived_signals``)."""
+    return [(names.unreceived_signals(session), pack(signals)), (names.unreceived_list, session.encode())] if signals else []
+
+
+def corrected(handled: HandledSession, commit: HandlerCommit) -> list[Unreceived]:
+    """Return what withdraws the reports of refused answers, if this commit takes another answer to their question."""
+    last, runner = handled.commit, handled.handler.runner
+    if last is None or runner is None or not any(last.taken.values()):
+        return []
+    taken = (one for one in last.signals if one.name != STOP and commit.taken.get(one.token) == "")
+    answers = (one for one in taken if not any(method.queues(one.name) for method in runner.interface.methods.values()))
+    return [Unreceived(one.seq, one.name, b"", "refused", is_settled=True) for one in answers]
+
+
+def inherited(signals: Sequence[CallSignal]) -> list[Unreceived]:
+    """Return what withdraws the reports of a failed call's signals, which its continuation now has."""
+    return [Unreceived(one.seq, one.name, b"", "", is_settled=True) for one in signals if one.name != STOP]
 
 
 def warning_of(handled: HandledSession, signal: Unreceived) -> WarnEffect:

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from trilogue import App, Context, TerminalError, signal_queue
+from trilogue import App, Context, RetryPolicy, TerminalError, retried, signal_queue
 from trilogue.client import InvalidArguments
 from trilogue.client.client import parts_of
 from trilogue.client.commits.partition_io import partition_for
@@ -18,6 +18,7 @@ from trilogue.testing import TestSystem, at_every_crash_point
 pytestmark = [pytest.mark.real_clock, pytest.mark.filterwarnings("ignore:.* never got the signal")]
 
 app = App("desk")
+bugs = []
 ENDED, UNFIT = "the call has ended", "its value does not"
 
 
@@ -33,6 +34,13 @@ class Claim:
         if ending == "forget":
             ctx.forget()
         return amount
+
+    @retried(RetryPolicy(attempts=1))
+    async def refund(self, ctx: Context) -> int:
+        await ctx.sleep("cool off", 100)
+        if bugs:
+            raise KeyError(bugs.pop())
+        return await ctx.receive("approve refund", int)
 
     def plain(self) -> None:
         pass
@@ -62,6 +70,27 @@ def test_a_received_signal_is_not_reported_nor_one_that_may_still_be_received_or
     assert reported(system) == []
     system.advance(hours=1)
     assert (first.result(), queued.result(), first.signal("approve", 11), reported(system)) == (10, 20, False, [])
+
+
+def test_the_signal_of_a_failed_call_is_reported_only_until_the_call_is_resumed(system):
+    system.allow_failures()
+    bugs[:] = "second", "first"
+    handle = system.client.actor(Claim, "a").refund.start()
+    assert (handle.signal("approve refund", 30), handle.signal("misspelled", 1)) == (True, True)
+    for seq in 1, 2:
+        system.advance(200)
+        assert [one[1:3] for one in reported(system)] == [(seq, "approve refund"), (seq, "misspelled")]
+        handle = handle.resume()
+    assert (handle.result(), reported(system)) == (30, [("Claim/a", 3, "misspelled", 1, ENDED)])
+
+
+def test_a_refused_answer_is_reported_only_until_its_question_has_another(system):
+    handle = system.client.actor(Claim, "a").refund.start()
+    system.advance(200)
+    with pytest.raises(InvalidArguments):
+        handle.signal("approve refund", "thirty")
+    assert reported(system) == [("Claim/a", 1, "approve refund", "thirty", UNFIT)]
+    assert (handle.signal("approve refund", 30), handle.result(), reported(system)) == (True, 30, [])
 
 
 def test_late_surplus_and_misspelled_signals_are_reported_for_each_call(system):

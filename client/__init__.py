@@ -65,7 +65,7 @@ from trilogue.actors.protocol.messages import Ack, Edit, Message, SessionInfo
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, RetentionRule
 from trilogue.actors.protocol.rights import Rights
 from trilogue.client.calls.child_handle import ChildHandle
-from trilogue.client.calls.events import CallEvent
+from trilogue.client.calls.events import CallEvent, CallProgress
 from trilogue.client.calls.methods import ActorMethod, CallHandle, SyncActorMethod, SyncCallHandle
 from trilogue.client.calls.pending_schedules import ScheduledCall
 from trilogue.client.calls.references import ActorRef, SyncActorRef
@@ -111,6 +111,7 @@ __all__ = [
     "SyncCallHandle",
     "ChildHandle",
     "CallEvent",
+    "CallProgress",
     "ScheduledCall",
     "DurableList",
     "DurableDict",

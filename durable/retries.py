@@ -3,8 +3,10 @@
 import json
 import math
 from base64 import b64decode
+from collections.abc import Iterable, Sequence
 from dataclasses import KW_ONLY, asdict, dataclass, field
-from typing import Final
+from typing import Any, Final
+from zlib import crc32
 
 from trilogue.actors.printable import text_or_base64
 from trilogue.actors.protocol.errors import InvalidArguments, InvalidRange, TerminalError, UsageError
@@ -14,6 +16,7 @@ from trilogue.client.calls.outcomes import is_unsent
 
 SECONDS_MAX: Final = 365 * 86_400
 MISTAKE_ATTEMPTS_MAX: Final = 3
+REASONS_MAX: Final = 6  # A difference shows this many.
 _IS_REFUSAL: Final = "_is_refusal"
 LETTER_START: Final = b'{"app": '
 """How the body of a `DeadLetter` begins."""
@@ -29,6 +32,7 @@ class CannotContinue(UsageError):
     """This code cannot continue a call that has begun. The call is parked with its journal."""
 
     asks_choice = False  # Whether an operator's `Choice` can continue it too.
+    is_restart = False  # If true, the attempt has only looked ahead. It does not count, and the next one begins at once.
 
 
 class CannotCompensate(CannotContinue):
@@ -44,10 +48,14 @@ class CannotCompensate(CannotContinue):
 class Difference(CannotContinue):
     """A replay does not repeat its journal.
 
-    `reason` is equal for all calls that differ in the same way. `recorded` and `present` show the first difference.
+    `reason` is equal for all calls that differ in the same way. `recorded` and `present` show this call's values.
     """
 
     asks_choice = True
+    is_rename = False  # If so, going on anyway could repeat an operation under another name, and is refused.
+    added: Sequence[str] = ()  # The operations that going on anyway would run.
+    remedies: Sequence[str] = ()
+    acceptance: Sequence[Any] = ()  # The journal entries that accept exactly this difference.
 
     def __init__(self, reason: str, recorded: str, present: str) -> None:
         super().__init__(reason, recorded, present)
@@ -55,9 +63,30 @@ class Difference(CannotContinue):
         self.recorded = recorded
         self.present = present
 
+    @classmethod
+    def of_all(cls, parts: Iterable[Difference]) -> Difference:
+        """Join differences, and show the first values of each reason. The joined reason depends even on those that it omits."""
+        first: dict[str, Difference] = {}
+        for one in parts:
+            first.setdefault(one.reason, one)
+        reasons, shown = [*first], [*first.values()][:REASONS_MAX]
+        if omitted := reasons[REASONS_MAX:]:
+            reasons[REASONS_MAX:] = [f"and {len(omitted):,} more ({crc32(ascii(omitted).encode()):08x})"]
+        recorded, present = dict.fromkeys(one.recorded for one in shown), dict.fromkeys(one.present for one in shown)
+        return cls("; ".join(reasons), "; ".join(recorded), "; ".join(present))
+
+    @property
+    def summary(self) -> str:
+        """The difference without any advice."""
+        return f"the replay differs from the journal: {self.reason}. Recorded: {self.recorded}. Now: {self.present}"
+
     def __str__(self) -> str:
-        text = f"the replay differs from the journal: {self.reason}. Recorded: {self.recorded}. Now: {self.present}"
-        return f"{text}. What may differ between attempts belongs inside a step. {ASKS_CHOICE}"
+        sentences = [self.summary]
+        if self.is_rename:
+            return ". ".join([*sentences, "That looks like a rename, so going on anyway is refused", *self.remedies])
+        if self.added:
+            sentences.append(f"Going on anyway would run {', '.join(self.added)}")
+        return ". ".join([*sentences, *self.remedies, ASKS_CHOICE])
 
 
 @dataclass(frozen=True, slots=True)

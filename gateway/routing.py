@@ -67,7 +67,7 @@ from trilogue.gateway.auth.authentication import Admission, AdmittedRequest, Mem
 from trilogue.gateway.auth.grant_cache import GrantCache
 from trilogue.gateway.calls import call_events
 from trilogue.gateway.calls.actor_calls import ActorRoutes
-from trilogue.gateway.calls.call_routes import CallRoutes
+from trilogue.gateway.calls.call_routes import PROGRESS, CallRoutes
 from trilogue.gateway.console.access import check_may_watch
 from trilogue.gateway.console.routes import ConsoleRoutes
 from trilogue.gateway.disconnects import EARLY_BODY_BYTES_MAX, DisconnectWatch
@@ -730,7 +730,7 @@ class Gateway:
     async def _result(self, call: AdmittedRequest) -> HttpResponse | None:
         if not call.request.name.endswith(call_events.SUFFIX):
             responses.query_of(call.request, ())
-            return await self._actors.result(call)
+            return await (self._calls.progress(call) if call.request.name.endswith(PROGRESS) else self._actors.result(call))
         restore = self._restore
         source = await self._calls.events(call, restore)
         headers = [*streams.EVENTS_HEADERS, *self._added_headers(call.request.headers)]

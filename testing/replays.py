@@ -20,7 +20,7 @@ from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.management.trials import ReplayTrial, StoredWork
 from trilogue.durable.replay.inline_form import journal_of
 from trilogue.durable.replay.journal import Kind
-from trilogue.durable.retries import ASKS_CHOICE, Difference
+from trilogue.durable.retries import Difference
 from trilogue.durable.workers.rules.effects import HandledSession, WriteCommitEffect
 from trilogue.durable.workers.rules.pending_events import runs_up_to
 from trilogue.testing.failures import Failure
@@ -65,9 +65,9 @@ class Replays:
             if journal_of(work.commit.steps, work.journal).get(Kind.CHOSEN, "") is not None:
                 self.differences.pop(key, None)  # The test has accepted a difference.
                 return
-            parked = await _without_sleeping(ReplayTrial(access, work, resources))
-            if parked is not None and parked.error_type == Difference.__name__:
-                reason = parked.reason.rpartition(f"{Difference.__name__}: ")[2].partition(ASKS_CHOICE)[0]
+            parked = await _without_sleeping(trial := ReplayTrial(access, work, resources))
+            if parked is not None and isinstance(trial.error, Difference):
+                reason = f"{trial.error.summary}. What may differ between attempts belongs inside a step. "
                 self.differences[key] = Failure(*key, 0, False, f"{reason}{_ADVICE}.")
                 self.on_difference(self.differences[key])
 

@@ -218,15 +218,18 @@ class Await(Message, tag=102):
         return (session for session, _, _ in self.calls)
 
 
-class OwnCall(Request[bytes | tuple[RunsOrFirst, int] | None], tag=110):
-    """Returns the call's body, or with a `group`, a HISTORY of its events. It is None unless the call is the token's own."""
+class OwnCall(Request[bytes | tuple[RunsOrFirst, int] | dict[str, Any] | None], tag=110):
+    """Returns the call's body, or with a `group`, a HISTORY of its events. It is None unless the call is the token's own.
+
+    With a `limit` of None, it returns the call's `Standing` as a map, which a token that may read the actor gets for any call.
+    """
 
     right = Right.CALL
     session: str
     seq: Positive
     group: Annotated[str, Meta(pattern=r"\A[^:/]*\Z")] | None = None
     after: int = 0
-    limit: int = 0
+    limit: int | None = 0
 
 
 class Query(Request[bytes], tag=104):

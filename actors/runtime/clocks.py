@@ -10,6 +10,7 @@ from trilogue.actors.runtime.system_calls import BOOT_CLOCK
 
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 MICROSECOND: Final = timedelta(microseconds=1)
+_TIME_US_MAX: Final = (datetime(9999, 1, 1, tzinfo=UTC) - EPOCH) // MICROSECOND
 
 
 class _ThreadClock(threading.local):
@@ -27,6 +28,11 @@ def use_clock(now_us: Callable[[], int]) -> None:
 def wall_us() -> int:
     """Return the wall-clock time in µs. It may jump or be wrong."""
     return time.time_ns() // 1000 if _thread.now_us is None else _thread.now_us()
+
+
+def time_of(time_us: int) -> datetime | None:
+    """Return a stored time in UTC, or None for 0."""
+    return EPOCH + timedelta(microseconds=min(time_us, _TIME_US_MAX)) if time_us else None
 
 
 def boot_us() -> int:

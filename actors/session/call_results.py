@@ -31,7 +31,7 @@ from trilogue.actors.protocol.format.handler_sessions import (
     plain_name,
     results_in_commit,
 )
-from trilogue.actors.protocol.format.records import Run, run_of, unpack_runs
+from trilogue.actors.protocol.format.records import Run, unpack_runs
 from trilogue.actors.protocol.format.shown_errors import for_restricted
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
@@ -226,7 +226,7 @@ class CallResults:
             if max(seqs) > await self._head(session):  # Only the current writer can know that a call does not exist.
                 await self._partition.log.confirm_epoch()
                 await self._partition.load([session], lambda heads: self._answer_absent(lookup, heads[0]))
-            commit = await self._newest_commit(commits)
+            commit = await self._partition.newest_body(commits)
             cursor, newest, forgets, cancelled, stall = results_in_commit(commit)
             self.waiters.found_stall(lookup, cursor + 1, stall)
             self._send_stalls()
@@ -264,25 +264,6 @@ class CallResults:
     async def _head(self, session: str) -> int:
         return await self._partition.load([session], lambda heads: heads[0])
 
-    async def _message(self, session: str, seq: int) -> Run | int:
-        """Return a run with only this message, or the session's first available seq if the message was trimmed."""
-        page = await self._partition.page(session, seq - 1, 1, 1)
-        if isinstance(page, int):
-            return page
-        if not page:
-            raise Unavailable(f"a store did not return message {seq} of session {session!r}")
-        run = run_of(page[0])
-        return run._replace(bodies=[run.bodies[seq - run.first_seq]])
-
-    async def _newest_commit(self, commits: str) -> bytes:
-        """Return the body of the newest commit, which is empty if there is none."""
-        tried = 0
-        while (head := await self._head(commits)) > tried:  # Retry if a worker replaces and trims the commit being read.
-            if not isinstance(run := await self._message(commits, head), int):
-                return run.bodies[0]
-            tried = head
-        return b""
-
     async def _archived(self, archive: str, seq: int, identity: int) -> Results:
         """Search the archive of older results for the first entry that has the result of call `seq` or of a later call.
 
@@ -294,7 +275,7 @@ class CallResults:
         found: Results = {}
         at = high
         while low <= high:
-            run = await self._message(archive, at)
+            run = await self._partition.message(archive, at)
             if isinstance(run, int):
                 low = max(run, at + 1)
             elif identity_of(run.sender_id) < identity or max(results := archived_results(run.bodies[0]), default=0) < seq:

@@ -23,7 +23,7 @@ from trilogue.actors.protocol.delivery.feeds import Feeds
 from trilogue.actors.protocol.errors import Unavailable, UsageError
 from trilogue.actors.protocol.format.handler_sessions import move_state_name
 from trilogue.actors.protocol.format.move_states import NO_MOVE, MoveStage, MoveState
-from trilogue.actors.protocol.format.records import ClockJumps, Numbered, Run, Unnumbered, run_of, unpack_record
+from trilogue.actors.protocol.format.records import ClockJumps, Numbered, Run, Unnumbered, part_of, run_of, unpack_record
 from trilogue.actors.protocol.format.setbacks import Setbacks
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.layout import Layout, partition_number
@@ -231,6 +231,24 @@ class OpenPartition:
     def page(self, session: str, after: int, limit: int, size_bytes: int) -> Awaitable[Page]:
         """Read the runs after seq `after` from a store, as arrays. Return the first available seq if they were trimmed."""
         return self._pages.read(wire.Runs(session, after, limit, size_bytes))
+
+    async def message(self, session: str, seq: int) -> Run | int:
+        """Return a run with only this message, or the session's first available seq if the message was trimmed."""
+        page = await self.page(session, seq - 1, 1, 1)
+        if isinstance(page, int):
+            return page
+        if not page:
+            raise Unavailable(f"a store did not return message {seq} of session {session!r}")
+        return part_of(run_of(page[0]), seq, 1)
+
+    async def newest_body(self, session: str) -> bytes:
+        """Return the body of the session's newest message, which is empty if there is none."""
+        tried = 0
+        while (head := (await self.heads([session]))[0]) > tried:  # A worker may replace and trim the commit being read.
+            if not isinstance(run := await self.message(session, head), int):
+                return run.bodies[0]
+            tried = head
+        return b""
 
     def headers(self, session: str, first_seq: int, count: int) -> Awaitable[list[bytes | None]]:
         """See `PageReads.headers`."""

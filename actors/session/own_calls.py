@@ -4,6 +4,7 @@
 2. Only the call's message says that. So a call whose message is gone has no owner.
 3. All calls of an actor have their events in one session. The records of other calls keep only their first two fields, with
    which a reader searches (``trilogue.client.commits.event_log``).
+4. Whoever may get a call's result may also ask where it stands (``call_standing``), even without the right to read commits.
 """
 
 from functools import partial
@@ -15,11 +16,13 @@ from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import respond_later
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.handler_sessions import STATES, LogKind, name_in_partition, plain_name
-from trilogue.actors.protocol.format.records import Run, part_of, run_of
+from trilogue.actors.protocol.format.call_standing import standing_in
+from trilogue.actors.protocol.format.handler_sessions import COMMITS, STATES, LogKind, name_in_partition, plain_name
+from trilogue.actors.protocol.format.records import Run, run_of
 from trilogue.actors.protocol.ids import check_session, sender_of
 from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.sequencing.restricted_calls import is_restricted
+from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.session.open_partition import OpenPartition
 from trilogue.actors.session.reads import check_read
 
@@ -29,11 +32,8 @@ _EVENT_SEQ_FIELD: Final = 2
 async def own_call(partition: OpenPartition, rights: Rights | None, session: str, seq: int) -> Run | None:
     """Return a run with only this message, if it is the token's own call. Raises `Unavailable`."""
     [head] = await partition.heads([session])
-    if rights is None or seq > head or isinstance(page := await partition.page(session, seq - 1, 1, 1), int):
+    if rights is None or seq > head or isinstance(run := await partition.message(session, seq), int):
         return None
-    if not page:
-        raise Unavailable(f"a store did not return message {seq} of session {session!r}")
-    run = part_of(run_of(page[0]), seq, 1)
     is_own = is_restricted(run.sender_id, b"".join(run.headers)) and rights.may_send_as(sender_of(run.sender_id))
     return run if is_own else None
 
@@ -43,6 +43,9 @@ def serve_own_call(partition: OpenPartition, connection: Connection, request: wi
     if request.group is None:
         partition.check_session(request.session)
         respond_later(connection, request.id, partial(_body, *call))
+    elif request.limit is None:
+        partition.check_session(request.session)
+        respond_later(connection, request.id, partial(_standing, *call, check_session(request.group)))
     else:
         check_session(request.group)
         check_read(partition, request.session, request.after, request.limit)
@@ -51,6 +54,17 @@ def serve_own_call(partition: OpenPartition, connection: Connection, request: wi
 
 async def _body(partition: OpenPartition, rights: Rights | None, session: str, seq: int) -> bytes | None:
     return None if (run := await own_call(partition, rights, session, seq)) is None else run.bodies[0]
+
+
+async def _standing(
+    partition: OpenPartition, rights: Rights | None, session: str, seq: int, group: str
+) -> dict[str, Any] | None:
+    may_read = rights is None or rights.may("read")(session)
+    if not may_read and await own_call(partition, rights, session, seq) is None:
+        return None
+    name = name_in_partition(f"{COMMITS}{group}/{plain_name(session)}", partition.number, partition.partitions)
+    standing = standing_in(await partition.newest_body(name), seq, partition.feeds.workers.get(group, ()), wall_us())
+    return (standing if rights is None or (may_read and rights.names(name)) else standing.without_actors())._asdict()
 
 
 async def _events(

@@ -1,4 +1,4 @@
-"""`trilogue call`, `result`, `state`, `timeline`, `calls` and `classes`. Results and states are printed as JSON."""
+"""`trilogue call`, `result`, `progress`, `state`, `timeline`, `calls` and `classes`. Results and states are printed as JSON."""
 
 import re
 from collections.abc import Callable
@@ -33,6 +33,7 @@ app = Commands()
 WAITS_SHOWN_MAX: Final = 3
 
 Actor = Annotated[str, typer.Argument(metavar="ACTOR", help="The actor as CLASS/ID, such as Order/4.")]
+Seq = Annotated[str, typer.Argument(metavar="SEQ", help="The call's seq.")]
 Shifted = Annotated[str | None, typer.Argument(metavar="", hidden=True)]
 """The further word of a command whose actor is written as two words."""
 Timeout = Annotated[float, seconds_option("How long to wait, such as 10 (seconds), 500ms or 2m.", least=0.001, most=86_400)]
@@ -79,7 +80,7 @@ def call(
 @app.command(help="Wait for the result of a stored call, and print it. Exit code 1: the call failed, or has no result yet.")
 def result(
     actor: Actor,
-    seq: Annotated[str, typer.Argument(metavar="SEQ", help="The call's seq.")],
+    seq: Seq,
     shifted: Shifted = None,
     timeout: Timeout = 60.0,
     address: Address = None,
@@ -88,12 +89,26 @@ def result(
 ) -> None:
     from trilogue.cli.operations import actor_calls
 
-    class_name, actor_id, [seq] = _parsed([actor, seq, shifted], "SEQ", 1, 1)
-    if not re.fullmatch(r"[0-9]{1,20}", seq):
-        raise UsageError(f"{seq!r:.100} is no SEQ: give the call's number, which `trilogue timeline` shows")
+    wanted = _stored_call(actor, seq, shifted)
     with reporting_interruption("waiting for the result"):
-        report = run(actor_calls.result(locate(address, data), class_name, actor_id, int(seq), timeout))
+        report = run(actor_calls.result(locate(address, data), *wanted, timeout))
     _end_call(report, json, None)
+
+
+@app.command(help="Print the status of a stored call, what it waits for, and its last event.")
+def progress(
+    actor: Actor, seq: Seq, shifted: Shifted = None, address: Address = None, data: Data = None, json: Json = False
+) -> None:
+    from trilogue.cli.operations import actor_calls
+
+    wanted = _stored_call(actor, seq, shifted)
+    with reporting_interruption("reading the call's progress"):
+        report = run(actor_calls.progress(locate(address, data), *wanted))
+    lines = [f"status      {report['status']}"]
+    lines += [f"waits for   {', '.join(report['waits_for'])}"] if report["waits_for"] else []
+    lines += [f"due         {local_time(1000 * report['due_ms'])}"] if report["due_ms"] else []
+    lines += [f"last event  {json_text(report['last_event']['value'])}"] if report["last_event"] else []
+    end_with(report, json, lines)
 
 
 @app.command(help="Print the committed state of an actor, or of a handler's session. Exit code 1: it has none.")
@@ -199,6 +214,14 @@ def _parsed(given: list[str | None], form: str, least: int, most: int | None) ->
     if len(words) <= least or (most is not None and len(words) > most + 1):
         raise UsageError(f"write {f'CLASS/ID {form}'.strip()}, where CLASS/ID is an actor such as Order/4")
     return class_name, words[0], words[1:]
+
+
+def _stored_call(*given: str | None) -> tuple[str, str, int]:
+    """Return the class, the id and the seq that these words name."""
+    class_name, actor_id, [seq] = _parsed([*given], "SEQ", 1, 1)
+    if not re.fullmatch(r"[0-9]{1,20}", seq):
+        raise UsageError(f"{seq!r:.100} is no SEQ: give the call's number, which `trilogue timeline` shows")
+    return class_name, actor_id, int(seq)
 
 
 def _end_call(report: dict[str, Any], json: bool, fetch_command: Callable[[int], str] | None) -> None:

@@ -26,6 +26,7 @@ SECTIONS: Final = {
     "Durable actors": (
         ListedCommand("call", "actor_calls", "Call a method of a durable actor, and print its result."),
         ListedCommand("result", "actor_calls", "Wait for the result of a stored call, and print it."),
+        ListedCommand("progress", "actor_calls", "Print the status of a stored call, what it waits for, and its last event."),
         ListedCommand("state", "actor_calls", "Print the committed state of an actor, or of a handler's session."),
         ListedCommand(
             "timeline",

@@ -1,4 +1,4 @@
-"""`trilogue call`, `result`, `state`, `timeline`, `calls` and `classes`: work with actors without their code."""
+"""`trilogue call`, `result`, `progress`, `state`, `timeline`, `calls` and `classes`: work with actors without their code."""
 
 import contextlib
 import json
@@ -15,6 +15,7 @@ from trilogue.actors.runtime.clocks import wall_us
 from trilogue.cli.operations.messages import default_sender
 from trilogue.client import Client
 from trilogue.client.calls.call_messages import CALL, SEND, pack_call, session_of
+from trilogue.client.calls.events import progress_json
 from trilogue.client.calls.outcomes import failure_in
 from trilogue.client.calls.readable import readable, result_json
 from trilogue.client.client import parts_of
@@ -22,6 +23,7 @@ from trilogue.client.commits.chunked_log import is_manifest
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import HandlerCommit, check_group
 from trilogue.client.commits.partition_io import PartitionAccess, access_to
+from trilogue.client.commits.progress import progress_of
 from trilogue.client.commits.state_io import current_state
 from trilogue.client.connection.queries import SEQ_MAX, check_count
 from trilogue.cluster.running.locate import LocatedSystem, check_system_responds, client_of
@@ -81,6 +83,14 @@ async def result(system: LocatedSystem, class_name: str, actor_id: str, seq: int
         if "error" in report and (later := await caller.resumed_as(group, session, seq)) is not None:
             report["error"]["resumed_as"] = later
         return report
+
+
+async def progress(system: LocatedSystem, class_name: str, actor_id: str, seq: int) -> dict[str, Any]:
+    """Report where a stored call is."""
+    session, seq = session_of(class_name, actor_id), check_count("SEQ", seq, 1, SEQ_MAX)
+    async with client_of(system) as client:
+        found = await progress_of(parts_of(client), _group_of(await _catalogue(client), class_name), session, seq)
+    return {"session": session, "seq": seq, **progress_json(found)}
 
 
 async def state(

@@ -38,7 +38,7 @@ from trilogue.client.calls.call_messages import OutgoingSignal, unpack_call
 from trilogue.client.calls.choices import Choice
 from trilogue.client.calls.continuations import resumed_text
 from trilogue.client.calls.early_results import EarlyResults, Listening
-from trilogue.client.calls.events import EventSource
+from trilogue.client.calls.events import CallProgress, EventSource
 from trilogue.client.calls.interface import MethodInterface
 from trilogue.client.calls.large_calls import DetachedBody, LargeCalls, StoredValues, whole_body
 from trilogue.client.calls.large_values import LargeValue, large_value
@@ -73,6 +73,9 @@ class StoredCalls(Protocol):
 
     async def is_done(self, group: str, session: str, seq: int) -> bool:
         """Implement `CallHandle.done`."""
+
+    async def progress(self, group: str, session: str, seq: int) -> CallProgress:
+        """Implement `CallHandle.progress`."""
 
     async def unfinished(self, group: str, session: str, method: str) -> int:
         """Return the seq for `ActorMethod.handle` without an argument."""

@@ -1,9 +1,12 @@
-"""What the reader of a call's events gets (`CallHandle.events`). ``commits.event_reader`` does the reading."""
+"""What `CallHandle.events` and `CallHandle.progress` return. ``commits.event_reader`` and ``commits.progress`` read it."""
 
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, MutableMapping
+from datetime import datetime
 from typing import Any, NamedTuple, Protocol
+
+from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND
 
 
 class CallEvent(NamedTuple):
@@ -27,6 +30,35 @@ class CallEvent(NamedTuple):
             values.pop(position, None)
         if not self.discards:
             values[self.position] = self.value
+
+
+class CallProgress(NamedTuple):
+    """Where a call is, as `CallHandle.progress` returns it.
+
+    Attributes:
+        status: For an unfinished call, one of waiting, running, suspended, failing, retrying, parked and paused. Otherwise
+            succeeded, failed, cancelled or stopped, or done if the call is one-way or its result has expired.
+        waits_for: Up to 32 waits of each kind, such as "signal:approval", "sleep:month", "actor:Card/7" or "limit:model".
+            A call behind another one waits for its "turn". A token that may not read the actor's commits gets only "actor".
+        due: When its next sleep, timeout or retry is due, in UTC.
+        last_event: The last value that it has emitted (`Context.emit`), other than those that were discarded.
+    """
+
+    status: str
+    waits_for: tuple[str, ...]
+    due: datetime | None
+    last_event: CallEvent | None
+
+
+def progress_json(progress: CallProgress) -> dict[str, Any]:
+    """Return the object that HTTP and the command show."""
+    status, waits_for, due, event = progress
+    return {
+        "status": status,
+        "waits_for": waits_for,
+        "due_ms": due and (due - EPOCH) // MICROSECOND // 1000,
+        "last_event": event and {"position": event.position, "step": event.step, "value": event.value},
+    }
 
 
 class EventSource(Protocol):

@@ -24,7 +24,7 @@ from trilogue.client.calls.call_messages import (
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.choices import choice_of
 from trilogue.client.calls.continuations import resumed_text
-from trilogue.client.calls.events import CallEvents, SyncCallEvents
+from trilogue.client.calls.events import CallEvents, CallProgress, SyncCallEvents
 from trilogue.client.calls.interface import MethodInterface
 from trilogue.client.calls.large_calls import detached
 from trilogue.client.calls.pending_schedules import ScheduledCall, listed_arguments
@@ -266,7 +266,7 @@ class ActorMethod[**P, R]:
 class CallHandle[R]:
     """A call that is stored. Another process gets its handle with ``actor.method.handle(seq)``, and then its `result`.
 
-    If the call was resumed, `done`, `signal` and `cancel` reach its continuation.
+    If the call was resumed, `done`, `progress`, `signal` and `cancel` reach its continuation.
     """
 
     def __init__(self, method: ActorMethod[..., R], seq: int) -> None:
@@ -288,6 +288,18 @@ class CallHandle[R]:
         """
         method = self._method
         return await method._caller().stored.is_done(method._group, method._session, self.seq)
+
+    async def progress(self) -> CallProgress:
+        """Return the call's status, what it waits for, and its last event. No worker is needed, and nothing is stored.
+
+        The time of this read does not depend on the call's history. A running call's waits may be a second out of date. A
+        token with rights sees neither named limits nor continuations.
+
+        Raises `UsageError` if there is no such call, `Forbidden` for another's call if the token may not read the actor, and
+        `Unavailable`.
+        """
+        method = self._method
+        return await method._caller().stored.progress(method._group, method._session, self.seq)
 
     def events(self, *, after: int | None = None) -> CallEvents:
         """Iterate over what the call emits (`Context.emit`), from its first `CallEvent` or after the position `after`.
@@ -432,6 +444,10 @@ class SyncCallHandle[R]:
     def done(self) -> bool:
         """Return whether the call has ended or is cancelled, like `CallHandle.done`."""
         return self._run(self._async.done)
+
+    def progress(self) -> CallProgress:
+        """Return the call's status, what it waits for, and its last event, like `CallHandle.progress`."""
+        return self._run(self._async.progress)
 
     def events(self, *, after: int | None = None) -> SyncCallEvents:
         """Iterate over what the call emits until it has ended, like `CallHandle.events`."""

@@ -5,6 +5,7 @@ from typing import Any
 
 from trilogue import wire
 from trilogue.actors.protocol.errors import Forbidden, HistoryTrimmed
+from trilogue.actors.protocol.format.call_standing import Standing
 from trilogue.actors.protocol.format.records import RUN, Run
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.queries import SEQ_MAX, History
@@ -14,6 +15,11 @@ async def own_body(links: Links, session: str, seq: int) -> bytes:
     """Return the message of the token's own call. Raises `Forbidden` for any other seq, and `Unavailable`."""
     body: bytes = await _ask(links, session, seq)
     return body
+
+
+async def standing_of(links: Links, group: str, session: str, seq: int) -> Standing:
+    """Return where a stored call stands, for any token that may see it. Raises `Forbidden` and `Unavailable`."""
+    return Standing(**await _ask(links, session, seq, group, 0, None))
 
 
 async def _ask(links: Links, session: str, seq: int, *more: Any) -> Any:

@@ -1,6 +1,6 @@
 """The stored form of a `HandlerCommit`. No other module knows it, apart from ``old_commits``. Pure.
 
-A commit is the msgpack array of its fields up to `taken`, and then those up to `journal_end` if needed. It differs from
+A commit is the msgpack array of its fields up to `taken`, and then those up to `open_waits` if needed. It differs from
 the form in memory in three ways:
 
 1. The manifests of record logs are among the steps and in place of the timers, under `LOG_KEY`. The field `logs` has only what
@@ -40,8 +40,10 @@ _NESTED: Final[list[tuple[int, Any]]] = [
 
 def pack_commit(commit: HandlerCommit) -> bytes:
     """Serialize a commit. Its record logs must be up to date (`LogsWrite`)."""
-    if commit.moved is not None or commit.late or commit.past_runs or commit.journal_end:
-        count = _STORED_FIELDS - (not commit.journal_end)
+    if commit.open_waits:
+        count = _STORED_FIELDS
+    elif commit.moved is not None or commit.late or commit.past_runs or commit.journal_end:
+        count = _STORED_FIELDS - 1 - (not commit.journal_end)
     else:
         count = _MOVED - (commit.failure_note is None)
     if commit.sends or commit.parked is not None:

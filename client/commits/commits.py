@@ -31,6 +31,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.format.call_standing import OpenWaits
 from trilogue.actors.protocol.format.grants import GRANTS, restored_name
 from trilogue.actors.protocol.format.handler_sessions import (
     CHECKPOINTS,
@@ -109,6 +110,7 @@ class ParkCause(IntEnum):
     IMPORTED = 5  # It is paused before calls that have already run in another system.
     RECURS = 6  # A recorded failure has ended the replay. Only an operator's `Choice` runs its request again.
     COMPENSATION = 9  # A stopped call cannot finish its compensation. Other code continues it, or an operator's `Choice`.
+    RENAME = 10  # The replay seems to have renamed a recorded operation. Other code continues the call, or a fresh start.
 
 
 class Parked(NamedTuple):
@@ -134,7 +136,7 @@ class Parked(NamedTuple):
     @property
     def awaits_code(self) -> bool:
         """Whether other code may continue the session, so that each worker that starts tries it again."""
-        return self.cause in (ParkCause.CODE, ParkCause.CHOICE, ParkCause.COMPENSATION)
+        return self.cause in (ParkCause.CODE, ParkCause.CHOICE, ParkCause.COMPENSATION, ParkCause.RENAME)
 
     @property
     def may_be_fixed(self) -> bool:
@@ -183,7 +185,7 @@ NO_LOGS: Final = RecordLogs()
 class HandlerCommit(NamedTuple):
     """The complete state of a session after its messages up to `cursor` were handled. Treat the fields as immutable.
 
-    ``commit_codec`` stores the fields in this order. Add a new field after `journal_end`, with a default, and set it by name.
+    ``commit_codec`` stores the fields in this order. Add a new field after `open_waits`, with a default, and set it by name.
     """
 
     cursor: int
@@ -219,6 +221,7 @@ class HandlerCommit(NamedTuple):
     late: LateCalls = ()
     past_runs: PastRuns = {}  # noqa: RUF012
     journal_end: Sequence[Any] = ()  # What earlier commits lack of the event that this one finishes (``journal_ends``).
+    open_waits: OpenWaits = ()  # Those of an unfinished event without a suspension, so that no reader needs its journal.
     signals: Sequence[CallSignal] = ()
     suspension: Suspension | None = None  # Set if the unfinished event only waits.
 
@@ -344,7 +347,8 @@ class HandlerCommit(NamedTuple):
         rest = self._replace(cancelled={}, alarm_us=0, call_seqs=(), timers=timers, logs=None, late=(), past_runs={})
         claim = self.claim and self.claim._replace(progress_us=0, failing=(), stall=None)
         parked: Any = self.parked and self.parked[: Parked._fields.index("cause")]  # An amendment may drop the later fields.
-        return pack(rest._replace(signals=(), journal_end=(), claim=claim, parked=parked)), logs.journal, logs.timers
+        rest = rest._replace(signals=(), journal_end=(), open_waits=(), claim=claim, parked=parked)
+        return pack(rest), logs.journal, logs.timers
 
     def passing_cancelled(self, outcome: bytes, number: int, limits: Limits) -> HandlerCommit:
         """Return commit `number`, which ends the next message, a cancelled call, with this outcome."""
@@ -442,6 +446,7 @@ class HandlerCommit(NamedTuple):
             call_seqs=self.call_seqs if steps else (),
             cancelled={seq: why for seq, why in self.cancelled.items() if seq > parked.seq},
             signals=remaining(self.signals, parked.seq, {}),
+            open_waits=self.open_waits if steps else (),
             suspension=self.suspension if steps else None,
         )
 

@@ -15,6 +15,7 @@ from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.restricted_calls import is_restricted
 from trilogue.client.calls.call_messages import SCHEDULE, UNSCHEDULE, CallMessage, OutgoingSignal, unpack_call
 from trilogue.client.calls.choices import Choice
+from trilogue.client.calls.events import CallProgress
 from trilogue.client.calls.interface import MethodInterface
 from trilogue.client.calls.pending_schedules import PendingSchedule, by_due_time, method_of, pending_schedule
 from trilogue.client.calls.schedules import schedule_of
@@ -24,6 +25,7 @@ from trilogue.client.commits.event_reader import EventReader, check_call_is_know
 from trilogue.client.commits.failures.chains import find_present_run
 from trilogue.client.commits.failures.resuming import check_not_parked, find_continuations, resume_calls
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
+from trilogue.client.commits.progress import progress_of
 from trilogue.client.commits.record_io import with_timers
 from trilogue.client.commits.schedule_rules import has_run, is_same_schedule, replacing_error
 from trilogue.client.commits.signalling import SignalRequest, signal_call
@@ -53,6 +55,10 @@ class CommittedCalls:
         except CallTimeout:
             return False
         return True
+
+    async def progress(self, group: str, session: str, seq: int) -> CallProgress:
+        """See `StoredCalls`."""
+        return await progress_of(self._parts, group, session, seq)
 
     async def unfinished(self, group: str, session: str, method: str) -> int:
         """See `StoredCalls`."""

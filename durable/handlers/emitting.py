@@ -72,6 +72,8 @@ class Emitter:
         is_replay = attempt is not None and attempt.is_replaying
         if self._host.is_over or (run.is_abandoned if run is not None else attempt is not None and attempt.is_closed):
             return
+        if run is None and attempt is not None and attempt.ahead is not None:
+            return
         if self._taken + self._waiting >= CALL_EVENTS_MAX:
             raise MessageTooLarge(f"a call may emit {CALL_EVENTS_MAX:,} events: combine small ones, or use several calls")
         if self._taken_bytes + self._waiting_bytes + len(value) > CALL_EVENTS_BYTES_MAX:
@@ -108,7 +110,7 @@ class Emitter:
     def end(self, *, has_returned: bool) -> None:
         """End the attempt."""
         attempt = self._ended = self._host.begun_attempt
-        is_replay = not has_returned and attempt is not None and attempt.is_replaying
+        is_replay = not has_returned and attempt is not None and (attempt.is_replaying or attempt.ahead is not None)
         is_stopped = attempt is not None and attempt.journal.get(Kind.STOPPED, "") is not None
         requested = () if self._steps is None else self._steps.requested
         self._add(Ended(is_replay, None if is_stopped else requested))

@@ -2,12 +2,12 @@
 
 1. A check only reads. It sees each call as it was at one moment, so a call that moves on meanwhile may differ later.
 2. Accepting a reason adds the operator's choice to the journal of each call that has it, whether or not that is parked yet.
-   A trial settles which differences that accepts, unless added work hides some. The call is then tried again.
+   It accepts only what the reason names. The call is then tried again.
 3. A new commit restarts the attempt that a worker is running. So a call takes no choice while it is running a step.
 """
 
-from collections.abc import AsyncGenerator, Collection, Iterable
-from contextlib import aclosing, suppress
+from collections.abc import AsyncGenerator, Collection, Iterable, Sequence
+from contextlib import aclosing
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
@@ -37,9 +37,9 @@ from trilogue.durable.management.failures.chosen_calls import accepting
 from trilogue.durable.management.failures.failure_counts import classes_of_group
 from trilogue.durable.management.group_status import unfinished
 from trilogue.durable.management.trials import ReplayTrial, StoredWork
-from trilogue.durable.replay.inline_form import journal_of
-from trilogue.durable.replay.journal import JournalEntry, Kind
+from trilogue.durable.replay.journal import JournalEntry
 from trilogue.durable.replay.patches import patching_code_of
+from trilogue.durable.replay.premises import in_general
 from trilogue.durable.retries import ASKS_CHOICE, Difference
 from trilogue.durable.workers.awaiting.sleeping_calls import open_requests
 from trilogue.durable.workers.rules.effects import HandledSession, PendingRun
@@ -92,6 +92,7 @@ class _Finding(NamedTuple):
     detail: str
     needs_choice: bool = False
     work: StoredWork | None = None  # What was tried.
+    acceptance: Sequence[JournalEntry] = ()
 
     @property
     def id(self) -> str:
@@ -203,7 +204,7 @@ class _PartitionCheck:
                 found = await self._try(session, commit, message)
                 if found is None or found.work is None or not found.needs_choice or found.id not in self._anyway:
                     break
-                if not await self._accept(found.work):
+                if not await self._accept(found.work, found.acceptance):
                     found = found._replace(detail=f"{found.detail}\nIt is running a step: accept the reason again later.")
                     break
                 self._accepted.add(session)
@@ -213,7 +214,7 @@ class _PartitionCheck:
             message = (await self._next_messages({session: commit})).get(session)
         self.tried += 1
         if found is not None:
-            self.findings[session] = found._replace(work=None)
+            self.findings[session] = found._replace(work=None, acceptance=())
 
     async def _try(self, session: str, commit: HandlerCommit, message: Run | None) -> _Finding | None:
         access, names = self._access, self._names
@@ -251,22 +252,15 @@ class _PartitionCheck:
             self.patched[session] = trial.patched
         if parked is None:
             return None
-        detail = parked.reason if trial.unreadable is None and parked.cause != ParkCause.CHOICE else str(trial.error)
+        is_explained = trial.unreadable is not None or parked.cause in (ParkCause.CHOICE, ParkCause.RENAME)
+        detail = str(trial.error) if is_explained else parked.reason
         detail = bounded(detail.partition(f". {ASKS_CHOICE}")[0], access.limits.parked_text_max)
-        return _Finding(f"{label}: {_common_part(parked, trial)}", detail, parked.needs_choice, work)
+        acceptance = trial.error.acceptance if isinstance(trial.error, Difference) else ()
+        return _Finding(f"{label}: {_common_part(parked, trial, session)}", detail, parked.needs_choice, work, acceptance)
 
-    async def _accept(self, work: StoredWork) -> bool:
+    async def _accept(self, work: StoredWork, accepted: Sequence[JournalEntry]) -> bool:
         """Add the operator's choice to the journal that was tried. Return False if the call is running a step."""
         access, names, session, tried = self._access, self._names, work.handled.session, work.commit
-        chosen = accepting(tried, work.journal)
-        logged = [*work.journal, *(chosen.logs or NO_LOGS).new_entries]
-        trial = ReplayTrial(access, work._replace(commit=chosen._replace(parked=None), journal=logged), self._resources)
-        with suppress(TimeoutError):
-            await trial.run()
-        accepted: list[JournalEntry] = []
-        if trial.journal is not None and not trial.journal.is_choice_open:
-            since = trial.journal.entries[len(journal_of(chosen.steps, logged).entries) :]
-            accepted = [one for one in since if one.kind == Kind.ACCEPTED]
 
         async def change(newest: NumberedCommit) -> HandlerCommit | None:
             commit = newest.commit
@@ -308,7 +302,7 @@ def _pending(commit: HandlerCommit, message: Run | None) -> PendingRun | None:
     return run if commit.moved is None else as_arrived([run], commit.moved.arrivals)[0]
 
 
-def _common_part(parked: Parked, trial: ReplayTrial) -> str:
+def _common_part(parked: Parked, trial: ReplayTrial, session: str) -> str:
     """Return what the calls with one cause share. An error's message may have the values of one call."""
     if trial.unreadable is UnreadablePart.STATE:
         return "its state cannot be loaded"
@@ -317,7 +311,9 @@ def _common_part(parked: Parked, trial: ReplayTrial) -> str:
     if isinstance(trial.error, Difference):
         return trial.error.reason
     if parked.cause == ParkCause.CHOICE:
-        return "its recorded work may no longer hold"
+        return in_general(str(trial.error).partition(f". {ASKS_CHOICE}")[0], session)
+    if parked.cause == ParkCause.COMPENSATION:
+        return in_general(str(trial.error).partition(". Or ")[0], session)
     if parked.cause == ParkCause.CODE:
         return "this code cannot continue its journal"
     if parked.cause == ParkCause.RECURS:

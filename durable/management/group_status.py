@@ -17,6 +17,7 @@ from trilogue.actors.protocol.ids import HIDDEN, sender_of
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, Parked, unpack
+from trilogue.client.commits.limit_waits import read_limits
 from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions
 from trilogue.client.commits.timers import UnreadTimers
 from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER, Checkpoint, checkpoint_of
@@ -30,7 +31,6 @@ from trilogue.durable.management.failing_calls import ClaimedSession, FailingSes
 from trilogue.durable.management.observations import UNKNOWN_WORKERS, Observation, observe, read_workers
 from trilogue.durable.management.statuses import CallStatus
 from trilogue.durable.management.timeline.values import Value, value_of
-from trilogue.durable.workers.awaiting.queued_calls import read_limits
 from trilogue.durable.workers.group.notices import pattern_conflict, read_notices
 
 _ERASED: Final = "the failed message was erased, so the next attempt passes over it"

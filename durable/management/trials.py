@@ -189,6 +189,8 @@ class ReplayTrial:
             if attempt.done():
                 return self._parking_of(attempt.result())
             begun = None if self._halted.done() else self._call.begun_attempt
+            if begun is not None:
+                begun.end_look_ahead("the method waits outside of its steps", is_cut=True)
             obstacle = None if begun is None else begun.obstacle or begun.premises.obstacle()  # Its next request would get it.
             return None if obstacle is None else self._parking_of(self._call.result_of_failure(obstacle))
         finally:

@@ -8,18 +8,19 @@ import asyncio
 import heapq
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from itertools import count, islice
 from typing import Any, Final
 
 from trilogue.actors.protocol.delivery.named_limits import LimitWait
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND, wall_us
+from trilogue.actors.runtime.clocks import EPOCH, time_of, wall_us
 from trilogue.client.calls.call_messages import unpack_call
 from trilogue.client.calls.pending_schedules import method_of
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
+from trilogue.client.commits.limit_waits import read_limits
 from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions
 from trilogue.client.commits.record_io import journal_of
 from trilogue.client.commits.signals import LISTED_NAMES_MAX
@@ -34,7 +35,6 @@ from trilogue.durable.management.statuses import UNFINISHED, CallStatus
 from trilogue.durable.management.timeline.evidence import EventKey, has_failed, unfinished_event
 from trilogue.durable.management.timeline.values import NAME_CHARACTERS_MAX
 from trilogue.durable.replay.matching.waits import wait_named_by
-from trilogue.durable.workers.awaiting.queued_calls import read_limits
 from trilogue.durable.workers.awaiting.sleeping_calls import open_requests
 from trilogue.durable.workers.rules.long_calls import is_due, kept_message
 
@@ -43,7 +43,6 @@ FAILED: Final = CallStatus.FAILED.value
 PARKED: Final = CallStatus.PARKED.value
 _OF_FAILED: Final = "failed_at", "error_type", "error", "sender", "is_closed", "is_refusal"
 WAIT_KINDS: Final = "signal", "sleep", "actor", "limit"
-_TIME_US_MAX: Final = (datetime(9999, 1, 1, tzinfo=UTC) - EPOCH) // MICROSECOND
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -277,7 +276,3 @@ def _next_seq(commit: HandlerCommit) -> int:
 
 def _method_in(body: bytes) -> str | None:
     return None if (call := unpack_call(body)) is None else call.method[:NAME_CHARACTERS_MAX]
-
-
-def time_of(time_us: int) -> datetime | None:
-    return EPOCH + timedelta(microseconds=min(time_us, _TIME_US_MAX)) if time_us else None

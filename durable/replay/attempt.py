@@ -26,7 +26,7 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextvars import Context
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, Final, Protocol
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
@@ -47,6 +47,7 @@ from trilogue.durable.replay.journal import (
     Subject,
 )
 from trilogue.durable.replay.last_ack import LastAck
+from trilogue.durable.replay.look_ahead import LookAhead
 from trilogue.durable.replay.matching.lookup import Record, Wanted
 from trilogue.durable.replay.patches import Patches
 from trilogue.durable.replay.premises import Premises, asking_choice
@@ -124,6 +125,7 @@ class Attempt:
     on_caught: Callable[[], None] | None = None  # Is called when a request has acted on failures.
     must_restart = False  # True if the next attempt is due at once, and this one does not count.
     obstacle: CannotContinue | None = None  # rule 10
+    ahead: LookAhead | None = None  # Set once the attempt only looks ahead.
     patches: Patches | None = None  # Set if the code or the journal has any.
     _last_caught: tuple[BaseException, JournalEntry] | None = None  # rule 7
     _saving: asyncio.TimerHandle | None = None
@@ -279,6 +281,8 @@ class Attempt:
 
     def obstacle_to_failed(self, error: BaseException, *, is_retried: bool) -> CannotContinue | None:
         """Return why this code cannot continue the event, whose handler has raised this error."""
+        if self.ahead is not None:
+            self.end_look_ahead(f"the method raises {type(error).__name__}", is_cut=True)
         if self.obstacle is None and self.has_past:
             is_stopped = self.machine.phase is _STOPPING and isinstance(error, asyncio.CancelledError)
             if (is_stopped or not is_retried) and self._mistake is None and not self.journal.is_choice_open:
@@ -316,7 +320,9 @@ class Attempt:
                 fail_join(branch, MessageTooLarge(self.overflow))
 
     def raise_mistake(self) -> None:
-        """Raise the attempt's mistake, if it has one."""
+        """Raise the attempt's mistake, if it has one, because its handler has returned."""
+        if self.ahead is not None:
+            self.end_look_ahead("the method returns")
         if self._mistake is not None:
             raise self._mistake
 
@@ -338,6 +344,8 @@ class Attempt:
                 self.stalls.close()
             if self._saving is not None:
                 self._saving.cancel()
+            if self.ahead is not None:
+                self.end_look_ahead("the method is interrupted", is_cut=True)
 
     def release(self) -> None:
         """Note that the closed attempt's handler has ended. Drop the errors and the cycles, so that it is freed at once."""
@@ -350,7 +358,7 @@ class Attempt:
         if self.is_straight:
             return
         self.branches.failed.clear()
-        self._last_caught = self.compensation = self.on_caught = self.obstacle = None
+        self._last_caught = self.compensation = self.on_caught = self.obstacle = self.ahead = None
         self._by_subject.clear()
         self._timeouts.clear()
         self.failures.clear()
@@ -378,7 +386,7 @@ class Attempt:
             branch.is_in_step = name is not None
             if branches.failed or branches.cancelled or self.compensation is not None:
                 self.goes_on(branch)
-        if not self.is_straight:
+        if not self.is_straight and self.ahead is None:
             self._record_earlier_events(branch, name if is_repetition else None)
         request = BranchRequest(branch, branches.now_s(), is_nested, branch.is_inside, self.machine.phase is _STOPPING)
         request.handles_error = branches.handled_error(branch) is not None
@@ -448,11 +456,12 @@ class Attempt:
         if self.is_straight:
             return
         request.is_retry = self.journal.get(Kind.RETRIED, subject) is not None or subject in self.expected_steps
-        self.reach(subject)
+        self.reach(subject, request.branch)
 
-    def reach(self, subject: Subject) -> None:
-        """Note that the replay has come to this request."""
-        self.premises.reached(subject)
+    def reach(self, subject: Subject, branch: Branch) -> None:
+        """Note that a branch has come to this request."""
+        if (place := self.premises.reached(subject, branch)) and self.ahead is not None:
+            self.ahead.reached(branch, place)
         self.order.drop(self.journal.requested.get(subject))
 
     async def find(self, wanted: Wanted, request: BranchRequest | None = None) -> Record | None:
@@ -463,7 +472,10 @@ class Attempt:
                 seeking.wanted = wanted
                 await self.seek(seeking)
         if wanted.record is None:
-            self.premises.take(wanted, record or lookup.equal(wanted))
+            record = record or lookup.equal(wanted)
+            if record is None and self.ahead is not None and not wanted.call.name:  # No stall lets it replace one any more.
+                record = next(self.premises.replaceable_by(wanted), None)
+            self.premises.take(wanted, record)
         return wanted.record
 
     async def seek(self, request: BranchRequest) -> None:
@@ -521,16 +533,48 @@ class Attempt:
             text = f"in an earlier attempt, {label} was cancelled in a task that a replay cannot follow"
             raise self.mistake(f"{text}: create that task in the method with asyncio.create_task, and give it no new context")
 
-    async def defer(self, request: BranchRequest) -> None:
-        """Wait until the request's work may begin. Raises `CannotContinue` if the replay differs from the journal."""
+    async def defer(self, request: BranchRequest, preview: Callable[[], str] | None = None) -> JournalEntry | None:
+        """Wait until the request's work may begin. Raises `CannotContinue` if the replay differs from the journal.
+
+        A request with a `preview` of its arguments may instead get an entry, whose value stands in for its outcome.
+        """
         if self.order.recorded or self.order.deferred:
             await self.order.defer(request)
+        if self.ahead is not None or (self.has_past and self.premises.must_look_ahead(request)):
+            return await self._look_ahead(request, preview)
         if self.compensation is not None and not request.is_nested:
             await self.compensation.before_work(request.branch)
         elif len(self.branches.by_task) > 1 and not request.is_nested and self.unwanted.has_any:
             await self.unwanted.await_ends(request.branch)
         self.check()
         self.admit(request)
+        return None
+
+    async def _look_ahead(self, request: BranchRequest, preview: Callable[[], str] | None) -> JournalEntry:
+        self.check()
+        if self.ahead is None:
+            self.obstacle = CannotContinue("the replay differs from the journal")
+            end = partial(self.end_look_ahead, self.premises.names_of(request)[1])
+            self.ahead = LookAhead(self.journal, self.premises, end, self._cut_look_ahead)
+            self.recorder.is_looking_ahead = True
+        if (borrowed := self.ahead.assume(request, preview and preview())) is not None:
+            return borrowed
+        await self.ahead.halt()
+        self.check()
+        raise self.cannot_continue("")
+
+    def end_look_ahead(self, ending: str, *, is_cut: bool = False) -> None:
+        """Let each further request raise the verdict of the look-ahead, if one is under way."""
+        if self.ahead is not None and not self.ahead.has_ended:
+            self.ahead.close()
+            self.recorder.is_looking_ahead = False
+            self._mistake = self.obstacle = self.ahead.verdict(ending, is_cut=is_cut)
+            self.recorder.is_looking_ahead = True
+
+    def _cut_look_ahead(self) -> None:
+        self.end_look_ahead("the method waits outside of its steps", is_cut=True)
+        if self.branches.root.task is not None:
+            interrupt(self.branches.root.task)
 
     def begin(self, request: BranchRequest) -> None:
         """Record that the request's work begins."""

@@ -24,6 +24,7 @@ from trilogue.client.commits.signals import RENAMED_KIND, REQUEST_KIND, WOKEN_KI
 LARGE_RESULT_BYTES: Final = 1 << 20  # A larger result fits into no commit, and is costly to copy.
 ENTRIES_MAX: Final = 900_000
 ID_PART_BYTES: Final = 8  # A branch's id has this many bytes for itself, and for each ancestor.
+ANY_NAME: Final = ""  # It stands for all arguments where a record cannot tell which ones differ.
 _ADVICE_ON_LENGTH: Final = "continue the work in another call"
 
 type Subject = str | int | bytes
@@ -68,11 +69,12 @@ class Kind(IntEnum):
     CHANGED = 30  # None. The actor's state has changed since the entries before this one (``premises``).
     CHOSEN = 31  # An operator's `Choice` about the entries before this one.
     BASIS = 32  # None and `StoredInputs`, if the step's origin has others, or for one of the step's failures.
-    ACCEPTED = 33  # Whether the operation has other arguments, or else is gone. For "": whether a choice is open.
+    ACCEPTED = 33  # The names of the arguments that differ, True for all, or False if it is gone. For "": if a choice is open.
     GIVEN_UP = 40  # The subjects and the places of the failures that have made the handler give up the call (``giving_up``).
     LATE = 41  # Its task's earlier cancellations. The step's thread has returned its result after the step was cancelled.
     ALTERED = 50  # What the step has changed (``step_changes``). None stands for the state.
     DIGESTS = 51  # A step's name, a label and a `RoughDigest` for each value that was in doubt at a suspension.
+    ADDED = 60  # The general names of new operations that may run within the past, until the next choice or its end.
     PATCHED = 70  # A patch's answer, or None if that is forgotten. For "": the stamp of the code (``patches``).
     RENAMED = RENAMED_KIND  # The kind of an operation, a later name, and its recorded name (``former_names``).
 
@@ -83,9 +85,8 @@ REQUESTED: Final = Kind.REQUESTED
 RETURNED: Final = Kind.RETURNED
 _SET: Final = Kind.SET
 _CONTINUES: Final = Kind.CONTINUES
-_REPEATABLE: Final = frozenset(
-    {*FAILURES, Kind.CALLED, Kind.LEFT, Kind.REVOKED, Kind.ACCEPTED, Kind.CHOSEN, Kind.CHANGED, Kind.PATCHED, Kind.RENAMED}
-)
+_OF_CHOICES: Final = Kind.ACCEPTED, Kind.CHOSEN, Kind.CHANGED, Kind.ADDED
+_REPEATABLE: Final = frozenset({*FAILURES, Kind.CALLED, Kind.LEFT, Kind.REVOKED, *_OF_CHOICES, Kind.PATCHED, Kind.RENAMED})
 """These kinds may occur several times for one subject."""
 
 
@@ -169,7 +170,11 @@ def entry_of(packed: bytes) -> JournalEntry:
 class CallJournal:
     """The entries, indexed by their subjects."""
 
+<<<<<<< HEAD
+    added: frozenset[str] | None = None  # What the `ADDED` entries in force name, or None if there are none.
+=======
     limits = DEFAULT_LIMITS  # A `Recorder` sets those of its worker.
+>>>>>>> e6ac49d2c481ba88dad69e3d4c430f7f216195c0
 
     def __init__(self, entries: Iterable[JournalEntry] = (), size_bytes: int = 0) -> None:
         self.entries: list[JournalEntry] = []
@@ -178,6 +183,7 @@ class CallJournal:
         self.left: list[CallRecord] = []
         self.failures: dict[Subject, list[JournalEntry]] = {}
         self.changed: dict[Subject, bool] = {}  # Accepted with other arguments, and whether it had its outcome by then.
+        self.changed_names: dict[Subject, set[str]] = {}  # The names of those arguments.
         self.gone: set[Subject] = set()  # Accepted as no longer reached.
         self.is_choice_open = False  # True if the next replay is to accept its differences (``premises``).
         self.requested: dict[Subject, JournalEntry] = {}  # The entries of the kind `REQUESTED`.
@@ -223,11 +229,14 @@ class CallJournal:
             self._single.pop((Kind.FIRED, entry.subject), None)
         elif kind == Kind.ACCEPTED and entry.subject != "" and entry.value:
             self.changed[entry.subject] = self.get(RETURNED, entry.subject) is not None
+            self.changed_names.setdefault(entry.subject, set()).update([ANY_NAME] if entry.value is True else entry.value)
         elif kind == Kind.ACCEPTED and entry.subject != "":
             self.gone.add(entry.subject)
-        elif kind in (Kind.ACCEPTED, Kind.CHOSEN, Kind.CHANGED):
+        elif kind == Kind.ADDED:
+            self.added = frozenset(entry.value).union(self.added or ())
+        elif kind in _OF_CHOICES:
             self._single[kind, entry.subject] = entry
-            self.is_choice_open = bool(entry.value)
+            self.is_choice_open, self.added = bool(entry.value), None
         elif kind == Kind.PATCHED:
             self.patches[entry.subject] = entry.value
         elif kind == Kind.RENAMED:

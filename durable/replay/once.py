@@ -238,7 +238,8 @@ class Steps:
         if work.func is not perform and (found := self._inputs.difference(work, stored, self._uses[name].exempt)) is not None:
             if self._uses[name].has_returned:
                 raise self._used_again(name)
-            self.attempt.premises.differs(name, *(f"step {name!r} with ({shown})" for shown in (found.recorded, found.present)))
+            recorded, present = (f"step {name!r} with ({shown})" for shown in (found.recorded, found.present))
+            self.attempt.premises.differs(name, recorded, present, found.labels)
 
     def _is_within_another(self, name: str) -> bool:
         """Return whether an earlier attempt has run this step within one that is not running now."""
@@ -264,8 +265,9 @@ class Steps:
     ) -> tuple[JournalEntry, Any]:
         """Run the step. Return the entry of its result, and that result as a replay would load it, or `_NOT_LOADED`."""
         attempt = self.attempt
-        if not (is_first_run := attempt.is_straight):
-            await attempt.defer(request)
+        is_first_run = attempt.is_straight
+        if not is_first_run and (borrowed := await attempt.defer(request, partial(self._preview_of, work))) is not None:
+            return borrowed, None if borrowed.value is None else _NOT_LOADED
         try:
             attempt.journal.check_room(0, requests=name not in attempt.journal.requested)
         except CallTooLong as error:
@@ -324,6 +326,9 @@ class Steps:
             attempt.commit_soon(0)
             raise asyncio.CancelledError
         return entry, loaded
+
+    def _preview_of(self, work: partial[Any]) -> str:
+        return "" if work.func is perform else self._inputs.read(work)[0].preview
 
     def _work_ended(self, name: str, step: WorkingStep) -> None:
         attempt = self.attempt

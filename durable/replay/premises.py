@@ -10,23 +10,29 @@ Otherwise the call is parked with a `Difference`. The same check precedes a wait
 5. An operator's choice to go on anyway is *open* until a replay is complete. The differences that this finds are recorded as
    accepted, and all else is compared as before. If a failure from before the choice recurs and ends the attempt, it is
    revoked, so that its request runs again.
+6. No choice lets new work run within the past until a ``look_ahead`` has found that it is no rename. A deploy's check instead
+   stores the `Difference.acceptance` of one reason, which accepts only the arguments and the operations that it names.
 """
 
 import re
-from collections.abc import Callable, Hashable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from typing import Final
 
 from trilogue.actors.protocol.format.handler_sessions import class_of
+from trilogue.durable.replay.branches import Branch
 from trilogue.durable.replay.frames import errors_behind
-from trilogue.durable.replay.journal import REQUESTED, RETURNED, CallJournal, CallRecord, JournalEntry, Kind, Subject
-from trilogue.durable.replay.matching.call_records import label_of
+from trilogue.durable.replay.journal import ANY_NAME, REQUESTED, RETURNED, CallJournal, CallRecord, JournalEntry, Kind, Subject
+from trilogue.durable.replay.matching.call_records import arguments_in, label_of
 from trilogue.durable.replay.matching.lookup import Lookup, Record, Wanted
 from trilogue.durable.replay.matching.waits import wait_named_by
 from trilogue.durable.replay.recorder import Recorder
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.retries import ASKS_CHOICE, CannotContinue, Difference
 
-REASONS_MAX: Final = 8
+ADDED_SHOWN_MAX: Final = 24
+_OPEN_END: Final = "and whatever the method then does with the result"
+_PATCH: Final = "To apply an edit only to calls that have not got this far, put it under ctx.patched"
+_VARIES: Final = "If the code is unchanged, what varies between attempts belongs inside a step"
 _VARYING: Final = re.compile(r"(?<=/)[^\s']+|\w{8,}(?:-\w{4}){3}-\w{12}|(?:\w*\d\w*[-.:@]?)+(?<![-.:@])")  # Keys and ids.
 
 
@@ -39,9 +45,15 @@ class Premises:
         self.match_sends: Callable[[], bool] | None = None  # Returns whether all sends so far must have been made again.
         self.unreached = {one.subject: one.place for one in _operations_in(journal, line)}
         self._nested_undoing = dict(_nested_undoing_in(journal)) if is_replay else {}
+        self.passed: dict[Branch, int] = {}  # The last place of an operation that each branch has reached.
         self._recorder = recorder
-        self._key = session.partition("/")[2]
-        self._found: dict[Subject, Difference] = {}
+        self._session = session
+        self._found: dict[Hashable, Difference] = {}
+        self._changed: dict[Subject, Sequence[str]] = {}  # The names of the arguments that differ, if they are known.
+        self._exemptible: set[str] = set()
+        self._missing: list[Subject] = []
+        self._added: list[tuple[str, str]] = []  # As from `names_of`.
+        self._has_added = False  # Whether an accepted addition has begun.
         self._replaced: dict[Hashable, Record] = {}  # By their targets, and the keys that their takers lack.
         self._passed: dict[Hashable, int] = {}  # The last place of a taken record, by its target and its taker's branch.
         self._misplaced: Difference | None = None
@@ -52,10 +64,14 @@ class Premises:
         # The entries that precede the operator's last choice to go on.
         self.before_choice = set() if chosen is None else {*journal.entries[: journal.entries.index(chosen)]}
 
-    def reached(self, subject: Subject) -> None:
-        """Note that the replay has come to this request."""
-        self._furthest = max(self._furthest, self.unreached.pop(subject, 0))
-        self._nested_undoing.pop(subject, None)
+    def reached(self, subject: Subject, branch: Branch) -> int:
+        """Note that a branch has come to this request. Return its place if it is a recorded operation, and otherwise 0."""
+        if place := self.unreached.pop(subject, 0):
+            self._furthest = max(self._furthest, place)
+            self.passed[branch] = place
+        if self._nested_undoing:
+            self._nested_undoing.pop(subject, None)
+        return place
 
     def take(self, wanted: Wanted, record: Record | None) -> None:
         """Give a request this record, or note that it is new."""
@@ -82,7 +98,7 @@ class Premises:
 
     def _note_misplaced(self, record: Record, taker: Wanted) -> None:
         """Note that a replaced record's own request has come too. To go on would skip one request, and repeat the other."""
-        reason, present = f"{self._names_of(record.call)[0]} is recorded, but another one", label_of(taker.call)
+        reason, present = f"{self.names_of(record.call)[0]} is recorded, but another one", label_of(taker.call)
         if taker.call.name:
             self._recorder.add(JournalEntry(Kind.ACCEPTED, taker.addition, 0, False))
         else:
@@ -94,10 +110,63 @@ class Premises:
         passed = self._passed.get((wanted.target, wanted.call.branch), -1)
         return (one for one in self.lookup.left_for(wanted) if self.unreached.get(one.subject, passed) > passed)
 
-    def differs(self, subject: Subject, recorded: str, present: str) -> None:
-        """Note that an operation is requested with other arguments."""
-        if subject not in self._journal.changed:
-            self._found[subject] = Difference(f"{self._names_of(subject)[0]} has other arguments", recorded, present)
+    def differs(self, subject: Subject, recorded: str, present: str, labels: Sequence[str] = ()) -> None:
+        """Note that an operation is requested with other arguments. `labels` names them, if a step's record tells."""
+        old, new = (arguments_in(one.rpartition(") to ")[0] or one) for one in (recorded, present))
+        names = labels or sorted(name for name in old.keys() | new.keys() if old.get(name) != new.get(name))
+        accepted = self._journal.changed_names.get(subject, set())
+        if ANY_NAME in accepted or (names and accepted.issuperset(names)):
+            return
+        self._changed[subject] = names = [one for one in names if one not in accepted]
+        self._exemptible.update(one for one in labels if one not in accepted)
+        reason = f"{self.names_of(subject)[0]} has other arguments{f' ({", ".join(names)})' if names else ''}"
+        self._found[subject] = Difference(reason, recorded, present)
+
+    def adds(self, request: BranchRequest, following: Subject) -> None:
+        """Note that a new request comes before a recorded operation."""
+        if not self.may_insert(request):
+            (old, recorded), (new, present) = self.names_of(following), self.names_of(request)
+            self._added.append((new, present))
+            self._found.setdefault(new, Difference(f"{old} is recorded, but {new} now comes first", recorded, present))
+
+    def misses(self, missing: Sequence[Subject], present: str) -> None:
+        """Note that the method does not come to these operations. `present` is what it does instead."""
+        self._missing = [*missing]
+        for subject in missing:
+            reason, recorded = self.names_of(subject)
+            why = "the method no longer gets there"
+            self._found.setdefault(subject, Difference(f"{reason} is recorded, but {why}", recorded, present))
+            if self.unreached.get(subject, 0) >= self._furthest:  # What follows says only how far this call had come.
+                break
+
+    def passed_over(self) -> list[Subject]:
+        """Return the unreached operations before the last one that the replay has reached."""
+        return [subject for subject, place in self.unreached.items() if place < self._furthest]
+
+    def is_new(self, request: BranchRequest) -> bool:
+        """Return whether the request neither is recorded nor repeats one that is."""
+        return request.subject not in self._journal.requested and not request.is_retry
+
+    def may_insert(self, request: BranchRequest) -> bool:
+        """Return whether an operator has let the request's work run within the recorded past (rule 6)."""
+        if (added := self._journal.added) is None:
+            return False
+        return self.names_of(request)[0] in added if self.is_new(request) else self._journal.is_choice_open
+
+    def clear_to_add(self, requests: Iterable[BranchRequest]) -> None:
+        """Let the open choice run these requests."""
+        self._recorder.add(JournalEntry(Kind.ADDED, "", 0, sorted({self.names_of(one)[0] for one in requests})))
+
+    def close_choice(self) -> None:
+        """Withdraw what an operator's choice has left open, so that it does not apply to later code."""
+        if self._journal.is_choice_open or self._journal.added is not None:
+            self._recorder.add(JournalEntry(Kind.ACCEPTED, "", 0, False))
+
+    def must_look_ahead(self, request: BranchRequest) -> bool:
+        """Return whether the request comes before recorded operations, and no look-ahead has cleared that."""
+        if not self.unreached or request.is_inserted or request.is_nested or self._misplaced is not None:
+            return False
+        return not (self._journal.is_choice_open and self.may_insert(request))
 
     def doubt(self, subject: Subject, text: str) -> None:
         """Note why no new work may rely on the record of this request, unless an operator has since chosen to go on."""
@@ -118,49 +187,58 @@ class Premises:
         for subject in self.unreached if self._journal.is_choice_open else ():  # A choice does not cover what has run since.
             origin = self._journal.origin_of(subject)
             if origin.is_inserted and (is_complete or (request is not None and origin.branch == request.branch.id)):
-                self.doubt(subject, f"{self._names_of(subject)[1]} has run since the last choice, but is no longer reached")
+                self.doubt(subject, f"{self.names_of(subject)[1]} has run since the last choice, but is no longer reached")
         if self._journal.is_choice_open and not (self._doubt or self._misplaced):
             self._accept(missing, is_complete)
             return None
         if missing:
-            self._note_missing(missing, request, ending)
+            self.misses(missing, f"the method {ending}" if request is None else self.names_of(request)[1])
+        if self._journal.added is not None and not (self._journal.is_choice_open or self._found):
+            self._has_added |= request is not None and self.may_insert(request)
+            if self._has_added and is_complete:
+                self.close_choice()
         return self.obstacle()
 
-    def obstacle(self) -> CannotContinue | None:
-        """Return what has been found so far."""
+    def obstacle(self, *, is_open_ended: bool = False) -> CannotContinue | None:
+        """Return what has been found so far. `is_open_ended` says that further additions may follow the known ones."""
         if self._misplaced is not None:
             return self._misplaced
         if self._found and not self._journal.is_choice_open:
-            first, *_ = self._found.values()
-            reasons = [*dict.fromkeys(one.reason for one in self._found.values())]
-            return Difference("; ".join(reasons[:REASONS_MAX]), first.recorded, first.present)
+            return self._difference(is_open_ended)
         return asking_choice(self._doubt) if self._doubt else None
 
-    def _note_missing(self, missing: list[Subject], request: BranchRequest | None, ending: str) -> None:
-        is_new = request is not None and request.subject not in self._journal.requested
-        kind, present = "", f"the method {ending}"
-        if request is not None:
-            requested = request.wanted.call if request.wanted else request.subject
-            kind, present = self._names_of("" if requested is None else requested)
-        for subject in missing:
-            reason, recorded = self._names_of(subject)
-            is_skipped = self.unreached.get(subject, 0) < self._furthest
-            why = f"{kind} now comes first" if is_new and not is_skipped else "the method no longer gets there"
-            self._found.setdefault(subject, Difference(f"{reason} is recorded, but {why}", recorded, present))
-            if not is_skipped:  # What follows says only how far this call had come.
-                break
+    def _difference(self, is_open_ended: bool) -> Difference:
+        found = Difference.of_all(self._found.values())
+        added = [label for _, label in self._added]
+        if omitted := added[ADDED_SHOWN_MAX:]:
+            added[ADDED_SHOWN_MAX:] = [f"{len(omitted):,} more"]
+        found.added = [*added, _OPEN_END] if added and is_open_ended else added
+        found.remedies = [_PATCH] if added else [_PATCH, _VARIES]
+        if names := tuple(sorted(self._exemptible)):
+            exemption = f"uncompared={names if names[1:] else names[0]!r}"
+            found.remedies = [f"If the step's effect stands with either value, pass {exemption}", *found.remedies]
+        additions = [JournalEntry(Kind.ADDED, "", 0, sorted({name for name, _ in self._added}))] if added else []
+        found.acceptance = [*self._acceptance_of(self._missing), *additions]
+        return found
+
+    def _acceptance_of(self, missing: Iterable[Subject]) -> list[JournalEntry]:
+        changed = (JournalEntry(Kind.ACCEPTED, subject, 0, names or True) for subject, names in self._changed.items())
+        return [*changed, *(JournalEntry(Kind.ACCEPTED, subject, 0, False) for subject in missing)]
 
     def _accept(self, missing: list[Subject], is_complete: bool) -> None:
-        for subject, is_changed in [*((one, True) for one in self._found), *((one, False) for one in missing)]:
-            self._recorder.add(JournalEntry(Kind.ACCEPTED, subject, 0, is_changed))
-            self._nested_undoing.pop(subject, None)
+        for entry in self._acceptance_of(missing):
+            self._recorder.add(entry)
+            self._nested_undoing.pop(entry.subject, None)
         self._found.clear()
+        self._changed.clear()
         if is_complete:
             self.unreached.clear()
             self._recorder.add(JournalEntry(Kind.ACCEPTED, "", 0, False))
 
-    def _names_of(self, request: Subject | CallRecord) -> tuple[str, str]:
-        """Name a request without what varies from call to call, and in full."""
+    def names_of(self, request: Subject | CallRecord | BranchRequest) -> tuple[str, str]:
+        """Name a request in general, without what varies from call to call, and in full."""
+        if isinstance(request, BranchRequest):
+            request = request.wanted.call if request.wanted else "" if request.subject is None else request.subject
         if isinstance(request, int):
             request = self._journal.calls[request]
         elif not isinstance(request, CallRecord) and request in self.lookup.records:
@@ -174,9 +252,7 @@ class Premises:
             kind = label = f"the {'sleep' if is_sleep else 'wait for signal'} {name!r}"
         else:
             kind = label = f"step {request!r}"
-        before, quote, name = kind.partition("'")
-        name = re.sub(rf"(?<!\w){re.escape(self._key)}(?!\w)", "#", name) if self._key else name
-        return _VARYING.sub("#", before + quote + name), label
+        return in_general(kind, self._session), label
 
     # ------------------------------------------------------------------ recorded failures
 
@@ -197,9 +273,18 @@ class Premises:
     def release(self) -> None:
         """See `Attempt.release`."""
         self._recurred.clear()
+        self.passed.clear()
         self.match_sends = self._misplaced = None
         for record in self.lookup.records.values():
             record.taker = None
+
+
+def in_general(text: str, session: str) -> str:
+    """Replace the numbers and ids in a text about this actor's call, so that the text fits similar calls too."""
+    before, quote, quoted = text.partition("'")
+    if key := session.partition("/")[2]:
+        quoted = re.sub(rf"(?<!\w){re.escape(key)}(?!\w)", "#", quoted)
+    return _VARYING.sub("#", before + quote + quoted)
 
 
 def asking_choice(doubt: str) -> CannotContinue:

@@ -13,12 +13,20 @@ from trilogue.durable.replay.journal import RETURNED, JournalEntry, Kind
 
 INLINE_BYTES_MAX: Final = 32 << 10
 _INDECISIVE: Final = frozenset({Kind.REQUESTED, Kind.SET, Kind.STORED, Kind.RETRIED, Kind.MESSAGE, Kind.STARTED, Kind.RUN})
+_OF_WORK: Final = frozenset(
+    {Kind.RETURNED, Kind.BASIS, Kind.ABSORBED, Kind.LATE, Kind.ALTERED, Kind.CALLED, *_INDECISIVE} - {Kind.SET, Kind.RUN}
+)
 LOGGED: Final = {NOTES: pack(({}, {}))}  # A commit's `steps` must not be empty while its event is unfinished.
 
 
 class Recorder:
     """The journal of one attempt. `room_bytes` returns how much the next commit has left for it."""
 
+<<<<<<< HEAD
+    is_looking_ahead = False  # If so, it records only work that had begun before (``look_ahead``).
+
+    def __init__(self, steps: Mapping[str, bytes], logged: Sequence[bytes], room_bytes: Callable[[], int]) -> None:
+=======
     def __init__(
         self,
         steps: Mapping[str, bytes],
@@ -26,6 +34,7 @@ class Recorder:
         room_bytes: Callable[[], int],
         limits: Limits = DEFAULT_LIMITS,
     ) -> None:
+>>>>>>> e6ac49d2c481ba88dad69e3d4c430f7f216195c0
         self.journal = journal_of(steps, logged)
         self.journal.limits = limits
         self.is_logged = bool(logged)
@@ -39,6 +48,8 @@ class Recorder:
 
     def add(self, entry: JournalEntry, *, is_decisive: bool = False) -> JournalEntry:
         """Record the entry, and return it. Most kinds are `decisive` anyway."""
+        if self.is_looking_ahead and entry.kind not in _OF_WORK:
+            return entry
         packed = entry.recorded_form = entry.packed_if_small()
         size_bytes = sum(map(len, entry.result_parts())) if packed is None else len(packed)
         self.journal.add(entry, size_bytes)

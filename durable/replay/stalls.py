@@ -6,7 +6,7 @@ does the first of these that applies:
 1. It lets requests take records of other branches, or replace the records at which it is stalled (``lookup``).
 2. It inserts the work on which the owner may depend although the journal lacks its outcome: a request that has failed and is
    retried, or one that now holds a lock. The branches' *order is lost* from then on, so any work may be what the owner needs.
-3. While an operator's choice is open and no stop is due, it inserts the owner's new steps, and calls that replace nothing.
+3. Unless a stop is due, it inserts the owner's new steps, and calls that replace nothing, if an operator has accepted them.
 4. It ends the owner's `asyncio.sleep`, which another attempt may have passed without a delay. Or else it gives the next outcome
    out of turn, because the method may come to the entry later.
 5. It lets requests replace records that lie elsewhere, because one edit may both move a call and change its arguments.
@@ -89,7 +89,8 @@ class Stalls:
         owner_waits = waiting_of(owner, branches)
         is_locked = owner_waits in (Waiting.LOCK, Waiting.QUEUE)
         earlier = [one for one in order.deferred if one.wait is None and self._place_of(_subject_of(one)) < entry.place]
-        if is_stopped := self._journal.is_choice_open and any(isinstance(one, Gate) for one in order.waiters.values()):
+        has_choice = self._journal.is_choice_open or self._journal.added is not None
+        if is_stopped := has_choice and any(isinstance(one, Gate) for one in order.waiters.values()):
             earlier = [one for one in earlier if not self._journal.origin_of(_subject_of(one)).is_inserted]
         unfinished = (one for one in earlier if one.is_retry or (is_locked and self._place_of(_subject_of(one))))
         needed = [one for one in unfinished if one.branch is owner or not is_elsewhere]
@@ -108,8 +109,9 @@ class Stalls:
         self._is_order_lost |= is_locked or any(one.branch is not owner for one in needed)
         if not needed and self._is_order_lost and (awaited is None or isinstance(order.waiters[awaited], Gate)):
             needed = [one for one in order.deferred if one.wait is None or not is_elsewhere]
-        if not (needed or is_stopped) and self._journal.is_choice_open and entry.subject in self._premises.unreached:
-            needed = [one for one in earlier if owner in one.branch.lineage() and not any(self._replaceable_by(one))]
+        if not (needed or is_stopped) and has_choice and entry.subject in self._premises.unreached:
+            own = (one for one in earlier if owner in one.branch.lineage() and not any(self._replaceable_by(one)))
+            needed = [*filter(self._premises.may_insert, own)]
         for request in needed:
             order.insert(request)
         if not needed and (is_elsewhere or entry.kind != REQUESTED or not order.end_sleep(owner, entry)):

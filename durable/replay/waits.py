@@ -117,8 +117,10 @@ class WaitRunner:
                 await attempt.deliver(request, entry)
                 woken = Woken(*entry.value[: len(Woken._fields)])
                 value = None if codec is None else self._loaded(name, woken, codec)
+            elif (borrowed := await attempt.defer(request, str)) is not None:
+                woken = Woken(*(borrowed.value or [0])[: len(Woken._fields)])
+                value = None if codec is None else self._loaded(name, woken, codec)
             else:
-                await attempt.defer(request)
                 self._begin(request, subject, wait, delay_us, until_us)
                 if codec is not None and codec.has_secrets and attempt.journal.get(Kind.SECRET, subject) is None:
                     attempt.recorder.add(JournalEntry(Kind.SECRET, subject))

@@ -278,7 +278,7 @@ class ActorRoutes:
                 async with admitted.connection.cancelling(), admitted.access.cancelling(_MAY_RUN):
                     outcome = await waiting
             except CallStalled as stalled:
-                if not await self._may_read_commits(admitted, group, session):
+                if not await self.may_read_commits(admitted, group, session):
                     stalled.message = ""
                 raise
         if type(outcome) is RepeatedOutcome:
@@ -292,7 +292,7 @@ class ActorRoutes:
                 else result_json(outcome)
             )
             return HttpResponse(200, [(b"content-type", JSON.encode()), NO_STORE], body)
-        if not (sees_all := await self._may_read_commits(admitted, group, session)):
+        if not (sees_all := await self.may_read_commits(admitted, group, session)):
             failure = failure_in(for_restricted(outcome)) or failure
         error: dict[str, object] = {"type": failure.type_name, "message": failure.message}
         if seq and (later := await self._caller.resumed_as(group, session, seq)) is not None:
@@ -301,7 +301,8 @@ class ActorRoutes:
             error["traceback"] = failure.traceback
         return problem(500 if _EXPECTED_ERRORS.isdisjoint(failure.classes) else 422, str(failure), error=error)
 
-    async def _may_read_commits(self, admitted: AdmittedRequest, group: str, session: str) -> bool:
+    async def may_read_commits(self, admitted: AdmittedRequest, group: str, session: str) -> bool:
+        """Return whether the member may read the actor's commits."""
         return may_read_commits(admitted.rights, group, session, (await parts_of(self._client).links.layout()).partitions)
 
     async def _responded(

@@ -1,4 +1,4 @@
-"""The routes below a call's result, which follow, stop and signal the call (docs/guides/web/calling-actors.md). Rules:
+"""The routes below a call's result, which show, follow, stop and signal the call (docs/guides/web/calling-actors.md). Rules:
 
 1. The rights for the session are checked first, and then those for the call (``call_rights``). A refusal stores nothing.
 2. An id may contain slashes, so a path is read from its end. A slash in a signal's name must be percent-encoded.
@@ -15,8 +15,10 @@ from trilogue.actors.protocol.globs import matcher
 from trilogue.actors.protocol.replication.disk_space import full_disk_in
 from trilogue.actors.protocol.rights import CALL
 from trilogue.client.calls.call_messages import check_name
+from trilogue.client.calls.events import progress_json
 from trilogue.client.commits.cancelling import cancel_call, check_call_exists
 from trilogue.client.commits.event_reader import EventReader
+from trilogue.client.commits.progress import progress_of
 from trilogue.client.commits.signalling import SignalRequest, signal_call
 from trilogue.client.commits.signals import SIGNALS_BYTES_MAX, STOP
 from trilogue.client.parts import ClientParts
@@ -40,6 +42,7 @@ from trilogue.gateway.responses import (
 
 logger = logging.getLogger(__name__)
 
+PROGRESS: Final = "/progress"
 _FORMS: Final = "result/CLASS/ID/SEQ/cancel or /v1/result/CLASS/ID/SEQ/signals/NAME"
 
 
@@ -68,6 +71,17 @@ class CallRoutes:
         await self._actors.check_may_see(admitted, group, call.session, call.seq)
         admitted.access.check_unchanged()
         return EventReader(self._parts, group, call.session, call.seq, after, call_events.WINDOW_BYTES)
+
+    async def progress(self, admitted: AdmittedRequest) -> HttpResponse:
+        """Return where a call is."""
+        call = _address_of(admitted, PROGRESS, "result/CLASS/ID/SEQ/progress")
+        await admitted.access.require(CALL, [call.session])
+        group = await self._group_of(call)
+        await self._actors.check_may_see(admitted, group, call.session, call.seq)
+        shows_actors = await self._actors.may_read_commits(admitted, group, call.session)
+        progress = await progress_of(self._parts, group, call.session, call.seq, shows_actors=shows_actors)
+        admitted.access.check_unchanged()
+        return json_response(progress_json(progress))
 
     async def post(self, admitted: AdmittedRequest) -> HttpResponse:
         """Stop or signal a call."""
@@ -152,7 +166,7 @@ def _change_of(admitted: AdmittedRequest) -> tuple[CallAddress, str]:
         return _address_of(admitted, suffix, _FORMS), check_name("signal", name)
     if name == "cancel":
         return _address_of(admitted, "/cancel", _FORMS), STOP
-    if name.isdigit() or name == "events":
+    if name.isdigit() or name in ("events", "progress"):
         raise BadRequest(405, "use GET", (b"allow", b"GET"))
     raise BadRequest(404, f"nothing is here: the path must be /v1/{_FORMS}, with a percent-encoded NAME")
 

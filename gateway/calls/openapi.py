@@ -20,6 +20,21 @@ _SEQ: Final = {"type": "integer", "minimum": 1}
 _STALL: Final = {"type": "object", "properties": {"type": _TEXT, "message": _TEXT}}
 _SHARED_SCHEMAS: Final = {
     "Accepted": {"type": "object", "required": ["seq"], "properties": {"seq": _SEQ, "location": _TEXT, "stalled": _STALL}},
+    "CallProgress": {
+        "type": "object",
+        "required": ["status", "waits_for", "due_ms", "last_event"],
+        "properties": {
+            "status": {**_TEXT, "description": "Such as waiting, running, suspended, parked, succeeded or failed."},
+            "waits_for": {"type": "array", "items": _TEXT, "description": "Such as signal:approval, sleep:month or turn."},
+            "due_ms": {"type": ["integer", "null"], "description": "The Unix time of its next sleep's end, timeout or retry."},
+            "last_event": {"anyOf": [{"$ref": f"{_SCHEMAS}CallEvent"}, {"type": "null"}]},
+        },
+    },
+    "CallEvent": {
+        "type": "object",
+        "required": ["position", "step", "value"],
+        "properties": {"position": _SEQ, "step": _TEXT, "value": {}},
+    },
     "Cancellation": {"type": "object", "required": ["cancelled"], "properties": {"cancelled": _BOOLEAN}},
     "SignalReceipt": {"type": "object", "required": ["stored"], "properties": {"stored": _BOOLEAN}},
     "Problem": {
@@ -130,6 +145,7 @@ class _ClassPaths:
         fetch = self._operation("result.fetch", "Wait for the result of a stored call.", [_CALL, _PREFER], {}, "409", "504")
         paths[f"/v1/result/{class_name}/{{id}}/{{seq}}"] = {"get": fetch}
         paths[f"/v1/result/{class_name}/{{id}}/{{seq}}/events"] = {"get": self._following()}
+        paths[f"/v1/result/{class_name}/{{id}}/{{seq}}/progress"] = {"get": self._showing()}
         if may_write:
             paths[f"/v1/result/{class_name}/{{id}}/{{seq}}/cancel"] = {"post": self._cancelling()}
             paths[f"/v1/result/{class_name}/{{id}}/{{seq}}/signals/{{name}}"] = {"post": self._signalling()}
@@ -143,6 +159,10 @@ class _ClassPaths:
         meaning = "Events whose JSON has `position`, `step`, and `value` or `discards`. The call's last one is named `end`."
         content = {"text/event-stream": {"schema": _TEXT}}
         return self._on_call("events", "Follow the events of a stored call.", parameters, meaning, content)
+
+    def _showing(self) -> dict[str, Any]:
+        content = {JSON: {"schema": {"$ref": f"{_SCHEMAS}CallProgress"}}}
+        return self._on_call("progress", "Show where a stored call is.", [], "Its status, waits and last event.", content)
 
     def _cancelling(self) -> dict[str, Any]:
         running = _parameter("running", "query", _BOOLEAN, "With `false`, only a call that has not begun is cancelled.")

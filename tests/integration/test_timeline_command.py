@@ -29,6 +29,10 @@ class Order:
         await ctx.once(TEXT, str, 7)
         raise TerminalError(TEXT)
 
+    async def ship(self, ctx: Context) -> None:
+        ctx.emit(TEXT)
+        await ctx.receive(TEXT, timeout=86_400)
+
 
 @pytest.fixture
 def trilogue(tmp_path, capsys):
@@ -62,3 +66,16 @@ Order/17 is parked: `trilogue handlers retry --data \S+ Order/17`"""
     assert "name unpaid, at 2071-06-15 12:00:00 UTC" in trilogue("tail", "Order/17")[1]
     code, text = trilogue("timeline", "Ordre", "17")
     assert (code, "existing classes: Order" in text) == (2, True)
+
+
+def test_progress_prints_a_calls_status_its_wait_and_its_last_event(trilogue):
+    with SyncClient("ann") as client:
+        client.actor(Order, "17").ship.start()
+    eventually(lambda: trilogue("progress", "Order/17", "1", "--json")["status"] == "suspended", DEADLINE_S, "the call waits")
+    report = trilogue("progress", "Order/17", "1", "--json")
+    assert (report["waits_for"], report["last_event"]) == ([f"signal:{TEXT}"], {"position": 1, "step": "", "value": TEXT})
+    code, text = trilogue("progress", "Order/17", "1")
+    assert (code, "\x1b" in text, "\u202e" in text) == (0, False, False)
+    assert re.fullmatch(r'status +suspended\nwaits for +signal:<b>.*\ndue +20.*\nlast event +"<b>.*\n', text), text
+    code, text = trilogue("progress", "Order/17", "2")
+    assert (code, "has no call 2" in text) == (2, True)

@@ -28,6 +28,7 @@ CLIENT_NAMES = {
     "SyncCallHandle",
     "ChildHandle",
     "CallEvent",
+    "CallProgress",
     "ScheduledCall",
     "DurableList",
     "DurableDict",

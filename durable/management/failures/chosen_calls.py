@@ -6,24 +6,26 @@ from trilogue.actors.protocol.errors import Unavailable, UsageError
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.calls.choices import Choice
 from trilogue.client.commits import record_io
-from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, HandlerCommit
+from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, HandlerCommit, ParkCause
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.commits.record_logs import MISSING_JOURNAL, with_journal
 from trilogue.client.commits.signals import stop_of
+from trilogue.durable.management.timeline.parking import cause_in
 from trilogue.durable.replay.continued_journals import afresh, going_on, may_start_afresh, stored_form
 from trilogue.durable.replay.inline_form import journal_of
-from trilogue.durable.replay.journal import JournalEntry
+from trilogue.durable.replay.journal import JournalEntry, Kind
 from trilogue.durable.workers.awaiting.abandoned_children import abandon_children
 
 
-def accepting(commit: HandlerCommit, logged: Sequence[bytes], accepted: Sequence[JournalEntry] = ()) -> HandlerCommit:
+def accepting(commit: HandlerCommit, logged: Sequence[bytes], accepted: Sequence[JournalEntry] | None = None) -> HandlerCommit:
     """Return the commit whose call goes on anyway, whether or not it is parked. `logged` is its journal's log.
 
-    Its next replay accepts the differences that it finds, unless `accepted` has the entries of a replay that has done so.
+    By default, its next replay accepts the differences that it finds. `accepted` instead has a `Difference.acceptance`, or is
+    empty to settle only a doubt.
     """
     journal = journal_of(commit.steps, logged)
     choice, *last = going_on(journal)
-    added = [choice, *accepted, *last]
+    added = [choice, *last] if accepted is None else [*(accepted or [choice, JournalEntry(Kind.ACCEPTED, "", 0, False)]), *last]
     if logged:
         return commit._replace(logs=(commit.logs or NO_LOGS)._replace(new_entries=[one.packed() for one in added]))
     steps, _ = stored_form([*journal.entries, *added])
@@ -44,10 +46,12 @@ async def with_choice(
     if (logged := await record_io.journal_of(access, names, session, commit)) is None:
         raise Unavailable(MISSING_JOURNAL)
     if choice is Choice.ANYWAY:
+        if parked.cause == ParkCause.RENAME:
+            raise UsageError(f"the call of {session!r} stays parked, because {cause_in(parked.reason)}")
         return accepting(commit.retried(), logged)
     journal, retried = journal_of(commit.steps, logged), commit.retried()
     if not may_start_afresh(journal) or (not parked.timer and stop_of(commit.cursor + 1) in commit.signals):
         raise UsageError(f"the call of {session!r} was stopped, so it cannot start afresh: let it go on anyway, or skip it")
     await abandon_children(access.parts, journal, commit.call_seqs)
     steps, entries = stored_form(afresh(journal, wall_us(), keeps_message=True), is_logged=bool(logged))
-    return with_journal(retried._replace(call_seqs=()), steps, entries)
+    return with_journal(retried._replace(call_seqs=(), open_waits=()), steps, entries)

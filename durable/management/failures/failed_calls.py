@@ -12,7 +12,7 @@ from itertools import chain, islice, zip_longest
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.format.handler_sessions import class_of
-from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND
+from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND, time_of
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.commits.failures.erasing import deletions_of, is_withdrawn
@@ -35,7 +35,6 @@ from trilogue.durable.management.unfinished_calls import (
     CallQuery,
     UnfinishedCall,
     calls_report,
-    time_of,
     unfinished_calls,
 )
 

@@ -15,6 +15,7 @@ from typing import Final, Literal, NamedTuple, TypedDict
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import NoResult, UsageError, counted
 from trilogue.actors.protocol.format.handler_sessions import class_of
+from trilogue.actors.runtime.clocks import time_of
 from trilogue.actors.runtime.tasks import for_each
 from trilogue.client.calls.choices import Choice
 from trilogue.client.client import Client, parts_of
@@ -26,7 +27,7 @@ from trilogue.durable.management import operator_commands
 from trilogue.durable.management.failures.failed_calls import microseconds_of
 from trilogue.durable.management.failures.parents import Parents
 from trilogue.durable.management.timeline.evidence import unfinished_event
-from trilogue.durable.management.unfinished_calls import FAILED, PARKED, UnfinishedCall, time_of
+from trilogue.durable.management.unfinished_calls import FAILED, PARKED, UnfinishedCall
 
 logger = logging.getLogger(__name__)
 

@@ -54,4 +54,6 @@ def obstacle_of(parked: Parked, *, is_stopping: bool) -> Obstacle | None:
     if parked.cause == ParkCause.RECURS:
         reason = f"a recorded failure has ended the call again, and only a choice repeats its step: {reason}"
     choices: list[Literal["anyway", "afresh"]] = ["anyway"] if is_stopping else ["anyway", "afresh"]
-    return Obstacle(reason=reason, awaits_code=parked.awaits_code, choices=choices if parked.needs_choice else [])
+    if not parked.needs_choice:
+        choices = choices[1:] if parked.cause == ParkCause.RENAME else []
+    return Obstacle(reason=reason, awaits_code=parked.awaits_code, choices=choices)

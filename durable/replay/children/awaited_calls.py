@@ -24,12 +24,13 @@ from trilogue.client.calls.child_handle import StoredCall
 from trilogue.client.calls.continuations import FailedChild, continuation_in, is_lost, unpack_continuation
 from trilogue.client.calls.large_values import ref_of_outcome
 from trilogue.client.calls.outcomes import ERROR, LARGE, VALUE, failure_in
+from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.caught import OpenFailure
 from trilogue.durable.replay.children.continuing import as_recorded, note_interruption, voiding
 from trilogue.durable.replay.children.giving_up import GivenUpCalls
 from trilogue.durable.replay.children.host import AwaitingHost
-from trilogue.durable.replay.children.issuing import CallIssuer, check_chain
+from trilogue.durable.replay.children.issuing import AssumedCall, CallIssuer, check_chain
 from trilogue.durable.replay.children.stops import ChildStops
 from trilogue.durable.replay.children.turns import CallTurns
 from trilogue.durable.replay.journal import JournalEntry, Kind, Subject
@@ -54,6 +55,7 @@ class AwaitedCalls:
         self._journal = attempt.journal
         self._host = host
         self.chain = chain
+        self.unanswered: dict[BranchRequest, str] = {}  # The actors whose results the branches wait for.
         self._failed: dict[int, bytes] = {}  # The failures that have reached this attempt, by their calls.
         self._unclosed: dict[OpenFailure, FailedChild] = {}
         self._doubt_lost()
@@ -109,6 +111,7 @@ class AwaitedCalls:
         attempt.branches.expressions.calls.pop(id(call.send), None)
         with attempt.request() as request:
             self._request_began(request, call)
+            self.unanswered[request] = call.session
             try:
                 try:
                     index = await self.issuer.index_of(call, request, self.chain)
@@ -116,6 +119,9 @@ class AwaitedCalls:
                     if index in self._journal.failures:
                         await attempt.replay_failure(request, label_of(call))
                     outcome = await self._outcome(call, request, index)
+                except AssumedCall as assumed:
+                    [borrowed] = assumed.args
+                    return value_of(borrowed) if borrowed and borrowed[:1] == VALUE else None
                 except asyncio.CancelledError:
                     if (task := request.branch.task) is None:
                         raise
@@ -130,6 +136,7 @@ class AwaitedCalls:
                 self.issuer.free_name(call)
                 raise
             finally:
+                del self.unanswered[request]
                 self.given_up.awaited.pop(request, None)
 
     def _request_began(self, request: BranchRequest, call: OutgoingCall) -> None:
@@ -162,6 +169,8 @@ class AwaitedCalls:
                 if not request.follows_stop:
                     self.stops.call_started(index, call)
                 return StoredCall(as_recorded(self._journal, index, call._replace(arguments={}, send=None)), entry.value, index)
+            except AssumedCall:
+                return StoredCall(call, SEQ_MAX)
             except BaseException as error:
                 self.issuer.free_name(call)
                 if isinstance(error, asyncio.CancelledError):

@@ -50,7 +50,7 @@ class GivenUpCalls:
     async def wait_cancelled(self, request: BranchRequest, call: OutgoingCall) -> bool:
         """Give up the request's call. Return whether its branch gets the call's result instead of the cancellation."""
         attempt, journal, index = self._attempt, self._journal, request.subject
-        if not isinstance(index, int) or attempt.is_closed or attempt.machine.is_over:
+        if not isinstance(index, int) or attempt.is_closed or attempt.machine.is_over or attempt.ahead is not None:
             return False
         if (mark := journal.get(Kind.GIVEN_UP, index)) is None or index not in journal.failures:
             if not self._begin(request, index, call):

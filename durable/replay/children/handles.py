@@ -149,9 +149,13 @@ class HandleSteps:
             with self._attempt.request() as request:
                 self._attempt.identify(request, name if stored.record is None else stored.record)
                 request.branch.requests(occasion)  # The tasks and timers after each wait need ids of their own.
-                if stored.record is None:
-                    return await self._foreign_result(request, name, stored, value_of)
-                return await self._awaited.started_result(request, stored, value_of)
+                self._awaited.unanswered[request] = stored.call.session
+                try:
+                    if stored.record is None:
+                        return await self._foreign_result(request, name, stored, value_of)
+                    return await self._awaited.started_result(request, stored, value_of)
+                finally:
+                    del self._awaited.unanswered[request]
         finally:
             turn.end()
 

@@ -27,6 +27,10 @@ from trilogue.durable.replay.replay_order import BranchRequest
 CHAIN_CALLS_MAX: Final = 64
 
 
+class AssumedCall(Exception):
+    """The call does not leave, because its attempt only looks ahead. The argument is the outcome that it borrows, or None."""
+
+
 class CallIssuer:
     """Gives each call of one attempt the index of its record."""
 
@@ -72,7 +76,8 @@ class CallIssuer:
                 return index
             if self._attempt.has_past:
                 request.wanted = request.wanted or wanted_for(wait.record)
-            await self._attempt.defer(request)
+            if (borrowed := await self._attempt.defer(request, lambda: wait.record.preview)) is not None:
+                raise AssumedCall(borrowed.value)
             if self.doubts and (doubt := self.doubts.get((call.session, call.method))) is not None:
                 self._attempt.premises.doubt(*doubt)
                 self._attempt.admit(request)
@@ -104,7 +109,7 @@ class CallIssuer:
         index = int(record.subject)
         if not self._journal.is_void(index):
             return index
-        self._attempt.reach(index)
+        self._attempt.reach(index, request.branch)
         request.is_retry = True
         wait.continues = index if argument_of(self._journal, index) else None
         return None

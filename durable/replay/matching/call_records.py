@@ -1,5 +1,6 @@
 """Describes a call by digests of its arguments, so that a later attempt can recognize it. Pure."""
 
+import re
 from hashlib import blake2b
 from typing import Final
 
@@ -48,6 +49,12 @@ def same_arguments(recorded: CallRecord, present: CallRecord) -> bool | None:
     if recorded.digest == present.digest or (recorded.canonical and recorded.canonical == present.canonical):
         return True
     return None if recorded.canonical is None and present.canonical else False
+
+
+def arguments_in(preview: str) -> dict[str, str]:
+    """Return the named values in a preview, as they are shown."""
+    _, *parts = re.split(r"(?:^|, |\()([\w.]+)=", preview)
+    return {name: shown.rstrip(")") for name, shown in zip(parts[::2], parts[1::2], strict=True)}
 
 
 def label_of(call: CallRecord) -> str:

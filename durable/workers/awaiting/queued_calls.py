@@ -1,11 +1,8 @@
 """Finds the sessions whose next event is *queued*: it waits only for its turn on a worker, a permit or a named limit."""
 
-from collections.abc import Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Mapping
+from typing import Final, NamedTuple
 
-from trilogue import wire
-from trilogue.actors.protocol.delivery.named_limits import LimitStatus, LimitWait
-from trilogue.actors.protocol.delivery.permits import HOST_PARTITION
 from trilogue.actors.protocol.errors import Forbidden
 from trilogue.actors.protocol.globs import matches
 from trilogue.client.commits.commits import HandlerCommit
@@ -22,21 +19,6 @@ class Served(NamedTuple):
 
     is_claimed: bool
     is_blocked: bool  # Whether a call has blocked one of the partition's workers for `BLOCKED_WORKER_S`.
-
-
-async def read_limits(
-    access: PartitionAccess, group: str, sessions: Sequence[str] = ()
-) -> tuple[list[LimitStatus], dict[str, LimitWait]]:
-    """Return the group's limits that are in use, and the waits of these sessions. Raises `Unavailable`."""
-
-    def read(response: Any) -> tuple[list[LimitStatus], dict[str, LimitWait]]:
-        limits, waits = response
-        return limits, {session: LimitWait(*wait) for session, wait in waits.items()}
-
-    try:
-        return await access.links.ask(access.layout.logs[HOST_PARTITION], read, wire.Limits(group, sessions))
-    except Forbidden:
-        return [], {}
 
 
 async def served_among(

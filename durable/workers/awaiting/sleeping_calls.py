@@ -24,6 +24,7 @@ from trilogue.actors.protocol.ids import partition_of
 from trilogue.client.commits import record_io
 from trilogue.client.commits.chunked_log import manifest_of
 from trilogue.client.commits.commits import NO_LOGS, Claim, HandlerCommit, listed_seqs, unpack
+from trilogue.client.commits.limit_waits import read_limits
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.commits.signals import LISTED_NAMES_MAX
 from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, each_commit
@@ -31,7 +32,7 @@ from trilogue.durable.catalogue.entries import CATALOGUE, Catalogue
 from trilogue.durable.replay.inline_form import journal_of
 from trilogue.durable.replay.journal import CallJournal, Kind
 from trilogue.durable.replay.matching.waits import wait_named_by
-from trilogue.durable.workers.awaiting.queued_calls import Served, read_limits, served_among
+from trilogue.durable.workers.awaiting.queued_calls import Served, served_among
 from trilogue.durable.workers.rules.long_calls import is_due
 from trilogue.durable.workers.rules.wait_graph import WaitGraph
 

@@ -404,6 +404,8 @@ class CallServices(EventKeys):
             if self._is_use_new:
                 self._record_use()
             result.steps, result.journal = requests.attempt.recorder.report()
+            if not requests.attempt.is_straight:
+                result.open_waits = requests.open_waits()
             if requests.failing is not None:
                 result.failing = requests.failing.report()
             if requests.awaited is not None:

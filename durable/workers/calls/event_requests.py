@@ -7,11 +7,15 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from functools import cached_property
+from itertools import filterfalse, islice
+from operator import attrgetter
 from typing import Any, Protocol
 
 from trilogue.actors.protocol.errors import MessageTooLarge
+from trilogue.actors.protocol.format.call_standing import OpenWaits
 from trilogue.client.calls.continuations import Continuation
 from trilogue.client.commits.commits import pack
+from trilogue.client.commits.signals import LISTED_NAMES_MAX
 from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.handlers.call_start import NO_START, CallStart, start_of
 from trilogue.durable.handlers.event import Event, EventWithHeaders
@@ -218,6 +222,19 @@ class EventRequests:
 
     # ------------------------------------------------------------------ signals, suspension and the stop
 
+    def open_waits(self) -> OpenWaits | None:
+        """Return the first signals, sleeps and actors that the event waits for, or None if this attempt cannot tell."""
+        attempt, waits = self.attempt, dict[str, int]()
+        if attempt.order.recorded or attempt.ahead is not None:
+            return None
+        if attempt.machine.waits is not None:
+            for wait in islice(attempt.machine.waits.open, LISTED_NAMES_MAX):
+                waits[f"{'sleep' if wait.is_sleep else 'signal'}:{wait.name}"] = wait.due_us
+        if self.awaited is not None and (unanswered := self.awaited.unanswered):
+            for request in [*islice(filterfalse(attrgetter("entry"), unanswered), LISTED_NAMES_MAX)]:
+                waits[f"actor:{unanswered[request]}"] = 0
+        return [*waits.items()] or (None if attempt.is_closed else ())
+
     def signalled(self) -> None:
         """Act on the machine's new signals, and on its stop."""
         if self._stop is None and self.attempt.machine.phase is CallPhase.STOP_DUE:
@@ -272,6 +289,7 @@ class EventRequests:
     async def end_left_work(self) -> None:
         """End those tasks and children. Raises `Superseded` if the attempt must restart for that."""
         attempt, root = self.attempt, self.attempt.branches.root
+        attempt.end_look_ahead("the method returns")
         attempt.check()
         attempt.goes_on(root)
         root.is_inside = True  # The replay must not take this for the handler's own waits.

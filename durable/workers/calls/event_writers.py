@@ -24,7 +24,16 @@ from trilogue.actors.protocol.format.handler_sessions import plain_name
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.commits.commits import GroupSessionNames
-from trilogue.client.commits.event_log import EventGroup, EventRecord, events_of, last_before, pages, record_at, record_of
+from trilogue.client.commits.event_log import (
+    CountingEvents,
+    EventGroup,
+    EventRecord,
+    events_of,
+    last_before,
+    pages,
+    record_at,
+    record_of,
+)
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.durable.handlers.emitting import Emitter, EmitterHost, event_bytes_max
 from trilogue.durable.handlers.event_ledger import Action, Ended, EventLedger
@@ -118,6 +127,7 @@ class EventWriter:
         self._head = 0  # The number of the last record.
         self._checked_s: float | None = None
         self._ledger: EventLedger | None = None
+        self._counting = CountingEvents()
         self._history: list[Action] = []  # rule 5
         self._prune_at = HISTORY_UNPRUNED_MAX
         self._is_claiming = False
@@ -211,13 +221,17 @@ class EventWriter:
         self._head = await self._last_number(access, names)
         after, highest = await last_before(access.history, name, seq, self._head)
         self._record = self._record._replace(highest=max(seq, highest))
+        self._counting, records = CountingEvents(), list[EventRecord]()
         async with aclosing(pages(access.history, name, after, self._head)) as stored:
-            return [record async for _, bodies in stored for record in map(record_of, bodies) if record.seq == seq]
+            async for upto, bodies in stored:
+                numbered = enumerate(map(record_of, bodies), upto - len(bodies) + 1)
+                records += (self._counting.add(number, record) for number, record in numbered if record.seq == seq)
+        return records
 
     async def _write(self, groups: list[EventGroup]) -> bool:
         """Store the events, and return False if the writer must start again or has given up."""
         for some in _in_records(groups, event_bytes_max(self._host.limits)):
-            append = partial(self._append, self._record._replace(groups=some))
+            append = partial(self._append, self._counting.add(self._head + 1, self._record._replace(groups=some)))
             if not await self._may_write() or not await self._host.in_partition_of(self._handled.session, append):
                 return False
             self._head += 1

@@ -57,7 +57,15 @@ from trilogue.durable.replay.compensation import STOP_MESSAGE
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.half_done import ASKS_OWN_REFUSAL, has_done_work, is_own_refusal
 from trilogue.durable.replay.journal import Kind
-from trilogue.durable.retries import AWAITS_CODE, CannotCompensate, CannotContinue, attempts_allowed_by, is_expected, is_refusal
+from trilogue.durable.retries import (
+    AWAITS_CODE,
+    CannotCompensate,
+    CannotContinue,
+    Difference,
+    attempts_allowed_by,
+    is_expected,
+    is_refusal,
+)
 from trilogue.durable.states import StateCodec, constant_new_state, dump_new_state
 from trilogue.durable.workers.awaiting.left_children import LeftChildren
 from trilogue.durable.workers.awaiting.stop_holds import StopHolds, chain_of
@@ -433,8 +441,11 @@ class HandlerCall(CallServices):
         return None
 
     def _blocked(self, obstacle: BaseException) -> CallResult:
+        if isinstance(obstacle, CannotContinue) and obstacle.is_restart:
+            return replace(self.end(), is_restart=True)
         cause = ParkCause.CHOICE if isinstance(obstacle, CannotContinue) and obstacle.asks_choice else ParkCause.CODE
         cause = ParkCause.COMPENSATION if isinstance(obstacle, CannotCompensate) else cause
+        cause = ParkCause.RENAME if isinstance(obstacle, Difference) and obstacle.is_rename else cause
         is_half_done = self._requests is not None and has_done_work(self._requests.attempt.journal)
         failed = self.end(f"{traceback_of(obstacle)}. {AWAITS_CODE}", 1, voids_calls=False, error=obstacle, cause=cause)
         return replace(failed, must_park=True, is_half_done=is_half_done)

@@ -6,6 +6,7 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from trilogue.actors.protocol.delivery.contests import Begun
+from trilogue.actors.protocol.format.call_standing import OpenWaits
 from trilogue.actors.protocol.format.handler_sessions import LogKind, Results, Stall
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.format.records import Run
@@ -100,6 +101,7 @@ class CallResult:
     logs_state: bool = False  # True if the sends leave the commit no room for the state.
     acted_on: Sequence[FailedChild] = ()  # The failures on which the call has acted, until they are closed.
     journal_end: Sequence[Any] = ()  # The commit's `journal_end`.
+    open_waits: OpenWaits | None = None  # The commit's `open_waits`, or None if the attempt has not come to them.
 
     def without_changes(self) -> CallResult:
         """Return a claim that only repeats where this result has left the call."""

@@ -5,6 +5,7 @@ from dataclasses import MISSING, fields
 from operator import attrgetter
 from typing import Final
 
+from trilogue.actors.protocol.format.call_standing import waits_of_suspension
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client.calls.parties import cause_of_timer
@@ -67,6 +68,10 @@ def commit_after(
         commit = commit.awaiting(call_seqs, result.sends, result.awaited_positions, number)
     if result.waits is not None or last.signals or last.taken:
         commit = with_signals(commit, last, result.waits)
+    if steps and commit.suspension is None and (waits := result.open_waits) != ():
+        if waits is None:
+            waits = last.open_waits if last.suspension is None else waits_of_suspension(last.suspension)
+        commit = commit._replace(open_waits=waits) if waits else commit
     if last.moved is not None or past_runs or result.journal_end:
         has_cleared = state == CLEARED and last.state not in (CLEARED, b"")  # That deletes the rest of the journal too.
         commit = commit._replace(moved=last.moved, past_runs=past_runs, journal_end=() if has_cleared else result.journal_end)

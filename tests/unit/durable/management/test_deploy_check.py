@@ -146,7 +146,7 @@ def test_accepting_one_reason_leaves_the_others():
         begin(system, order)
         [of_fee] = [one for one in new.check(system.client).reasons if "charge" in one.text]
         [left] = new.check(system.client, anyway=[of_fee.id]).reasons
-        assert left.text == "Order.place: step 'tip' has other arguments"
+        assert left.text == "Order.place: step 'tip' has other arguments (amount)"
         assert {*left.calls} == {f"Order/{how}-10" for how in WAITS}
         assert parked_after_deploy(system, new) == {*left.calls}
 

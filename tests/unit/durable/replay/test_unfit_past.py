@@ -174,6 +174,17 @@ class Order:
         await do(ctx, "ship")
         return "shipped"
 
+    @ends_with_its_error
+    async def declined(self, ctx: Context, by_child: bool) -> None:
+        failure = None
+        try:
+            await (ctx.actor(Service, "bank").run("charge") if by_child else do(ctx, "charge"))
+        except Exception as error:
+            failure = error
+        await do(ctx, "audit" if failure else "ship")
+        if failure:
+            raise failure
+
     async def with_children(self, ctx: Context) -> None:
         held = await ctx.actor(Service, "stock").hold.start()
         await ctx.sleep("pause", 10)
@@ -292,6 +303,12 @@ def resume(system, cls=Order, **choice):
     system.settle()
 
 
+def refusal_of(system):
+    with pytest.raises(UsageError, match="looks like a rename") as refused:
+        system.retry("Order/1", anyway=True)
+    return str(refused.value)
+
+
 def reason_of(system):
     [failure] = system.failures
     assert "--anyway" in failure.error
@@ -321,7 +338,7 @@ def test_a_resumed_call_does_not_ship_what_it_has_refunded(system, undo):
 def test_nor_does_it_get_past_its_refund_after_another_edit(system, edit):
     parked_saga(system, edits=[edit])
     assert world.effects == ["charge", "refund"]
-    assert "is recorded, but" in reason_of(system)
+    assert "is recorded, but" in (refusal_of if edit == "no charge" else reason_of)(system)
 
 
 @pytest.mark.parametrize("form", ["call", "nested"])
@@ -343,7 +360,7 @@ def test_a_stop_does_not_undo_what_the_call_has_undone_for_an_error(system):
     assert handle.cancel(running=True)
     system.settle()
     assert world.effects == ["charge", "refund"]
-    assert "is recorded, but" in reason_of(system)
+    assert "step 'refund' is recorded, but" in refusal_of(system)
 
 
 def test_a_retry_is_checked_like_a_resumption(system):
@@ -363,7 +380,7 @@ def test_renaming_the_failed_step_does_not_get_past_its_compensation(system):
     deploy(system, "renamed")
     resume(system)
     assert world.effects == ["charge", "refund"]
-    assert "is recorded, but" in reason_of(system)
+    assert "step 'ship' is recorded, but" in refusal_of(system)
 
 
 def test_a_step_that_is_added_anyway_leaves_the_recorded_failure_after_it(system):
@@ -466,6 +483,16 @@ def test_starting_afresh_stops_the_former_children_first(system, is_parked):
 
 
 @pytest.mark.parametrize("by_child", [False, True])
+def test_the_other_path_after_a_revoked_failure_is_no_rename(system, by_child):
+    world.bugs.add("charge")
+    system.client.actor(Order, "1").declined.start(by_child)
+    system.settle()
+    deploy(system)
+    resume(system, anyway=True)
+    assert world.effects == ["audit", "charge", "ship"]
+
+
+@pytest.mark.parametrize("by_child", [False, True])
 def test_going_on_anyway_runs_the_request_whose_recorded_failure_ends_the_call(system, by_child):
     world.bugs.add("charge")
     system.client.actor(Order, "1").audited.start(by_child)
@@ -521,7 +548,7 @@ def failed_checkout(system, form):
     return order
 
 
-@pytest.mark.parametrize("form", ["argument", "closure", "record", "call", "send", "name", "actor"])
+@pytest.mark.parametrize("form", ["argument", "closure", "record", "call", "send"])
 def test_a_resumed_call_does_not_join_old_work_with_a_newer_state(system, form):
     failed_checkout(system, form).add(500)
     deploy(system)
@@ -614,13 +641,25 @@ def test_a_loop_that_draws_values_between_its_tries_is_replayed_as_it_ran(system
     assert issued == redeemed
 
 
-def test_a_new_wait_before_recorded_work_parks_the_call(system):
+@pytest.mark.parametrize("form", ["name", "actor"])
+def test_a_newer_state_does_not_repeat_a_charge_under_another_name(system, form):
+    failed_checkout(system, form).add(500)
+    deploy(system)
+    resume(system, anyway=True)
+    assert ("now stands in its place" in refusal_of(system), len(world.effects)) == (True, 1)
+    system.retry("Order/1", afresh=True)
+    system.settle()
+    assert world.effects[-1] == "ship"
+
+
+@pytest.mark.parametrize("days", [10, 40])
+def test_a_renamed_wait_does_not_begin_again(system, days):
     system.client.actor(Order, "1").subscribe.start()
-    system.advance(days=40)
+    system.advance(days=days)
     deploy(system, "renamed")
     system.advance(days=21)
-    assert "the sleep 'period' now comes first" in reason_of(system)
-    system.retry("Order/1", anyway=True)
+    assert "pass formerly='month'" in refusal_of(system)
+    deploy(system)
     system.advance(days=100)
     assert (world.effects, app.calls(system.client)) == (["charge 0", "charge 1", "charge 2"], [])
 
@@ -652,16 +691,6 @@ def test_a_removed_step_before_a_continued_child_keeps_no_later_wait_from_beginn
         system.crash()  # Each wait then begins in an attempt that only replays the continuation.
         system.advance(days=31)
     assert (world.effects, app.calls(system.client)) == (["remind", "charge", "charge", "charge"], [])
-
-
-def test_a_renamed_wait_begins_again_once_that_is_accepted(system):
-    handle = system.client.actor(Order, "1").subscribe.start()
-    system.advance(days=10)
-    deploy(system, "renamed")
-    system.advance(days=21)
-    system.retry("Order/1", anyway=True)
-    system.advance(days=120)
-    assert handle.done()
 
 
 # ---------------------------------------------------------------------- the stop of a failed call is no choice

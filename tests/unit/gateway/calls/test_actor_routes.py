@@ -382,11 +382,13 @@ async def test_the_openapi_document_shows_only_what_the_token_may_use(system):
 
         assert await paths(read=["Acc*"], write=[]) == {
             "/v1/actor/Account/{id}/statement", "/v1/result/Account/{id}/{seq}", "/v1/result/Account/{id}/{seq}/events",
+            "/v1/result/Account/{id}/{seq}/progress",
         }  # fmt: skip
         assert await paths(read=["Account", "Account/", "room-*"], write=["Zähler/x"]) == {
             "/v1/actor/Z%C3%A4hler/{id}/one",
             "/v1/result/Z%C3%A4hler/{id}/{seq}",
             "/v1/result/Z%C3%A4hler/{id}/{seq}/events",
+            "/v1/result/Z%C3%A4hler/{id}/{seq}/progress",
             "/v1/result/Z%C3%A4hler/{id}/{seq}/cancel",
             "/v1/result/Z%C3%A4hler/{id}/{seq}/signals/{name}",
         }

@@ -19,7 +19,7 @@ from members import begun, holder, keyed_gateway, member
 from seeds import seed
 from trilogue import App, Client, Context, TerminalError, caller_may_signal, exposed, read_only
 from trilogue.client import Forbidden, NoResult, Prefix, Rights, new_token
-from trilogue.client.calls.own_calls import OwnEvents
+from trilogue.client.calls.own_calls import OwnEvents, standing_of
 from trilogue.client.client import parts_of
 from trilogue.client.commits.partition_io import access_to
 from trilogue.cluster.gateway import Gateway
@@ -27,6 +27,7 @@ from trilogue.durable.catalogue.entries import Catalogue
 
 app = App("office")
 DESK, PAYROLL, CONSOLE = "Desk/main", "Payroll/ceo", "/console/api/"
+READS_OF_CALLS = "", "/events", "/progress"
 
 
 @dataclass
@@ -144,7 +145,7 @@ def attempts(sessions, seqs, rng):
         ("POST", "grants/"): plain(["ann"], {PAYROLL: "write"}),
         ("GET", "actor/"): plain(f"{actor}/{method}" for actor in actors for method in ("hours", "rate", "absent")),
         ("POST", "actor/"): repeats + plain((f"{actor}/rate" for actor in actors), {"text": "x"}),
-        ("GET", "result/"): [(call + rest, b"", {"prefer": "wait=1"}) for call in calls for rest in ("", "/events")],
+        ("GET", "result/"): [(call + rest, b"", {"prefer": "wait=1"}) for call in calls for rest in READS_OF_CALLS],
         ("POST", "result/"): plain(f"{call}/cancel" for call in calls) + plain((f"{call}/signals/go" for call in calls), 1),
         ("GET", "openapi.json"): plain([""]),
         **{("GET", CONSOLE + name): plain([""]) for name in ("me", "system", "doctor", "classes", "calls", "failures")},
@@ -206,8 +207,8 @@ async def test_no_route_shows_a_member_the_calls_of_others_or_the_states_of_anot
         assert await findings(ann, rng.sample(requests, len(requests))) == []
         assert [one for one in live if re.search(private, with_base64_decoded((await one.leave()).body))] == []
         for seq, text in own.items():
-            responses = [await ann("GET", f"result/{DESK}/{seq}{rest}") for rest in ("", "/events")]
-            assert [text.encode() in one.body for one in responses] == [True, True]
+            responses = [await ann("GET", f"result/{DESK}/{seq}{rest}") for rest in READS_OF_CALLS]
+            assert [text.encode() in one.body for one in responses] == [True, True, True]
         waiting = await system.client.actor(Desk, "main").note.handle()
         assert not await waiting.done()
 
@@ -365,6 +366,8 @@ async def test_a_token_that_may_write_gets_its_own_results_and_events_and_no_oth
         later = await bob.actor(Desk, "main").note.start("theirs")
         events = aiter(mine.events())
         assert ((await anext(events)).value, await mine.done()) == ("mine", False)
+        await asyncio.sleep(5)
+        assert await mine.progress() == ("suspended", ("signal:go",), None, (1, "mine", "", ()))
         await (await system.client.actor(Desk, "main").note.handle(mine.seq)).signal("go", "gone")
         assert [event.value async for event in events] == ["gone"]
         await later.result()
@@ -381,6 +384,8 @@ async def test_a_token_that_may_write_gets_its_own_results_and_events_and_no_oth
                 await caller.outcome("office", DESK, seq, 5)
             with pytest.raises(Forbidden):
                 await OwnEvents(links, "office", DESK, seq).page("", 0, 100)
+            with pytest.raises(Forbidden):
+                await standing_of(links, "office", DESK, seq)
         with pytest.raises(NoResult):
             await desk.note.options(key="k")("theirs")
         [run], _ = await OwnEvents(links, "office", DESK, mine.seq).page("", 0, 100)

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from trilogue import App, Context, RetryPolicy, TerminalError, retried, signal_queue
+from trilogue.client import UsageError
 from trilogue.testing import at_every_crash_point
 
 pytestmark = pytest.mark.real_clock
@@ -310,10 +311,16 @@ async def sent(ctx):
     payment(ctx).collect.send(7)
 
 
-@pytest.mark.parametrize(
-    "fixed",
-    [sent, lambda ctx: collect(ctx, 7, "other"), lambda ctx: asyncio.gather(collect(ctx, 7), collect(ctx, 8))],
-)
+def test_a_failed_child_does_not_charge_again_under_another_name(system):
+    handle = fail(system, lambda ctx: collect(ctx, 5, "payment"), "a")
+    scenarios.append(lambda ctx: collect(ctx, 7, "other"))
+    park(system, handle, "named 'payment'")
+    with pytest.raises(UsageError, match="looks like a rename"):
+        system.retry("Order/1", anyway=True)
+    assert charged_once(1)
+
+
+@pytest.mark.parametrize("fixed", [sent, lambda ctx: asyncio.gather(collect(ctx, 7), collect(ctx, 8))])
 def test_a_call_beside_a_failed_one_that_nothing_accounts_for_runs_only_after_a_choice(system, fixed):
     handle = fail(system, lambda ctx: collect(ctx, 5, "payment"), "a")
     scenarios.append(fixed)

@@ -81,39 +81,40 @@ def accepted_daily(shop, *bodies):
 
 
 CHARGE = "a call of charge to Wallet"
+RENAMED = "now stands in its place"
 GONE = "is recorded, but the method no longer gets there"
 DIFFERENCES = {  # The former code, the new code, the reason, and the payments if the call goes on anyway.
-    "a step's argument": ("await step('a 1', 10)", "await step('a 1', 25)", "step 'a #' has other arguments", [10]),
-    "a call's argument": ("await call(1)", "await call(2)", f"{CHARGE} has other arguments", [1]),
-    "a named call's": ("await call(1, name='n')", "await call(2, name='n')", f"{CHARGE} has other arguments", [1]),
-    "a call that gains a name": ("await call(1)", "await call(2, name='n')", f"{CHARGE} has other arguments", [1]),
-    "a send's argument": ("send(1); await call(2)", "send(5); await call(2)", f"{CHARGE} has other arguments", [1, 2]),
+    "a step's argument": ("await step('a 1', 10)", "await step('a 1', 25)", "step 'a #' has other arguments (amount)", [10]),
+    "a call's argument": ("await call(1)", "await call(2)", f"{CHARGE} has other arguments (amount)", [1]),
+    "a named call's": ("await call(1, name='n')", "await call(2, name='n')", f"{CHARGE} has other arguments (amount)", [1]),
+    "a call that gains a name": ("await call(1)", "await call(2, name='n')", f"{CHARGE} has other arguments (amount)", [1]),
+    "a send's argument": ("send(1); await call(2)", "send(5); await call(2)", f"{CHARGE} has other arguments (amount)", [1, 2]),
     "calls in a gather": (
         "await asyncio.gather(call(1), call(2), call(3))",
         "await asyncio.gather(call(4), call(2), call(5))",
-        f"{CHARGE} has other arguments",
+        f"{CHARGE} has other arguments (amount)",
         [1, 2, 3],
     ),
     "two kinds": (
         "await step('a', 1); await call(2)",
         "await step('a', 3); await call(4)",
-        f"step 'a' has other arguments; {CHARGE} has other arguments",
+        f"step 'a' has other arguments (amount); {CHARGE} has other arguments (amount)",
         [1, 2],
     ),
     "an argument behind a removed step": (
         "await step('a', 1); await call(2)",
         "await call(3)",
-        f"{CHARGE} has other arguments; step 'a' {GONE}",
+        f"{CHARGE} has other arguments (amount); step 'a' {GONE}",
         [1, 2],
     ),
     "an argument and a name behind a removed step": (
         "await step('a', 1); await call(2)",
         "await call(3, name='n')",
-        f"{CHARGE} has other arguments; step 'a' {GONE}",
+        f"{CHARGE} has other arguments (amount); step 'a' {GONE}",
         [1, 2],
     ),
     **{
-        f"arguments of calls that are {how}": (old, new, f"{CHARGE} has other arguments", [1, 2])
+        f"arguments of calls that are {how}": (old, new, f"{CHARGE} has other arguments (amount)", [1, 2])
         for how, old, new in [
             ("swapped", "await call(1); await call(2, 'b')", "await call(4, 'b'); await call(3)"),
             ("now gathered", "await call(1); await call(2)", "await asyncio.gather(call(3), call(4))"),
@@ -137,14 +138,9 @@ DIFFERENCES = {  # The former code, the new code, the reason, and the payments i
     "a removed step": ("await step('a', 1); await call(2)", "await call(2)", f"step 'a' {GONE}", [1, 2]),
     "a removed call": ("await call(1); await call(2)", "await call(2)", f"{CHARGE} {GONE}", [1, 2]),
     "a removed send": ("send(1); await call(2)", "await call(2)", f"{CHARGE} {GONE}", [1, 2]),
-    "a renamed step": (
-        "await step('a', 1)",
-        "await step('b', 2)",
-        "is recorded, but step 'b' now comes first",
-        [1, 2],
-    ),
-    "a renamed call": ("await call(1, name='n')", "await call(1, name='m')", f"but {CHARGE} now comes first", [1, 1]),
-    "another actor": ("await call(1)", "await call(1, 'b')", f"but {CHARGE} now comes first", [1, 1]),
+    "a renamed step": ("await step('a', 1)", "await step('b', 2)", f"step 'a' is recorded, but step 'b' {RENAMED}", None),
+    "a renamed call": ("await call(1, name='n')", "await call(1, name='m')", f"but {CHARGE} {RENAMED}", None),
+    "another actor": ("await call(1)", "await call(1, 'b')", f"but {CHARGE} {RENAMED}", None),
     "an added step": ("await call(1)", "await step('a', 9); await call(1)", "but step 'a' now comes first", [1, 9]),
     "many added steps": (
         "await call(1)",
@@ -163,7 +159,7 @@ DIFFERENCES = {  # The former code, the new code, the reason, and the payments i
     "a shifted list": (
         "[await call(k) for k in (1, 2, 3)]",
         "[await call(k) for k in (2, 3, 4)]",
-        f"{CHARGE} {GONE}; the sleep 'day' is recorded, but {CHARGE} now comes first",
+        f"the sleep 'day' is recorded, but {CHARGE} now comes first; {CHARGE} {GONE}",
         [1, 2, 3, 4],
     ),
 }
@@ -188,7 +184,7 @@ def test_a_difference_parks_the_call_before_new_work_until_a_rollback(shop, edit
 
 
 @pytest.mark.part("programs")
-@pytest.mark.parametrize("edit", DIFFERENCES)
+@pytest.mark.parametrize("edit", [edit for edit, (*_, paid) in DIFFERENCES.items() if paid])
 def test_one_choice_accepts_a_difference_for_all_later_replays(shop, edit):
     old, new, _, paid = DIFFERENCES[edit]
     handle, choices = accepted_daily(shop, *(f"{one}; await day(); await day(); await day()" for one in (old, new)))
@@ -220,7 +216,7 @@ def test_calls_that_differ_alike_have_one_reason(shop):
     shop.deploy(method(body.replace("PRICE", "25")))
     shop.system.advance(days=1)
     reasons = [one.error.splitlines()[-1].split("journal: ")[1].split(". Recorded")[0] for one in shop.system.failures]
-    assert reasons == 2 * ["step 'pay # # #' has other arguments"]
+    assert reasons == 2 * ["step 'pay # # #' has other arguments (amount)"]
 
 
 def test_a_choice_accepts_no_later_difference(shop):

@@ -170,11 +170,8 @@ def entry_of(packed: bytes) -> JournalEntry:
 class CallJournal:
     """The entries, indexed by their subjects."""
 
-<<<<<<< HEAD
     added: frozenset[str] | None = None  # What the `ADDED` entries in force name, or None if there are none.
-=======
     limits = DEFAULT_LIMITS  # A `Recorder` sets those of its worker.
->>>>>>> e6ac49d2c481ba88dad69e3d4c430f7f216195c0
 
     def __init__(self, entries: Iterable[JournalEntry] = (), size_bytes: int = 0) -> None:
         self.entries: list[JournalEntry] = []

@@ -22,11 +22,8 @@ LOGGED: Final = {NOTES: pack(({}, {}))}  # A commit's `steps` must not be empty 
 class Recorder:
     """The journal of one attempt. `room_bytes` returns how much the next commit has left for it."""
 
-<<<<<<< HEAD
     is_looking_ahead = False  # If so, it records only work that had begun before (``look_ahead``).
 
-    def __init__(self, steps: Mapping[str, bytes], logged: Sequence[bytes], room_bytes: Callable[[], int]) -> None:
-=======
     def __init__(
         self,
         steps: Mapping[str, bytes],
@@ -34,7 +31,6 @@ class Recorder:
         room_bytes: Callable[[], int],
         limits: Limits = DEFAULT_LIMITS,
     ) -> None:
->>>>>>> e6ac49d2c481ba88dad69e3d4c430f7f216195c0
         self.journal = journal_of(steps, logged)
         self.journal.limits = limits
         self.is_logged = bool(logged)

@@ -76,7 +76,7 @@ def changes_between(recorded: Sequence[Part], present: Sequence[Part]) -> list[C
 
 def _changes_in(recorded: Part, present: Part) -> Iterator[Change]:
     checksums, roles = {recorded.checksum, present.checksum}, {recorded.role, present.role}
-    if None in checksums or roles == {Role.DEFAULT}:
+    if None in checksums or roles == {Role.DEFAULT} or (Role.ACTOR in roles and len(roles) > 1):
         return
     is_certain = roles <= _PASSED and (recorded.is_constant or present.is_constant or Role.DEFAULT in roles)
     if NO_CONTENTS in checksums and not is_certain:

@@ -132,6 +132,7 @@ def test_only_the_tasks_that_had_not_passed_a_patch_take_it(shop, order):
     assert signal(shop, handle, "b").result() == shop.paid == [1, 2, 12]
 
 
+@pytest.mark.part("core")
 @at_every_crash_point
 def test_a_crash_does_not_send_a_new_call_into_the_old_branch(system, monkeypatch):
     shop = Shop(system, monkeypatch)
@@ -165,6 +166,23 @@ def test_a_stopped_call_takes_a_patch_in_its_compensation(shop):
     assert shop.paid == [2]
 
 
+def test_a_patch_may_replace_a_child(shop):
+    body = "self.log.append(await ctx.actor(Wallet, 'a').charge({})); await wait('a')"
+    shop.deploy(method(body.format(1)))
+    old = begin(shop, "old")
+    shop.deploy(method(body.format("2 if ctx.patched('price') else 1")))
+    new = begin(shop, "new")
+    assert signal(shop, old, "a").result() + signal(shop, new, "a").result() == shop.paid == [1, 2]
+
+
+def test_a_method_that_is_not_async_keeps_its_answer_when_it_is_resumed(shop):
+    body = "if ctx.patched('p') and not paid: raise KeyError\nself.log.append(ctx.patched('p'))"
+    shop.deploy(method(body).replace("async def run", "def run").replace("attempts=3", "attempts=1"))
+    handle = begin(shop, "1")
+    shop.paid.append(1)
+    assert handle.resume().result() == [True]
+
+
 AGENT = """
 import agents, agents.testing as scripts
 from trilogue.client.agents.openai import run_agent, with_context
@@ -189,6 +207,7 @@ class Order:
 """
 
 
+@pytest.mark.part("programs")
 def test_an_agents_tool_can_say_what_its_edits_mean(shop):
     pytest.importorskip("agents").set_tracing_disabled(True)
     shop.deploy(AGENT.format("await ctx.once('pay', lambda n: paid.append(n), item)", 0))

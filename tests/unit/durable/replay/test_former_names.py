@@ -6,7 +6,7 @@ import pytest
 
 from trilogue.client import CallFailed, CallStalled
 
-pytestmark = [pytest.mark.guarantee("G12"), pytest.mark.real_clock]
+pytestmark = [pytest.mark.part("programs"), pytest.mark.guarantee("G12"), pytest.mark.real_clock]
 
 ORDER = """
 keys = paid
@@ -142,6 +142,7 @@ def test_an_exempt_argument_may_change(shop, before, after):
     assert (handle.result(), len(shop.paid)) == (None, 1)
 
 
+@pytest.mark.part("gate")
 def test_a_misspelt_name_parks_a_waiting_call_until_it_is_corrected(shop):
     body = "await step('a', {}); await ctx.sleep('day', 86_400)"
     handle = begin(shop, body.format("'x'"))

@@ -8,7 +8,7 @@ from deployed import Shop
 from trilogue.cli.commands.check_text import check_in_words
 from trilogue.testing import at_every_crash_point
 
-pytestmark = [pytest.mark.guarantee("G12"), pytest.mark.real_clock]
+pytestmark = [pytest.mark.part("programs"), pytest.mark.guarantee("G12"), pytest.mark.real_clock]
 
 ORDER = """
 def pay(amount):
@@ -54,6 +54,7 @@ def begin(shop, id, *signals):
     return signal(shop, handle, *signals)
 
 
+@pytest.mark.part("gate")
 def test_a_patch_survives_a_rollback_and_a_second_deploy(shop):
     shop.deploy(method(OLD))
     early, passed = begin(shop, "early"), begin(shop, "passed", "a")
@@ -132,7 +133,6 @@ def test_only_the_tasks_that_had_not_passed_a_patch_take_it(shop, order):
     assert signal(shop, handle, "b").result() == shop.paid == [1, 2, 12]
 
 
-@pytest.mark.part("core")
 @at_every_crash_point
 def test_a_crash_does_not_send_a_new_call_into_the_old_branch(system, monkeypatch):
     shop = Shop(system, monkeypatch)
@@ -207,7 +207,6 @@ class Order:
 """
 
 
-@pytest.mark.part("programs")
 def test_an_agents_tool_can_say_what_its_edits_mean(shop):
     pytest.importorskip("agents").set_tracing_disabled(True)
     shop.deploy(AGENT.format("await ctx.once('pay', lambda n: paid.append(n), item)", 0))

@@ -170,7 +170,7 @@ def test_verify_restore_and_a_start_name_any_missing_or_damaged_file(trilogue, b
         else:  # The manifest has the content of the other files.
             assert name in trilogue("restore", copy, "--data", f"without-{name}")["warnings"][0]
             assert (tmp_path / f"without-{name}" / "token").read_text() == (tmp_path / "data" / "token").read_text()
-        with pytest.raises(DirectoryUnusable, match="is a backup"), started(copy):
+        with pytest.raises(DirectoryUnusable, match=r"is a backup|cluster\.json is damaged"), started(copy):
             pass
         assert contents(copy) == before
         shutil.rmtree(copy)

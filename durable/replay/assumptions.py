@@ -142,9 +142,16 @@ async def _orders_as_completed(trial: _Trial) -> bool:
     async def begin(number: int) -> None:
         began.append(number)
 
-    for one in asyncio.as_completed([begin(number) for number in range(ORDERED_TASKS)]):
+    for one in asyncio.as_completed(map(begin, range(ORDERED_TASKS))):
         await one
     return began == sorted(began)
+
+
+async def _orders_wait(trial: _Trial) -> bool:
+    futures = [asyncio.Future[None]() for _ in range(ORDERED_TASKS)]
+    futures[0].set_result(None)
+    _, pending = await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
+    return [*pending] == futures[1:]
 
 
 async def _sees_generators(trial: _Trial) -> bool:
@@ -202,6 +209,7 @@ _TRIALS: Final[dict[str, Callable[[_Trial], Coroutine[Any, Any, bool]]]] = {
     "the difference between a failed TaskGroup and a cancellation": _survives_failed_group,
     "which tasks asyncio.shield protects": _sees_shields,
     "the order of the tasks of asyncio.as_completed": _orders_as_completed,
+    "the order of the sets of asyncio.wait": _orders_wait,
     "a wait inside an async generator": _sees_generators,
     "which exception a task is handling": _sees_unwinding,
     "the tasks that a failed asyncio.gather leaves": _sees_orphans,

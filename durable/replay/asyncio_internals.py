@@ -20,6 +20,7 @@ from weakref import WeakSet, ref
 from trilogue.durable.replay.branches import Branch, Branches, BranchTimer, current_task
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.step_runs import WithOwnVariables, is_task_cancelled, note_cancellation
+from trilogue.durable.replay.task_sets import TaskSet
 from trilogue.values.class_changes.classes import is_own_package
 
 
@@ -343,19 +344,30 @@ def _uncancel(weak: ref[asyncio.Task[Any]], notify: _Notify, /) -> int:
     return left
 
 
-def task_creator() -> tuple[str, FrameType | None]:
-    """In a task factory, return the module that is creating the task, and the frame of `as_completed` if it uses that."""
-    frame, as_completed = sys._getframe(2), None
+def task_creator() -> str:
+    """In a task factory, return the module that is creating the task."""
+    frame = sys._getframe(2)
     while frame.f_back is not None and frame.f_globals.get("__package__") == "asyncio":
-        if frame.f_code is asyncio.as_completed.__code__:
-            as_completed = frame
         frame = frame.f_back
-    return str(frame.f_globals.get("__name__", "")), as_completed
+    return str(frame.f_globals.get("__name__", ""))
 
 
-def given_to(as_completed: FrameType) -> object:
-    """Return the argument of a running `asyncio.as_completed`."""
-    return as_completed.f_locals.get("fs")
+@cache
+def intercept_sets(new_set: Callable[..., set[Any]]) -> None:
+    """Let `wait` and `as_completed` build their sets with `new_set`, and give each `gather` the hash of its first task.
+
+    A wrapper would miss a program that has imported these functions by name, and its frame would hide their caller.
+    """
+    names = vars(asyncio.tasks)
+    gathering = names["_GatheringFuture"]
+    names["_GatheringFuture"] = type(gathering.__name__, (gathering,), {"__hash__": lambda self: hash(self._children[0])})
+    names["set"] = new_set
+
+
+def arguments_of(work: object) -> list[Any]:
+    """Return the arguments and the captured values of a coroutine that has not begun."""
+    frame = getattr(work, "cr_frame", None)
+    return [] if frame is None else [*frame.f_locals.values()]
 
 
 # ---------------------------------------------------------------------- task groups
@@ -382,7 +394,7 @@ class _GroupParent:
 
 
 def repair_task_groups(loop: asyncio.AbstractEventLoop) -> None:
-    """Give the loop's new task groups a `_GroupParent` where they need one. The groups of other loops stay as they are."""
+    """Give the loop's new task groups a `TaskSet`, and a `_GroupParent` if they need one. Other loops are unaffected."""
     _wrap_group_entry()
     _repaired_loops.add(loop)
 
@@ -395,8 +407,10 @@ def _wrap_group_entry() -> None:
     async def enter_and_repair(group: Any) -> Any:
         entered = await enter(group)
         task = getattr(group, "_parent_task", None)
-        if task is not None and task.get_loop() in _repaired_loops and task.cancelling():
-            group._parent_task = _GroupParent(group)
+        if task is not None and task.get_loop() in _repaired_loops:
+            group._tasks = TaskSet()
+            if task.cancelling():
+                group._parent_task = _GroupParent(group)
         return entered
 
     asyncio.TaskGroup.__aenter__ = enter_and_repair  # type: ignore[assignment,method-assign]

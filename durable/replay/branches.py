@@ -57,6 +57,7 @@ class Branch:
     expired: BranchTimer | asyncio.Timeout | None = None  # The timeout that has just fired: its own, or the attempt's.
     last_error: BaseException | None = None  # Of a request. Each later request releases its frames, and so does the end.
     children: Counter[str] | None = None
+    tasks: int = 0  # How many it has created.
     series: dict[str, Random] = field(default_factory=dict)
     # Its last request, and what it has done since.
     subject: Subject = ""

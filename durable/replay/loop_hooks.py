@@ -5,10 +5,9 @@ Neither a branch nor a task of trilogue starts eagerly, because it would run bef
 
 import asyncio
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
-from types import FrameType
 from typing import Any, Final, cast
 from weakref import WeakSet
 
@@ -17,10 +16,11 @@ from trilogue.client.handler_writes import running_handler
 from trilogue.durable.replay.asyncio_internals import (
     SLEEP_MODULE,
     TIMER_MODULES,
+    arguments_of,
     error_of,
-    given_to,
     has_returned,
     intercept_cancel,
+    intercept_sets,
     intercept_task_factory,
     intercept_threads,
     intercept_timers,
@@ -32,8 +32,8 @@ from trilogue.durable.replay.asyncio_internals import (
 )
 from trilogue.durable.replay.branches import SLEEPS_IN_A_ROW_MAX, Branch, Branches, BranchTimer, current_task
 from trilogue.durable.replay.step_runs import current_run, follow_thread
+from trilogue.durable.replay.task_sets import in_one_order, ranked_task
 
-_NOTHING: Final[Iterator[Any]] = iter(())
 _scope: Final = cast("ContextVar[Scope | None]", running_handler)
 
 
@@ -42,8 +42,6 @@ class Scope:
 
     __slots__ = (
         "_began_s",
-        "_ordered",
-        "_ordering",
         "_seen",
         "_task",
         "branches",
@@ -62,8 +60,6 @@ class Scope:
         self._task = task
         self.outer_error = sys.exception()  # What the program was handling when it started the event loop.
         self._began_s = 0.0 if task is None else task.get_loop().time()
-        self._ordering: FrameType | None = None  # The frame of the `as_completed` that is creating tasks.
-        self._ordered: Iterator[Any] = _NOTHING
         self._seen: WeakSet[asyncio.Task[Any]] | None = None
 
     @property
@@ -78,7 +74,7 @@ class Scope:
 
     def leave(self) -> None:
         """Stop following branches."""
-        self._task = self._ordering = self.context = self.branches = None
+        self._task = self.context = self.branches = None
 
     def own_branches(self) -> Branches:
         """Return the current event's branches."""
@@ -146,15 +142,6 @@ class Scope:
         intercept_cancel(task, self.cancelling)
         return self.own_branches().current()
 
-    def in_given_order(self, as_completed: FrameType, work: Any) -> Any:
-        """Return the coroutine for the next task of `asyncio.as_completed`, which would take them from a set in any order."""
-        if as_completed is not self._ordering:
-            given = given_to(as_completed)
-            coroutines = dict.fromkeys(given) if isinstance(given, list | tuple | dict) else {}
-            self._ordering = as_completed
-            self._ordered = iter(coroutines if all(map(asyncio.iscoroutine, coroutines)) else ())
-        return next(self._ordered, work)
-
 
 def running_context() -> Any:
     """Return the `Context` of the async handler whose own code is running. Return None within a step, and elsewhere."""
@@ -163,11 +150,17 @@ def running_context() -> Any:
 
 
 def install(loop: asyncio.AbstractEventLoop) -> None:
-    """Observe the loop's new tasks, timers and threads, and repair its task groups, unless that is already done."""
+    """Observe the loop's new tasks, timers and threads, and repair its sets and task groups, unless that is already done."""
     intercept_task_factory(loop, lambda factory: factory if isinstance(factory, _TaskFactory) else _TaskFactory(factory))
     intercept_timers(loop, _set_timer)
     intercept_threads(loop, follow_thread)
+    intercept_sets(_new_set)
     repair_task_groups(loop)
+
+
+def _new_set(members: Iterable[Any] = ()) -> set[Any]:
+    scope = _scope.get()
+    return set(members) if scope is None or scope.running_branch() is None else in_one_order(members, arguments_of)
 
 
 def _set_timer(
@@ -201,14 +194,12 @@ class _TaskFactory:
     def __call__(self, loop: asyncio.AbstractEventLoop, work: Any, /, **options: Any) -> Any:
         if (scope := _scope.get()) is None and self._is_eager is False:
             return self._create(loop, work, options)
-        module, as_completed = task_creator()
+        module = task_creator()
         create = self._create_lazily if module.startswith("trilogue.") else self._create
         if scope is None:
             return create(loop, work, options)
         parent = None if module.startswith("trilogue.actors.") else scope.running_branch()  # A client's tasks outlive calls.
-        if parent is not None and as_completed is not None:
-            work = scope.in_given_order(as_completed, work)
-        task = (create if parent is None else self._create_lazily)(loop, work, options)
+        task = create(loop, work, options) if parent is None else self._create_branch(loop, work, options, scope, parent)
         is_own = scope.on_task is None or scope.on_task(task, module)
         if scope.has_task and current_task() is not None:
             scope.note_task(task)
@@ -225,9 +216,28 @@ class _TaskFactory:
 
     def _create_lazily(self, loop: asyncio.AbstractEventLoop, work: Any, options: dict[str, Any]) -> Any:
         options.pop("eager_start", None)
-        if self._is_eager is None and loop.is_running():  # Only a trial shows what the program's factory does.
+        return (
+            self._factory(loop, work, **options) if self._is_used(loop, options) else asyncio.Task(work, loop=loop, **options)
+        )
+
+    def _create_branch(
+        self, loop: asyncio.AbstractEventLoop, work: Any, options: dict[str, Any], scope: Scope, parent: Branch
+    ) -> Any:
+        options.pop("eager_start", None)
+        parent.tasks += 1
+        rank = parent.id, parent.tasks
+        if self._is_used(loop, options):
+            task = self._factory(loop, work, **options)
+        else:
+            task = ranked_task(work, "" if scope.context is None else scope.context.session, rank, loop=loop, **options)
+        task.trilogue_rank = rank
+        return task
+
+    def _is_used(self, loop: asyncio.AbstractEventLoop, options: dict[str, Any]) -> bool:
+        """Return whether the program has a factory that may create a task which must not start eagerly."""
+        if self._is_eager is None and loop.is_running():  # Only a trial shows what that factory does.
             self._is_eager = Context().run(self._create, loop, _nothing(), dict.fromkeys(options)).done()
-        return asyncio.Task(work, loop=loop, **options) if self._is_eager else self._create(loop, work, options)
+        return self._factory is not None and not self._is_eager
 
 
 async def _nothing() -> None:

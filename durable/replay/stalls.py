@@ -6,6 +6,7 @@ does the first of these that applies:
 1. It lets requests take records of other branches, or replace the records at which it is stalled (``lookup``).
 2. It inserts the work on which the owner may depend although the journal lacks its outcome: a request that has failed and is
    retried, or one that now holds a lock. The branches' *order is lost* from then on, so any work may be what the owner needs.
+   The work nearest to a retried request goes first, because other work may win a race that cancels the owner.
 3. Unless a stop is due, it inserts the owner's new steps, and calls that replace nothing, if an operator has accepted them.
 4. It ends the owner's `asyncio.sleep`, which another attempt may have passed without a delay. Or else it gives the next outcome
    out of turn, because the method may come to the entry later.
@@ -14,6 +15,7 @@ does the first of these that applies:
 """
 
 import asyncio
+import math
 from collections.abc import Callable, Hashable, Iterator
 from contextvars import Context
 from itertools import takewhile
@@ -50,6 +52,7 @@ class Stalls:
         self._out_of_turn = 0
         self._patience_s = PATIENCE_S
         self._is_order_lost = False
+        self._retrying: set[Branch] = set()  # The branches of the retried requests that were inserted, and their ancestors.
 
     def look(self) -> None:
         """Continue the replay if the rules allow it. Otherwise look again later, because busy branches give no notice."""
@@ -69,6 +72,7 @@ class Stalls:
 
     def close(self) -> None:
         """Stop watching."""
+        self._retrying.clear()
         if self._watcher is not None and not self._watcher.get_loop().is_closed():
             self._watcher.cancel()
 
@@ -97,7 +101,7 @@ class Stalls:
         if any(waiting_of(one, branches) is Waiting.OTHER for one in branches.by_task.values()):
             is_coming = not (is_elsewhere or needed or is_locked or owner.is_inside) and owner_waits is not Waiting.JOURNAL
             limit_s = BUSY_OWNER_FACTOR * self._patience_s + 2 * origin.waited_ms / 1000 if is_coming else self._patience_s
-            if self._waited_s < limit_s:
+            if self._waited_s < limit_s or self._awaits_nearer_work():
                 return False
             self._patience_s = self._patience_s / 2 if self._patience_s > LOOK_FIRST_S else 0  # This bounds the total.
             self._is_order_lost |= owner.is_inside and not owner.is_held  # Its inserted work may wait for other branches.
@@ -106,9 +110,14 @@ class Stalls:
         if self._take_records(is_replacing=not (needed or is_locked)) or (not needed and self._take_equal()):
             return True
         awaited = next((one for one in order.line if one in order.waiters), None)
+        is_exhausted = awaited is None or isinstance(order.waiters[awaited], Gate)
         self._is_order_lost |= is_locked or any(one.branch is not owner for one in needed)
-        if not needed and self._is_order_lost and (awaited is None or isinstance(order.waiters[awaited], Gate)):
+        if retried := [one for one in needed if one.is_retry]:
+            self._retrying.update(branch for one in retried for branch in one.branch.lineage())
+        elif (self._retrying or not needed) and self._is_order_lost and is_exhausted:
             needed = [one for one in order.deferred if one.wait is None or not is_elsewhere]
+        nearest = max((self._nearness(one.branch) for one in needed), default=0)
+        needed = retried or [one for one in needed if self._nearness(one.branch) == nearest]
         if not (needed or is_stopped) and has_choice and entry.subject in self._premises.unreached:
             own = (one for one in earlier if owner in one.branch.lineage() and not any(self._replaceable_by(one)))
             needed = [*filter(self._premises.may_insert, own)]
@@ -117,6 +126,16 @@ class Stalls:
         if not needed and (is_elsewhere or entry.kind != REQUESTED or not order.end_sleep(owner, entry)):
             self._skip(entry, awaited)
         return True
+
+    def _nearness(self, branch: Branch) -> int:
+        """Return how many ancestors the branch shares with the retried requests."""
+        return sum(one in self._retrying for one in branch.lineage())
+
+    def _awaits_nearer_work(self) -> bool:
+        """Return whether inserted work still runs that is nearer than all deferred work. It may depend on that, though."""
+        working = (self._nearness(one) for one in self._branches.by_task.values() if one.is_inside and not one.is_held)
+        deferred = max((self._nearness(one.branch) for one in self._order.deferred), default=math.inf)
+        return self._waited_s < BUSY_OWNER_FACTOR * self._patience_s and max(working, default=0) > deferred
 
     def _place_of(self, subject: Subject | None) -> int:
         return 0 if subject is None or (requested := self._journal.requested.get(subject)) is None else requested.place

@@ -6,7 +6,7 @@ from functools import cache, lru_cache
 from types import BuiltinFunctionType
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from trilogue.values.class_changes.classes import attributes_of, class_named, name_of, set_attributes
+from trilogue.values.class_changes.classes import attributes_of, class_named, imported_class, name_of, set_attributes, unlisted
 from trilogue.values.libraries.http_objects import (
     add_empty_body,
     describe_http,
@@ -14,6 +14,7 @@ from trilogue.values.libraries.http_objects import (
     without_connections,
     without_credentials,
 )
+from trilogue.values.libraries.validation_errors import describe_lines, with_lines
 from trilogue.values.value_format import BadValue
 
 if TYPE_CHECKING:
@@ -28,16 +29,18 @@ OBJECTS_BYTES_MAX: Final = 8_192
 SUBCLASSES_CACHED_MAX: Final = 1_024
 _SHORTENED_CHARACTERS_MAX: Final = 512
 _OBJECTS: Final = "__objects__"  # The stored field that has those objects.
+_LINES: Final = "__lines__"  # The stored field that has the lines of a `ValidationError`.
 _EXCEPTION: Final = "exception"
 _RECORD: Final = "__record__"
 
 
 def lineage_of(error: BaseException) -> list[str]:
     """Return the stored names of the exception's class and of its base classes, nearest first, without `Exception`."""
-    return [name_of(cls) for cls in type(error).__mro__ if issubclass(cls, Exception) and cls is not Exception]
+    classes = (cls for cls in type(error).__mro__ if vars(cls).get("__str__") is not _stored_text)
+    return [name_of(cls) for cls in classes if issubclass(cls, Exception) and cls is not Exception]
 
 
-def text_of(error: object, characters_max: int, default: str = "") -> str:
+def text_of(error: object, characters_max: int | None, default: str = "") -> str:
     """Return the exception's text in a form that can be stored, or `default` if its `__str__` fails."""
     try:
         text = str(error)
@@ -46,11 +49,11 @@ def text_of(error: object, characters_max: int, default: str = "") -> str:
     return text[:characters_max].encode(errors="replace").decode()
 
 
-def loaded_classes(lineage: Iterable[str]) -> Iterator[type[Exception]]:
+def loaded_classes(lineage: Iterable[str], find: Callable[[str, Any], type] = class_named) -> Iterator[type[Exception]]:
     """Yield those exception classes of a lineage that this process has loaded."""
     for name in lineage:
         with contextlib.suppress(BadValue):
-            if not _is_mixture(name) and Exception in (cls := class_named(name, _is_exception)).__mro__:
+            if not _is_mixture(name) and Exception in (cls := find(name, _is_exception)).__mro__:
                 yield cls
 
 
@@ -58,13 +61,19 @@ def _is_exception(cls: type) -> bool:
     return issubclass(cls, Exception)
 
 
-def stand_ins(lineage: Iterable[str]) -> list[type[Exception]]:
-    """Return the classes that can stand for an exception's own, best first. The best is a subclass of all its loaded bases."""
-    loaded = [*dict.fromkeys(loaded_classes(lineage))]
+def classes_for(lineage: Sequence[str], *, is_replayed: bool = False) -> list[type[Exception]]:
+    """Return the classes that can stand for an exception's own, best first. The best is a subclass of all its loaded bases.
+
+    An exception that `is_replayed` must look the same in a worker that has not run the code which has raised it. So its classes
+    are imported. One that a library creates only on demand is replaced by a class with its name.
+    """
+    loaded = [*dict.fromkeys(loaded_classes(lineage, imported_class if is_replayed else class_named))]
     nearest = tuple(cls for cls in loaded if not any(other is not cls and issubclass(other, cls) for other in loaded))
-    if len(nearest) > 1:
-        with contextlib.suppress(Exception):  # `__init_subclass__` may raise anything.
-            return [_mixture(cast(Any, nearest)), *loaded]
+    with contextlib.suppress(Exception):  # `__init_subclass__` may raise anything.
+        if len(nearest) > 1:
+            loaded.insert(0, _mixture(cast(Any, nearest)))
+        if is_replayed and lineage and not _is_mixture(lineage[0]) and not any(loaded_classes(lineage[:1])):
+            loaded.insert(0, _namesake(lineage[0], cast(Any, loaded[0] if loaded else Exception)))
     return loaded
 
 
@@ -79,9 +88,10 @@ def _is_mixture(name: str) -> bool:
     return name.endswith(")")
 
 
-def bare_instance(cls: type[Exception], args: tuple[Any, ...], text: str) -> Exception:
-    """Create an exception with these `args`. Raises `TypeError` if its native base classes refuse."""
-    error: Exception = BaseExceptionGroup.__new__(cls, *args) if issubclass(cls, BaseExceptionGroup) else _allocated(cls, text)
+def bare_instance(cls: type[Exception], args: tuple[Any, ...], text: str, lines: Sequence[Any] = ()) -> Exception:
+    """Create an exception with these `args`, or `lines` (``validation_errors``). Raises `TypeError` if its bases refuse."""
+    is_group = issubclass(cls, BaseExceptionGroup)
+    error: Exception = BaseExceptionGroup.__new__(cast(Any, cls), *args) if is_group else _allocated(cls, lines or (text, []))
     BaseException.__init__(error, *args)
     if hasattr(cls, "__getattr__"):
         vars(error)["__notes__"] = []  # Otherwise `add_note` and `traceback` would ask that method.
@@ -89,33 +99,40 @@ def bare_instance(cls: type[Exception], args: tuple[Any, ...], text: str) -> Exc
     return error
 
 
-def _allocated(cls: Any, text: str) -> Any:
+def _allocated(cls: Any, lines: Sequence[Any]) -> Any:
     for base in cls.__mro__:
         with contextlib.suppress(TypeError):
             if base.__module__.startswith("pydantic_core") and hasattr(base, "from_exception_data"):
-                return cls.from_exception_data(text, [])
+                return with_lines(cls, *lines)
             if isinstance(vars(base).get("__new__"), BuiltinFunctionType):
                 return base.__new__(cls)  # With arguments, OSError would choose a subclass and set its fields from them.
     raise TypeError(f"a {cls.__name__} cannot be created")
 
 
 def rebuilt(
-    lineage: Sequence[str], text: str, args: bytes | None, fields: Mapping[str, bytes], members: Sequence[Exception] = ()
+    lineage: Sequence[str],
+    text: str,
+    args: bytes | None,
+    fields: Mapping[str, bytes],
+    members: Sequence[Exception] = (),
+    *,
+    is_replayed: bool = False,
 ) -> Exception:
     """Rebuild an exception. If its class is not loaded or cannot be instantiated, use the nearest usable base class.
 
-    If the class's own methods need something that was not stored, use a subclass that has the stored text.
+    If the class's own methods need something that was not stored, use a subclass that has the stored text. So does an exception
+    with a set, which another process would print in another order.
     """
     arguments = (text, members) if members else unpacked_args(args, text)
-    error = Exception(text)
-    for cls in (*stand_ins(lineage), Exception):
+    error, lines = Exception(text), any_codec().load(fields[_LINES]) if _LINES in fields else ()
+    for cls in (*classes_for(lineage, is_replayed=is_replayed), Exception):
         with contextlib.suppress(TypeError):
-            error = bare_instance(cls, arguments, text)
+            error = bare_instance(cls, arguments, text, lines)
             break
     restore_fields(error, fields)
-    if _is_mixture(type(error).__name__) or not _is_intact(error, text):
+    if _is_mixture(type(error).__name__) or not _is_intact(error, text) or _has_set((arguments, attributes_of(error))):
         with contextlib.suppress(Exception):  # `__init_subclass__` may raise anything.
-            error = bare_instance(_with_stored_text(cast(Any, type(error))), arguments, text)
+            error = bare_instance(_with_stored_text(cast(Any, type(error))), arguments, text, lines)
             vars(error)[_RECORD] = lineage, text, args, fields, members
             restore_fields(error, fields)
     return error
@@ -130,9 +147,42 @@ def _is_intact(error: Exception, text: str) -> bool:
     return isinstance(error, BaseExceptionGroup) or text_of(error, PART_BYTES_MAX) == text
 
 
+def _has_set(value: Any) -> bool:
+    if isinstance(value, set | frozenset):
+        return len(value) > 1
+    if hasattr(type(value), "__dataclass_fields__") or hasattr(type(value), "__pydantic_fields__"):
+        value = attributes_of(value)
+    return any(map(_has_set, value.items() if isinstance(value, dict) else value if isinstance(value, list | tuple) else ()))
+
+
+@lru_cache(SUBCLASSES_CACHED_MAX)
+def _namesake(name: str, base: Any) -> Any:
+    module, _, qualname = name.partition(":")
+    return unlisted(type(qualname.rpartition(".")[2], (base,), {"__module__": module, "__qualname__": qualname}))
+
+
 @lru_cache(SUBCLASSES_CACHED_MAX)
 def _with_stored_text(cls: Any) -> Any:
-    return printable_subclass((cls,), lambda self: vars(self)[_RECORD][1], lambda self: (rebuilt, vars(self)[_RECORD]))
+    subclass = printable_subclass((cls,), _stored_text, lambda self: (rebuilt, vars(self)[_RECORD]))
+    subclass.__qualname__ = cls.__qualname__
+    return subclass
+
+
+def _stored_text(error: BaseException) -> str:
+    text: str = vars(error)[_RECORD][1]
+    return text
+
+
+def look_alike(error: BaseException, members: Sequence[BaseException]) -> BaseException:
+    """Return an exception that prints like this one, and whose traceback and causes may be set. A group gets these members."""
+    text = text_of(error, None, type(error).__name__)
+    try:
+        arguments = (error.message, members) if isinstance(error, BaseExceptionGroup) else args_of(error)
+        copy = bare_instance(_with_stored_text(cast(Any, type(error))), arguments, text, describe_lines(error) or ())
+        set_attributes(copy, fields_of(error) | {_RECORD: (lineage_of(error), text, None, {})})
+    except Exception:  # The class cannot be subclassed, or has fields that cannot be set.
+        copy = _namesake(f"{type(error).__module__}:{type(error).__qualname__}", Exception)(text)
+    return copy
 
 
 def printable_subclass(bases: tuple[Any, ...], text: Callable[[Any], str], reduce: Callable[[Any], Any]) -> Any:
@@ -153,7 +203,8 @@ def printable_subclass(bases: tuple[Any, ...], text: Callable[[Any], str], reduc
         "__bool__": lambda _: True,  # A `concurrent.futures.Future` ignores an exception that is false.
         "__setattr__": BaseException.__setattr__,
     }
-    return type(original.__name__, bases, members | ({"__getattr__": look_up} if hasattr(original, "__getattr__") else {}))
+    members |= {"__getattr__": look_up} if hasattr(original, "__getattr__") else {}
+    return unlisted(type(original.__name__, bases, members))  # It must not pass for the class whose name it has.
 
 
 def args_of(error: BaseException) -> tuple[Any, ...]:
@@ -164,12 +215,14 @@ def args_of(error: BaseException) -> tuple[Any, ...]:
 def packed_args(error: BaseException) -> bytes | None:
     """Encode an exception's `args`. An argument that is unstorable or too large is replaced by the start of its text.
 
-    Returns None if that is not enough, and for an exception group, whose arguments are its sub-exceptions.
+    Returns None if that is not enough, if the only argument is the text and is too large, and for an exception group.
     """
     if isinstance(error, BaseExceptionGroup):
         return None
     args = tuple(map(without_credentials, args_of(error)))
-    return _packed(args) or _packed(tuple(one if _packed(one) else _shortened(one) for one in args[:PARTS_MAX]))
+    if (whole := _packed(args)) or [one if type(one) is str else None for one in args] == [text_of(error, None)]:
+        return whole
+    return _packed(tuple(one if _packed(one) else _shortened(one) for one in args[:PARTS_MAX]))
 
 
 def unpacked_args(packed: bytes | None, text: str) -> tuple[Any, ...]:
@@ -207,6 +260,16 @@ def packed_fields(fields: Mapping[str, Any]) -> dict[str, bytes]:
     return {name: one for name, one in packed if one is not None}
 
 
+def packed_details(error: BaseException, fields: Mapping[str, Any]) -> dict[str, bytes]:
+    """Return further stored fields: the start of each text that `packed_fields` leaves out, and a `ValidationError`'s lines."""
+    texts = ((name, one) for name, one in [*fields.items()][:PARTS_MAX] if type(one) in (str, bytes) and not _packed(one))
+    details = packed_fields({name: _shortened(one) for name, one in texts})
+    with contextlib.suppress(BadValue):
+        if (lines := describe_lines(error)) is not None:
+            details[_LINES] = any_codec().dump(lines)
+    return details
+
+
 def packed_objects(fields: Mapping[str, Any]) -> dict[str, bytes]:
     """Return one more stored field, with the HTTP objects and the exceptions among these fields, if there are any."""
     objects: dict[str, Any] = {}
@@ -237,11 +300,11 @@ def restore_fields(error: BaseException, packed: Mapping[str, bytes]) -> None:
                 error.characters_written = any_codec().load(one)
             elif name == _OBJECTS:
                 _restore_objects(error, any_codec().load(one))
-            else:
+            elif name != _LINES:
                 set_attributes(error, {name: any_codec().load(one)})
 
 
-def members_of(error: BaseException) -> Sequence[BaseException]:
+def members_of(error: BaseException | None) -> Sequence[BaseException]:
     """Return the sub-exceptions that are stored with a group. Of too many, the first of each class take precedence."""
     members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
     firsts = {type(one): at for at, one in reversed([*enumerate(members)])}

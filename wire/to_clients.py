@@ -103,7 +103,7 @@ class Stalled(Message, tag=189):
 
     session: str
     seq: int
-    stall: tuple[str, str, str] | None
+    stall: tuple[str, str, str, bool] | None
 
 
 class Asked(Message, tag=105):

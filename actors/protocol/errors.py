@@ -270,7 +270,7 @@ class CallTimeout(Unavailable, TimeoutError):
 
 
 class CallStalled(CallTimeout):
-    """A call has raised an error after it had done some work. It has not ended: it is retried, and parked if that fails too.
+    """A call has raised an error after it had begun work. It has not ended: its steps still run, or it is retried or parked.
 
     A new call would repeat that work. Get the handle of `seq` and await its `result()` later, or repeat the call with its
     idempotency key. `type_name` and `message` describe the error, which may be that of a child. A restricted caller gets no

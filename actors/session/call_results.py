@@ -23,7 +23,6 @@ from trilogue.actors.protocol.format.handler_sessions import (
     COMMITS,
     RESULTS,
     Results,
-    Stall,
     archive_identity_in,
     archived_results,
     identity_of,
@@ -107,7 +106,7 @@ class CallResults:
     def _send_stalls(self) -> None:
         notices, self.waiters.stalls = self.waiters.stalls, []
         for connection, session, seq, stall in notices:
-            shown = stall if stall is None or connection.rights is None else Stall("", stall.type_name, "")
+            shown = stall if stall is None or connection.rights is None else stall._replace(session="", message="")
             connection.send(wire.Stalled(session, seq, shown))
 
     def await_calls(self, connection: Connection, message: wire.Await) -> None:

@@ -11,8 +11,8 @@
    occupy the event loop until they time out again, and leave it no time to send the calls and read their results.
 7. Large arguments and results travel in pieces (``large_calls``, and ``transfers`` for read-only calls).
 8. A worker writes its calls itself, and declares their classes as in rule 2 (``early_results``).
-9. A wait of `call` or `outcome` ends with `CallStalled` once its call has had a stall for `stall_patience_ms`. Other
-   waits go on.
+9. A wait of `call` or `outcome` ends with `CallStalled` once its call has had a stall for `stall_patience_ms`, or at its
+   timeout if the stall `may_end` the call. Other waits go on.
 """
 
 import asyncio
@@ -432,13 +432,13 @@ class Caller:
                 if wait.queue is not None and (flow := wait.queue.flow) is not None:
                     flow.pacer.got_result(wait.round, has_waiting=bool(flow.waiting))
 
-    def stalled(self, session: str, seq: int, stall: tuple[str, str, str] | None) -> None:
+    def stalled(self, session: str, seq: int, stall: tuple[str, str, str, bool] | None) -> None:
         """Note that a call has got or lost a stall, which ends its waits a little later, and tell the watchers."""
         found = None if stall is None else Stall(*stall)
-        due_s = self.loop.time() + self._links.limits.stall_patience_ms / 1000
+        due_s = math.inf if found and found.may_end else self.loop.time() + self._links.limits.stall_patience_ms / 1000
         for wait in self._expected.get((session, seq), ()):
             if not wait.is_patient:
-                wait.stall = None if found is None else (due_s if wait.stall is None else wait.stall[0], found)
+                wait.stall = None if found is None else (due_s if wait.stall is None else min(due_s, wait.stall[0]), found)
                 if due_s < self._sweep_at_s:
                     self._sweep_at_s = due_s
                     self._timer.at(due_s)

@@ -26,6 +26,7 @@ from trilogue.values.exceptions import (
     any_codec,
     args_of,
     bare_instance,
+    classes_for,
     fields_of,
     lineage_of,
     loaded_classes,
@@ -35,7 +36,6 @@ from trilogue.values.exceptions import (
     packed_objects,
     printable_subclass,
     restore_fields,
-    stand_ins,
     text_of,
     unpacked_args,
 )
@@ -190,15 +190,17 @@ def failure_in(outcome: bytes) -> Failure | None:
     return Failure(*msgpack.unpackb(outcome[1:])[: len(Failure._fields)])
 
 
-def error_of_failure(failure: Failure) -> CallFailed:
+def error_of_failure(failure: Failure, *, is_replayed: bool = False) -> CallFailed:
     """Build the `CallFailed` that the caller gets.
 
     It also inherits from the original exception's class. If that class is not loaded, its nearest loaded base class is used.
+    For `is_replayed`, see `classes_for`.
     """
     args = unpacked_args(failure.args, failure.message)
-    members = [error_of_failure(one) for one in map(failure_in, failure.group[1] if failure.group else ()) if one]
+    failures = map(failure_in, failure.group[1] if failure.group else ())
+    members = [error_of_failure(one, is_replayed=is_replayed) for one in failures if one]
     error: Any = None
-    for original in (*stand_ins(_inherited(failure)), CallFailed):
+    for original in (*classes_for(_inherited(failure), is_replayed=is_replayed), CallFailed):
         is_group = issubclass(original, BaseExceptionGroup)
         if not issubclass(original, _NEVER_INHERITED) and (members or not is_group):
             with contextlib.suppress(Exception):  # The class cannot be subclassed.

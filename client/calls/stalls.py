@@ -12,7 +12,8 @@ def stalled_error(session: str, seq: int, stall: Stall) -> CallStalled:
     """Return the error that ends a client's wait."""
     where = "it" if stall.session in ("", session) else f"a call to {stall.session!r}, which it awaits,"
     error = ": ".join(filter(None, (stall.type_name, " ".join(stall.message.split())))) or "an error"
-    text = f"call {seq} to {session!r} is not over: {where} has done work, and is retried or parked after {error}"
+    what = "waits for its running steps" if stall.may_end else "has done work, and is retried or parked"
+    text = f"call {seq} to {session!r} is not over: {where} {what} after {error}"
     advice = "Do not make a new call, but ask for this one's result later. See `trilogue handlers status`"
     return CallStalled(f"{text}. {advice}", seq, stall.type_name, stall.message)
 

@@ -165,7 +165,7 @@ class Claim(NamedTuple):
     is_seized: bool = False  # True if this claim replaced an expired claim.
     progress_us: int = 0  # When the call last made progress, or 0 if that is unknown.
     failing: Sequence[Any] = ()  # The call's `FailingSteps`. It is stored only if there are any.
-    stall: Stall | None = None  # That of a call which this one awaits.
+    stall: Stall | None = None  # That of a call which this one awaits, or its own while its last steps run.
 
 
 class RecordLogs(NamedTuple):

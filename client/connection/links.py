@@ -130,7 +130,7 @@ class ResultListener(Protocol):
     def returned(self, results: list[Any]) -> None:
         """Handle the items of a RETURNED message."""
 
-    def stalled(self, session: str, seq: int, stall: tuple[str, str, str] | None) -> None:
+    def stalled(self, session: str, seq: int, stall: tuple[str, str, str, bool] | None) -> None:
         """Handle a STALLED message."""
 
     def divided(self) -> None:

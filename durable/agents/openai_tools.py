@@ -21,6 +21,7 @@ from trilogue.client.calls.outcomes import failure_behind
 from trilogue.durable.agents.runs import Mistake, RunPart, current_part, result_of, takes_context
 from trilogue.durable.replay.attempt import Superseded
 from trilogue.durable.replay.once import OwnWork, is_storable
+from trilogue.durable.replay.originals import stand_in
 from trilogue.durable.replay.step_errors import describe, restore
 
 
@@ -89,7 +90,7 @@ async def _own_code(part: RunPart, work: Callable[[], Any]) -> Any:
 
 
 async def _tool_step(part: RunPart, work: Callable[[], Any], program: tuple[Any, Any], is_reported: bool) -> Any:
-    raised: list[Exception] = []  # Unlike the recorded failure, it has a traceback for the SDK's log.
+    raised: list[Exception] = []
 
     async def record() -> dict[str, Any]:
         try:
@@ -102,7 +103,7 @@ async def _tool_step(part: RunPart, work: Callable[[], Any], program: tuple[Any,
 
     outcome = await part.run.step(part.label, OwnWork(record, program), is_tool=True)
     if "failure" in outcome:
-        raise raised.pop() if raised else restore(outcome["failure"])
+        raise stand_in(restore(outcome["failure"]), raised.pop() if raised else None)
     return outcome["output"]
 
 

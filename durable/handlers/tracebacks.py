@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import Forbidden, UsageError
 from trilogue.durable.replay.asyncio_internals import frames_of
+from trilogue.durable.replay.originals import entries_of, revealed
 from trilogue.values.exceptions import PART_BYTES_MAX, text_of
 
 STEP_PART_CHARACTERS_MAX: Final = 1_000
@@ -28,6 +29,7 @@ _WORKER: Final = (
 
 def traceback_of(error: BaseException) -> str:
     """Format the error with its traceback, starting at the handler's stack frame, and without the frames that run a step."""
+    error = revealed(error)
     frames = error.__traceback__.tb_next if error.__traceback__ is not None else None
     while frames is not None and _module_of(frames.tb_frame).startswith(_WRAPPERS):
         frames = frames.tb_next
@@ -40,7 +42,7 @@ def traceback_of(error: BaseException) -> str:
 
 def traceback_of_step(error: BaseException) -> str:
     """Format the end of a step's traceback, starting at the step's function. A huge message keeps its beginning."""
-    frames = error.__traceback__
+    frames = (error := revealed(error)).__traceback__
     while frames is not None and _module_of(frames.tb_frame).startswith(_WORKER):
         frames = frames.tb_next
     text = _formatted(error, frames, STEP_PART_CHARACTERS_MAX)
@@ -58,10 +60,7 @@ def _formatted(error: BaseException, frames: TracebackType | None, part_characte
 
 def _without_inner_frames(frames: TracebackType | None) -> TracebackType | None:
     """Return a copy without the worker's frames that lie between two other frames."""
-    entries = []
-    while frames is not None:
-        entries.append(frames)
-        frames = frames.tb_next
+    entries, frames = [*entries_of(frames)], None
     own = [at for at, one in enumerate(entries) if not _module_of(one.tb_frame).startswith(_WORKER)]
     inner = {*range(own[0], own[-1])}.difference(own) if own else set()
     for at, one in reversed([*enumerate(entries)]):

@@ -16,6 +16,7 @@
 9. Work begins only once a commit or a check has shown that no other worker has taken over. A fresh ack counts (``last_ack``).
 10. If this code cannot continue the journal, the attempt begins no new work, whatever the handler makes of that error.
 11. A closed attempt begins no work, and its steps end with it (``step_endings``).
+12. A branch gets a failure as a replay will get it (``originals``).
 
 An attempt is *straight* while its journal began empty, and the handler's own task has only run new steps, one after the other,
 without a failure or a timer. There is then nothing to order, to match or to doubt, so the parts that do this are built on first
@@ -49,6 +50,7 @@ from trilogue.durable.replay.journal import (
 from trilogue.durable.replay.last_ack import LastAck
 from trilogue.durable.replay.look_ahead import LookAhead
 from trilogue.durable.replay.matching.lookup import Record, Wanted
+from trilogue.durable.replay.originals import conceal, stand_in, with_originals
 from trilogue.durable.replay.patches import Patches
 from trilogue.durable.replay.premises import Premises, asking_choice
 from trilogue.durable.replay.recorder import Recorder
@@ -56,7 +58,7 @@ from trilogue.durable.replay.replay_order import BranchRequest, ReplayOrder
 from trilogue.durable.replay.shared_work import SharedWork
 from trilogue.durable.replay.stalls import PATIENCE_S, Stalls
 from trilogue.durable.replay.step_endings import StepEnding
-from trilogue.durable.replay.step_errors import lineage_in, restore
+from trilogue.durable.replay.step_errors import describe, lineage_in, restore
 from trilogue.durable.replay.step_runs import RetryListener, WorkingStep, interrupt
 from trilogue.durable.replay.unwanted_tasks import UnwantedTasks
 from trilogue.durable.retries import CannotCompensate, CannotContinue
@@ -429,6 +431,7 @@ class Attempt:
         branches, branch = self.branches, request.branch
         if error is not None:
             self.build_parts()
+            conceal(error)
             if not isinstance(error, asyncio.CancelledError):
                 branches.excuse()
             branch.last_error = None if self.is_closed else error
@@ -519,9 +522,11 @@ class Attempt:
     def recurs(self, error: BaseException, label: str, recorded: JournalEntry, revocation: JournalEntry | None) -> None:
         """Note that a branch gets the error of a recorded failure. The entry `revocation` would let its request run again."""
         self.compensations.caught.append(error)
-        error.add_note(f"In an earlier attempt, {label} failed, and the handler continued with other work.")
+        stand_in(error, note=f"In an earlier attempt, {label} failed, and the handler continued with other work.")
         if revocation is not None:
-            error.add_note("To run it again, let the call go on anyway, or start it afresh: see `trilogue handlers retry`.")
+            stand_in(
+                error, note="To run it again, let the call go on anyway, or start it afresh: see `trilogue handlers retry`."
+            )
             self.premises.recurs(error, recorded, revocation)
 
     async def _await_cancellation(self, request: BranchRequest, recorded_s: float, label: str) -> None:
@@ -631,8 +636,15 @@ class Attempt:
 
     # ------------------------------------------------------------------ failures
 
+    async def new_failure(self, request: BranchRequest, error: Exception) -> OpenFailure:
+        """Wait until the branch may have this error. Raise the failure's own error next, outside of any `except` block."""
+        await self.deliver(request, entry := self.arrive(request, Kind.FAILED, describe(error)))
+        return OpenFailure(entry, entry.subject, self.compensations.replaced(error, stand_in(restore(entry.value), error)))
+
     def failed(self, failure: OpenFailure, branch: Branch) -> None:
         """Note that the branch gets a new failure."""
+        if failure.error is not None:
+            stand_in(failure.error)
         failure.follows_stop |= failure.error is not None and self.machine.phase is CallPhase.STOPPING
         self.failures.add(failure, branch)
         self._by_subject.setdefault(failure.subject, []).append(failure)
@@ -648,7 +660,8 @@ class Attempt:
     def revoke(self, error: BaseException) -> bool:
         """Apply rule 7 to the error that has ended the handler. Return whether it applies."""
         caught, entry = self._last_caught or (None, None)
-        is_raised = error is caught or (isinstance(error, BaseExceptionGroup) and caught in error.exceptions)
+        raised = error, *(error.exceptions if isinstance(error, BaseExceptionGroup) else ())
+        is_raised = any(one is caught for member in raised for one in with_originals(member))
         if entry is not None and is_raised:
             self.premises.revoke([JournalEntry(Kind.REVOKED, entry.subject, 0, entry.place)])
         return entry is not None and is_raised

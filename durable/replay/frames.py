@@ -9,6 +9,8 @@ import sys
 from collections.abc import Iterator
 from types import FrameType
 
+from trilogue.durable.replay.originals import entries_of, errors_behind
+
 
 async def sees_finished_frames() -> bool:
     """Return whether the collector tracks a frame only once it has finished, as in CPython. `release_frames` needs that."""
@@ -23,25 +25,12 @@ async def sees_finished_frames() -> bool:
     return gc.is_tracked(frame) and not was_tracked
 
 
-def errors_behind(*objects: object) -> Iterator[BaseException]:
-    """Yield the exceptions among `objects`, their causes and their members, each once."""
-    waiting: list[object] = [*objects]
-    seen: set[int] = set()
-    while waiting:
-        if isinstance(error := waiting.pop(), BaseException) and id(error) not in seen:
-            seen.add(id(error))
-            waiting += error.__cause__, error.__context__, *(error.exceptions if isinstance(error, BaseExceptionGroup) else ())
-            yield error
-
-
 def release_frames(*objects: object) -> None:
     """Clear the finished frames of the exceptions among `objects`, and of their causes. The tracebacks can still be printed."""
     seen: set[int] = set()
     for error in errors_behind(*objects):
-        entry = error.__traceback__
-        while entry is not None:
+        for entry in entries_of(error.__traceback__):
             _clear(entry.tb_frame, seen)
-            entry = entry.tb_next
 
 
 def _clear(frame: FrameType | None, seen: set[int]) -> None:

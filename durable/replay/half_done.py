@@ -61,6 +61,12 @@ class Compensations:
                 self._compensated[id(error)] = error
                 self.caught += error.exceptions if isinstance(error, BaseExceptionGroup) else ()
 
+    def replaced(self, error: BaseException, copy: BaseException) -> BaseException:
+        """Note that the method gets this copy of a step's error, which an inner step may have compensated. Return it."""
+        if self.covers(error):
+            self._compensated[id(copy)] = copy
+        return copy
+
     def covers(self, error: BaseException | None, depth: int = 0) -> bool:
         """Return whether the error is compensated."""
         if error is None or depth > CAUSES_MAX:

@@ -26,7 +26,6 @@ from trilogue.client.calls.unfinished import UNAWAITED_STEP, OpenExpression
 from trilogue.client.commits.commits import unpack
 from trilogue.durable.replay.asyncio_internals import intercept_cancel
 from trilogue.durable.replay.attempt import Attempt, Superseded
-from trilogue.durable.replay.caught import OpenFailure
 from trilogue.durable.replay.former_names import FormerNames
 from trilogue.durable.replay.inputs import NO_EXEMPTIONS, Exemptions, Inputs, StoredInputs
 from trilogue.durable.replay.journal import (
@@ -39,7 +38,7 @@ from trilogue.durable.replay.journal import (
     StepResult,
 )
 from trilogue.durable.replay.replay_order import BranchRequest
-from trilogue.durable.replay.step_errors import describe, thawed
+from trilogue.durable.replay.step_errors import thawed
 from trilogue.durable.replay.step_retries import run_with_retries
 from trilogue.durable.replay.step_runs import RunListener, StepRun, WithOwnVariables, WorkingStep, cancel_again, current_run
 from trilogue.durable.retries import RETURN_A_VALUE, RetryPolicy
@@ -281,6 +280,7 @@ class Steps:
         step = attempt.working[name] = WorkingStep((self._event, name), task, current_run.get())
         changes = None if request.is_nested else self._watching(work)
         before = changes and changes.before(name, work, _program_of(work))
+        failure = None
         try:
             try:
                 if retry is None:
@@ -309,9 +309,11 @@ class Steps:
                 raise attempt.mistake(_changed_text(name, changed)) from error
             if attempt.journal.get(Kind.RETRIED, name) is None:
                 attempt.recorder.add(JournalEntry(Kind.RETRIED, name))
-            await attempt.deliver(request, entry := attempt.arrive(request, Kind.FAILED, describe(error)))
-            attempt.failed(OpenFailure(entry, name, error, inputs), request.branch)
-            raise
+            failure = await attempt.new_failure(request, error)
+        if failure is not None and failure.error is not None:
+            failure.inputs = inputs
+            attempt.failed(failure, request.branch)
+            raise failure.error
         if step.is_cancelled and not step.is_late:  # It has ended with its attempt, so its result is not recorded.
             raise Superseded
         if inputs != (request.inputs if is_first_run else tuple(attempt.journal.inputs_of(name))):

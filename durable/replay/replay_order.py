@@ -47,6 +47,7 @@ class BranchRequest:
     is_retry: bool = False  # True if it has failed in an earlier attempt, without being caught.
     is_inserted: bool = False
     is_given_up: bool = False  # True once its cancellation is noted, which is earlier for a call (``giving_up``).
+    is_start: bool = False  # True if it only starts a call.
     handles_error: bool = False
     inputs: tuple[int | None, bytes | None, str] = (None, None, "")  # A step's `StoredInputs`, once its work begins.
 

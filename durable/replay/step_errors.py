@@ -1,4 +1,4 @@
-"""Records a step's exception, and rebuilds it for later attempts."""
+"""Records a step's exception, and rebuilds it. Every attempt gets the rebuilt one (``originals``)."""
 
 from dataclasses import FrozenInstanceError
 from typing import Any, Final
@@ -10,6 +10,7 @@ from trilogue.values.exceptions import (
     lineage_of,
     members_of,
     packed_args,
+    packed_details,
     packed_fields,
     packed_objects,
     rebuilt,
@@ -32,7 +33,7 @@ def describe(error: BaseException) -> list[Any]:
     failure = failure_behind(error)
     if failure is not None:
         fields.pop("_failure", None)
-    packed = packed_fields(fields) | packed_objects(fields)
+    packed = packed_fields(fields) | packed_objects(fields) | (packed_details(error, fields) if failure is None else {})
     record = [lineage_of(error), text, packed_args(error), packed, [*map(describe, members_of(error))]]
     return record if failure is None else [*record, failure.to_outcome()]
 
@@ -41,9 +42,9 @@ def restore(record: list[Any]) -> Exception:
     """Rebuild a recorded exception."""
     names, text, args, fields, members = record[:_RECORD_FIELDS]
     if len(record) > _RECORD_FIELDS and (failure := failure_in(record[_RECORD_FIELDS])) is not None:
-        restore_fields(error := error_of_failure(failure), fields)
+        restore_fields(error := error_of_failure(failure, is_replayed=True), fields)
         return error
-    return rebuilt(names, text, args, fields, [*map(restore, members)])
+    return rebuilt(names, text, args, fields, [*map(restore, members)], is_replayed=True)
 
 
 def lineage_in(record: list[Any]) -> list[str]:

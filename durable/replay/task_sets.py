@@ -9,6 +9,7 @@
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from functools import cmp_to_key
+from hashlib import blake2b
 from typing import Any, Final
 from zlib import crc32
 
@@ -61,12 +62,12 @@ def in_one_order(given: Iterable[Any], arguments_of: Callable[[Any], Iterable[An
     """Return the awaitables in their given order. If they come as a plain set, order tasks by rank, and coroutines by call."""
     if isinstance(given, TaskSet) or not isinstance(given, set | frozenset):
         return TaskSet(given)
-    from trilogue.values.comparing.digests import digest_of_value  # pydantic would slow down the command line.
+    from trilogue.values.comparing.digests import ContentsReader, packed  # pydantic would slow down the command line.
 
     digests: dict[int, bytes] = {}
 
     def digest(value: object) -> bytes:
-        return digests.get(id(value)) or digests.setdefault(id(value), digest_of_value(value))
+        return digests.get(id(value)) or digests.setdefault(id(value), blake2b(packed(ContentsReader().read(value))).digest())
 
     @cmp_to_key
     def by_contents(one: object, other: object) -> int:  # What the coroutines share, such as a large state, is never read.

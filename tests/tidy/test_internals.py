@@ -76,6 +76,7 @@ ALLOWED = {
     "cli/operations/source_watch.py": {PATHS},
     "cli/operations/user_code.py": {FRAMES, CODE, PATHS},
     "durable/handlers/tracebacks.py": {FRAMES, BYTECODE},
+    "durable/replay/originals.py": {FRAMES, BYTECODE},
     "testing/system.py": {FRAMES},
     # The replay, and its virtual time in tests
     "durable/replay/asyncio_internals.py": {FRAMES, CODE, GC, PRIVATE},

@@ -9,6 +9,7 @@ import importlib
 import logging
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from importlib.machinery import PathFinder
 from types import MemberDescriptorType
 from typing import Any, Final
@@ -114,10 +115,15 @@ def imported_class(name: str, fits: Callable[[type], bool]) -> type:
 
     A step may have imported the module within its function, and a replay does not run that step.
     """
+    module, _, qualname = name.partition(":")
+    if module in sys.modules and (
+        module in sys.stdlib_module_names or not is_own_package(globals_of(module).get("__package__"))
+    ):
+        with suppress(ImportError):  # This waits for a step's thread that is importing the library. A program may never finish.
+            importlib.import_module(module)
     try:
         return class_named(name, fits)
     except BadValue:
-        module, _, qualname = name.partition(":")
         if "__main__" in module.split(".") or not _is_only_unimported(module):
             raise
     try:

@@ -63,11 +63,12 @@ type Results = Mapping[int, bytes]
 
 
 class Stall(NamedTuple):
-    """The error after which a call that has done work is retried or parked."""
+    """The error of a call that is not over: it has done work, and is retried or parked, or it waits for its running steps."""
 
     session: str  # That of the awaited call which has the error, or "" if the call itself has it.
     type_name: str
     message: str
+    may_end: bool = False  # True if the error may end the call once those steps have ended, so its callers keep waiting.
 
 
 class LogKind(StrEnum):
@@ -183,8 +184,8 @@ def results_in_commit(body: bytes) -> tuple[int, Results, bool, Sequence[int], S
 
 def _stall_in(parked: Sequence[Any], claim: Sequence[Any]) -> Stall | None:
     match parked[PARKED_ERROR_FIELD:], claim[CLAIM_STALL_FIELD:]:
-        case _, [[str(session), str(type_name), str(message), *_], *_]:
-            return Stall(session, type_name, message)
+        case _, [[str(session), str(type_name), str(message), *rest], *_]:
+            return Stall(session, type_name, message, rest[:1] == [True])
         case [str(type_name), str(message), True, *_], _ if not parked[PARKED_TIMER_FIELD]:
             return Stall("", type_name, message)
     return None

@@ -23,7 +23,7 @@ from trilogue.client.calls.cancellations import SKIPPED_OUTCOME, Cancellation, c
 from trilogue.client.calls.child_handle import StoredCall
 from trilogue.client.calls.continuations import FailedChild, continuation_in, is_lost, unpack_continuation
 from trilogue.client.calls.large_values import ref_of_outcome
-from trilogue.client.calls.outcomes import ERROR, LARGE, VALUE, failure_in
+from trilogue.client.calls.outcomes import ERROR, LARGE, VALUE, error_of_failure, failure_in
 from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.caught import OpenFailure
@@ -149,6 +149,7 @@ class AwaitedCalls:
         """Send the call, unless an earlier attempt has, and return it once it is stored (rule 4)."""
         attempt = self._attempt
         with attempt.request() as request:
+            request.is_start = True
             self._request_began(request, call)
             try:
                 index = await self.issuer.index_of(call, request, ())
@@ -221,6 +222,8 @@ class AwaitedCalls:
                 raise CallTimeout(f"{text}: {why} See options(timeout_s=…).")
             if (failure := failure_in(outcome)) is not None and failure.to_outcome() == SKIPPED_OUTCOME:
                 raise NoResult(f"{label_of(call)} has no result: {failure.message}")
+            if failure is not None:
+                raise error_of_failure(failure, is_replayed=True)
             return value_of(outcome)
         except Exception as error:
             if is_recorded and (failure := failure_in(outcome)) is not None:  # Another program's main script has other classes.

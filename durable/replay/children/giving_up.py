@@ -44,7 +44,7 @@ class GivenUpCalls:
         self._journal = attempt.journal
         self._host = host
         self._stops = stops
-        self._left: dict[int, tuple[OutgoingCall, OpenFailure | None, Branch]] = {}  # A retry may still need these calls.
+        self._left: dict[int, tuple[OutgoingCall, OpenFailure | None, BranchRequest]] = {}  # A retry may still need these.
         self._given_up: set[int] = set()
 
     async def wait_cancelled(self, request: BranchRequest, call: OutgoingCall) -> bool:
@@ -88,7 +88,7 @@ class GivenUpCalls:
         request.is_given_up = True
         failure = attempt.note_cancellation(request)
         if not is_stopping and self._may_be_retried(request.branch):
-            self._left[index] = call, failure, request.branch
+            self._left[index] = call, failure, request
             attempt.on_caught = self._restart_if_gone_on
             return False
         self._record(index, failure, request.branch)
@@ -143,16 +143,19 @@ class GivenUpCalls:
     def restart_if_left(self) -> None:
         """Note that the handler goes on. Raises `Superseded` if it has left calls."""
         if self._left:
-            for index, (_, failure, branch) in self._left.items():
-                self._record(index, failure, branch)
+            for index, (_, failure, request) in self._left.items():
+                self._record(index, failure, request.branch)
             self._left.clear()
             raise self._attempt.restart()
 
-    async def end_remaining(self) -> None:
-        """End the calls that were left or are still awaited, because the handler has ended, and no retry will need them."""
-        calls = {index: call for index, (call, _, _) in self._left.items()}
-        calls |= {one.subject: call for one, call in self.awaited.items() if isinstance(one.subject, int)}
-        if calls := {index: call for index, call in calls.items() if self._journal.get(RETURNED, index) is None}:
+    async def end_remaining(self, *, is_accident: bool) -> None:
+        """End the calls that were left or are still awaited, because the handler has ended, and no retry will need them.
+
+        After an accident, a call whose `start` has not returned runs on like any started call, so a resumption finds it.
+        """
+        requests = {request: call for call, _, request in self._left.values()} | self.awaited
+        unwanted = ((one.subject, call) for one, call in requests.items() if not (is_accident and one.is_start))
+        if calls := {at: call for at, call in unwanted if isinstance(at, int) and self._journal.get(RETURNED, at) is None}:
             self._attempt.close()
             for index in calls if self._attempt.machine.phase is not CallPhase.STOPPING else ():
                 if self._journal.get(Kind.GIVEN_UP, index) is None:

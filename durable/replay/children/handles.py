@@ -21,7 +21,6 @@ from trilogue.client.calls.child_handle import StoredCall
 from trilogue.client.calls.outcomes import LARGE, is_error
 from trilogue.client.commits.commits import pack, unpack
 from trilogue.durable.replay.attempt import Attempt
-from trilogue.durable.replay.caught import OpenFailure
 from trilogue.durable.replay.children.awaited_calls import AwaitedCalls, label_of
 from trilogue.durable.replay.children.continuing import recorded_seq
 from trilogue.durable.replay.children.handle_uses import HandleUses
@@ -31,7 +30,6 @@ from trilogue.durable.replay.journal import CallJournal, JournalEntry, Kind, Ste
 from trilogue.durable.replay.once import OwnWork, perform
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.replay.shared_work import SharedWork
-from trilogue.durable.replay.step_errors import describe
 
 
 class HandleSteps:
@@ -168,7 +166,7 @@ class HandleSteps:
         if is_new := entry is None:
             await attempt.defer(request)
             if is_error(found := await self._foreign_outcome(request, name, stored)):
-                await self._raise_foreign(request, name, call, found, value_of)
+                await self._raise_foreign(request, call, found, value_of)
             attempt.check_room(f"{name!r} cannot be recorded", len(name) + len(packed := pack(found)))
             entry = attempt.arrive(request, Kind.RETURNED, StepResult(packed))
             attempt.commit_soon()
@@ -182,16 +180,16 @@ class HandleSteps:
         return self._awaited.value_in(call, outcome, value_of, is_recorded=not is_new)
 
     async def _raise_foreign(
-        self, request: BranchRequest, name: str, call: OutgoingCall, outcome: bytes, value_of: Callable[[bytes], Any]
+        self, request: BranchRequest, call: OutgoingCall, outcome: bytes, value_of: Callable[[bytes], Any]
     ) -> None:
         """Raise a new failure. Unless the handler acts on that, its next attempt asks again: the call may be resumed."""
-        attempt = self._attempt
         try:
             self._awaited.value_in(call, outcome, value_of, is_recorded=False)
         except Exception as error:
-            await attempt.deliver(request, entry := attempt.arrive(request, Kind.FAILED, describe(error)))
-            self._awaited.note_failure(OpenFailure(entry, name, error), request, call, outcome)
-            raise
+            failure = await self._attempt.new_failure(request, error)
+        assert failure.error is not None
+        self._awaited.note_failure(failure, request, call, outcome)
+        raise failure.error
 
     async def _foreign_outcome(self, request: BranchRequest, name: str, stored: StoredCall) -> bytes:
         """Wait for the outcome, which is empty if the call has none."""

@@ -8,6 +8,7 @@ from types import CodeType
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.format.handler_sessions import Stall
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.ids import is_imported_id, sender_of
 from trilogue.actors.protocol.messages import Message
@@ -71,6 +72,7 @@ class CallServices(EventKeys):
         "is_refused",
         "machine",
         "now_us",
+        "own_stall",
         "resources",
         "scope",
         "step_work",
@@ -90,6 +92,7 @@ class CallServices(EventKeys):
         self._requests = self._cause_user = self._send_causes = None
         self._is_use_new = self.has_read_step_key = self.has_former_names = False
         self._stalls: ChildStalls | None = None
+        self.own_stall: Stall | None = None  # The error with which the failed event waits for its running steps.
         self._recorder: Recorder | None = None  # Set if the first event's journal was needed before its attempt.
         self.origin = None
         self.own_sender = effect.handled.sender
@@ -408,9 +411,9 @@ class CallServices(EventKeys):
                 result.open_waits = requests.open_waits()
             if requests.failing is not None:
                 result.failing = requests.failing.report()
+            result.stall = self.own_stall or (None if self._stalls is None else self._stalls.report())
             if requests.awaited is not None:
                 result.awaited_positions, requests.awaited_positions = {*requests.awaited_positions}, []
-                result.stall = None if self._stalls is None else self._stalls.report()
                 if (last := self.handled.commit) is not None and last.parked is not None and last.parked.is_stalled:
                     result.is_repeating = awaits_repetition(requests.attempt.journal)
                 result.seqs_logged = requests.awaited.turns.seqs_logged

@@ -299,10 +299,10 @@ class EventRequests:
         check_tasks(attempt.branches)  # The retry after that mistake needs their children.
         await self.end_children()
 
-    async def end_children(self) -> None:
+    async def end_children(self, *, is_accident: bool = False) -> None:
         """Stop the children that are still awaited, and wait for their ends."""
         if self.awaited is not None:
-            await self.awaited.given_up.end_remaining()
+            await self.awaited.given_up.end_remaining(is_accident=is_accident)
             await self.awaited.stops.await_stored()
 
     def failure_after_stop(self, error: BaseException) -> tuple[BaseException, bool] | None:

@@ -13,7 +13,8 @@ A *call* runs a handler on one timer, or on the pending messages in order. It do
    forgotten, and after an event that has changed a context variable (``call_variables``). A continuation or a message with
    large arguments begins a new call. An event that has used a large value or has left a task ends its call.
 6. An event fails only once its running steps have ended, so that a retry or a resumption does not repeat them. Only a stop
-   or the attempt's timeout cancels them. Unless a retry will await its calls again, those are stopped, and must end too.
+   or the attempt's timeout cancels them. Its callers meanwhile learn the error as a `Stall`. Unless a retry will await its
+   calls again, those are stopped, and must end too.
 7. An event is *stopped* if its handler has got a stop, and raises `CancelledError`. It may also return, or fail as usual. It
    fails too if a branch has ended with the error of a request after the stop, and nothing has awaited that branch.
 8. If this code cannot continue an event that has begun, the event is parked with its journal, whoever waits for it. So is a
@@ -30,13 +31,14 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from contextvars import Context as Variables
 from dataclasses import replace
 from itertools import islice
 from typing import Final
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.actors.protocol.format.grants import GRANTS, changes_in, check_hidden, hidden_upto
-from trilogue.actors.protocol.format.handler_sessions import CANCELLED_TYPE
+from trilogue.actors.protocol.format.handler_sessions import CANCELLED_TYPE, Stall
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
 from trilogue.actors.protocol.invariants import InvariantBroken, require
@@ -57,6 +59,7 @@ from trilogue.durable.replay.compensation import STOP_MESSAGE
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.half_done import ASKS_OWN_REFUSAL, has_done_work, is_own_refusal
 from trilogue.durable.replay.journal import Kind
+from trilogue.durable.replay.originals import revealed
 from trilogue.durable.retries import (
     AWAITS_CODE,
     CannotCompensate,
@@ -74,6 +77,7 @@ from trilogue.durable.workers.calls.call_variables import have_changed, isolate
 from trilogue.durable.workers.calls.event_writers import EventWriters, may_have_stale_events
 from trilogue.durable.workers.calls.lost_work import check_tasks, lost_undoing
 from trilogue.durable.workers.calls.worker_services import Host
+from trilogue.durable.workers.failures.step_failures import FIRST_REPORT_S
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
 from trilogue.durable.workers.values.value_transfers import ValueRead
 from trilogue.values.collections.base import is_unreadable_item
@@ -191,7 +195,7 @@ class HandlerCall(CallServices):
             raise
         except BaseException as error:  # Also catches `sys.exit`, `GeneratorExit`, and awaiting a cancelled task.
             if span is not None:
-                span.__exit__(type(error), error, error.__traceback__)
+                span.__exit__(type(shown := revealed(error)), shown, shown.__traceback__)
             self.outcome = await self._raised(error, outer_error)
             release_frames(error)
             self._release()
@@ -309,10 +313,12 @@ class HandlerCall(CallServices):
         else:
             error = self._lost_undoing(error, outer_error) or error
         if requests is not None and requests.attempt.working and isinstance(error, Exception):
+            telling = Variables().run(asyncio.create_task, self._tell_callers(error))
             await self._await_last_steps(requests.attempt)
+            telling.cancel()
         if requests is not None and requests.awaited is not None and self._gives_up_children(error):
             try:
-                await requests.end_children()
+                await requests.end_children(is_accident=not self._is_deliberate(error))
             except (Superseded, asyncio.CancelledError) as ended:
                 release_frames(ended)  # They refer to the task that holds it.
         if self.machine.phase is CallPhase.STOP_DUE and self._obstacle(error) is None:
@@ -334,6 +340,15 @@ class HandlerCall(CallServices):
         attempt.ending.let_run(0 if is_due or self._timeout else policy.timeout_s)
         with suppress(asyncio.CancelledError):
             await attempt.outlast(attempt.ending.finished.wait)
+
+    async def _tell_callers(self, error: Exception) -> None:
+        """Put the error into the claim, unless the running steps end soon. The callers would otherwise only time out."""
+        await asyncio.sleep(FIRST_REPORT_S)
+        if self.runner is not None and not self._effect.timer and not self.is_over:
+            may_end = self._is_deliberate(error) or self.runner.has_own_policy(self._stored_event())
+            self.own_stall = Stall("", *_described(error), may_end)
+            commit = self.handled.commit
+            await self.keep(commit.claim.deaths if commit and commit.claim else 0)
 
     def time_out(self, text: str, error: TimeoutError) -> CallResult | None:
         """End the call, whose attempt has timed out. Return None if that must wait for the thread of a step."""

@@ -10,6 +10,7 @@ import pytest
 
 from bounded_system import system_with
 from trilogue import App, CallFailed, CallStalled, Context, DurableList, RetryPolicy, TerminalError, retried
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.agents.openai import run_agent
 from trilogue.cluster.health.groups import problems_of_group
 from trilogue.durable.management.failures.failure_counts import status_with_failures
@@ -279,8 +280,8 @@ def test_an_error_before_any_work_ends_the_call_at_once(system):
     assert not system.failures
 
 
-def test_a_waiting_client_gets_the_result_if_the_first_retry_succeeds(system, monkeypatch):
-    monkeypatch.undo()
+@pytest.mark.bounds(stall_patience_ms=DEFAULT_LIMITS.stall_patience_ms)
+def test_a_waiting_client_gets_the_result_if_the_first_retry_succeeds(system):
     handle = system.client.actor(Order, "1").pay.start()
     system.settle()
     outages.clear()

@@ -4,8 +4,9 @@ import pytest
 
 from trilogue.client import CallFailed, InvalidArguments, NoResult
 
+pytestmark = pytest.mark.real_clock
 # A call that parks neither accepts nor refuses a signal, so the client waits in real time for as long as it may.
-pytestmark = [pytest.mark.real_clock, pytest.mark.bounds(signal_verdict_ms=50)]
+short_verdicts = pytest.mark.bounds(signal_verdict_ms=50)
 
 ORDER = """
 @dataclass
@@ -98,6 +99,7 @@ def edited(name):
 @pytest.mark.parametrize(
     ("edit", "caller"), [*((one, "client") for one in EDITS), ("a field", "parent"), ("a signal", "one-way")]
 )
+@short_verdicts
 def test_a_begun_call_that_the_code_cannot_read_is_parked_until_a_rollback(shop, edit, caller):
     outer, order = begun(shop, caller)
     shop.deploy(edited(edit))
@@ -126,6 +128,7 @@ def test_a_method_cannot_catch_its_way_past_what_it_cannot_read(shop):
 @pytest.mark.sampled("programs")
 @pytest.mark.parametrize("is_rolled_back", [True, False], ids=["rollback", "skip"])
 @pytest.mark.parametrize("edit", ["a renamed parameter", "a step's result", "a signal"])
+@short_verdicts
 def test_a_stopped_call_stays_parked_until_it_can_compensate_or_is_skipped(shop, edit, is_rolled_back):
     outer, order = begun(shop)
     shop.deploy(edited(edit))
@@ -188,6 +191,7 @@ def test_a_scheduled_call_waits_for_code_that_takes_its_arguments(shop):
     assert shop.paid == ["quote", "invoice"]
 
 
+@short_verdicts
 def test_a_caught_failure_of_a_child_parks_its_parent_if_its_class_is_renamed(shop):
     source = ORDER.replace("return 3", "decline()").replace('price = await ctx.actor(Pricer, "1").price()', "")
     source = source.replace('ctx.once("card", decline)', 'ctx.actor(Pricer, "1").price()')

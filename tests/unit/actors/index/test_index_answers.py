@@ -111,7 +111,7 @@ def test_a_query_for_trimmed_messages_reports_the_first_remaining_seq(
     )
     wanted = [run for run in whole if after + 1 < run.first_seq + len(run.bodies)] if after < last_seq else []
     if wanted and max(wanted[0].first_seq, after + 1) < first:
-        assert (page.runs, page.gone) == ([], (session, first))
+        assert (page.runs, page.gone) == ([], [session, first])
     else:
         assert (page.runs, page.gone) == (wanted, None)
 

@@ -406,7 +406,7 @@ class SessionActor:
         if plan.changes < self._changes:
             return
         self._changes, self._supervisor = plan.changes, plan.supervisor
-        self._config = config = replace(
+        config = replace(
             self._config,
             stores=tuple(plan.stores),
             leaving=tuple(plan.leaving),
@@ -416,6 +416,10 @@ class SessionActor:
             keep_bytes=plan.keep_bytes,
             keep_rules=rules_of(plan.keep_rules),
         )
+        self._change(config)
+
+    def _change(self, config: SessionConfig) -> None:
+        self._config = config
         self._log.change(config)
         if self._services is not None:
             self._services.retention.change(config)

@@ -28,6 +28,7 @@ import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextvars import Context
 from functools import cached_property, partial
+from types import CodeType
 from typing import Any, Final, Protocol
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
@@ -51,7 +52,6 @@ from trilogue.durable.replay.last_ack import LastAck
 from trilogue.durable.replay.look_ahead import LookAhead
 from trilogue.durable.replay.matching.lookup import Record, Wanted
 from trilogue.durable.replay.originals import conceal, stand_in, with_originals
-from trilogue.durable.replay.patches import Patches
 from trilogue.durable.replay.premises import Premises, asking_choice
 from trilogue.durable.replay.recorder import Recorder
 from trilogue.durable.replay.replay_order import BranchRequest, ReplayOrder
@@ -94,6 +94,17 @@ class AttemptHost(Protocol):
         """Return what reports the attempt's failing steps."""
 
 
+class PatchRecords(Protocol):
+    """Answers `Context.patched` (``patches``)."""
+
+    @property
+    def has_new_answer(self) -> bool: ...
+
+    def answer(self, attempt: Attempt, name: str, asker: CodeType) -> bool: ...
+
+    def work_begins(self, attempt: Attempt, request: BranchRequest) -> None: ...
+
+
 class Undoing(Protocol):
     """Orders the work of a handler that has got its stop (``compensation``)."""
 
@@ -128,7 +139,7 @@ class Attempt:
     must_restart = False  # True if the next attempt is due at once, and this one does not count.
     obstacle: CannotContinue | None = None  # rule 10
     ahead: LookAhead | None = None  # Set once the attempt only looks ahead.
-    patches: Patches | None = None  # Set if the code or the journal has any.
+    patches: PatchRecords | None = None  # Set if the code or the journal has any.
     _last_caught: tuple[BaseException, JournalEntry] | None = None  # rule 7
     _saving: asyncio.TimerHandle | None = None
     _saving_s = 0.0  # When that timer is due.

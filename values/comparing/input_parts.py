@@ -34,7 +34,7 @@ _PASSED: Final = frozenset({Role.ARGUMENT, Role.KEYWORD, Role.OPTIONAL, Role.DEF
 _NEEDING_PARTNERS: Final = frozenset({Role.ARGUMENT, Role.KEYWORD, Role.VARIABLE, Role.INNER})
 
 
-class Part(NamedTuple):
+class InputPart(NamedTuple):
     """One input. The order of the fields is the stored format."""
 
     label: str
@@ -53,7 +53,7 @@ class Change(NamedTuple):
     present: str | None
 
 
-def changes_between(recorded: Sequence[Part], present: Sequence[Part]) -> list[Change]:
+def changes_between(recorded: Sequence[InputPart], present: Sequence[InputPart]) -> list[Change]:
     """Return the inputs that differ."""
     by_label = {one.label: one for one in recorded if one.label}
     labels = {one.label for one in present if one.label}
@@ -74,7 +74,7 @@ def changes_between(recorded: Sequence[Part], present: Sequence[Part]) -> list[C
     return changes + [Change(one.label, one.shown, None) for one in lost] + [Change(one.label, None, one.shown) for one in new]
 
 
-def _changes_in(recorded: Part, present: Part) -> Iterator[Change]:
+def _changes_in(recorded: InputPart, present: InputPart) -> Iterator[Change]:
     checksums, roles = {recorded.checksum, present.checksum}, {recorded.role, present.role}
     if None in checksums or roles == {Role.DEFAULT} or (Role.ACTOR in roles and len(roles) > 1):
         return
@@ -91,7 +91,7 @@ def _changes_in(recorded: Part, present: Part) -> Iterator[Change]:
         yield Change(present.label, recorded.shown, present.shown)
 
 
-def _without_partners(parts: Sequence[Part], others: Sequence[Part]) -> list[Part]:
+def _without_partners(parts: Sequence[InputPart], others: Sequence[InputPart]) -> list[InputPart]:
     """Return those parts that need a partner among the others, and find none. An argument is no partner of an argument."""
     literals = {one.checksum for one in others if one.role == Role.LITERAL}
     partners = Counter((one.checksum, one.role in _PASSED) for one in others)

@@ -21,7 +21,7 @@ from trilogue.values.comparing.digests import UNSTORABLE, ContentsReader, checks
 _EMPTY_FACTORIES: Final = (list, tuple, dict, set, frozenset, deque, OrderedDict, str, bytes, int, float, *DURABLE_CLASSES)
 
 
-class Shape(NamedTuple):
+class RecordShape(NamedTuple):
     """What a digest keeps of a class. The order of the fields is the stored format."""
 
     name: str
@@ -40,7 +40,7 @@ class _Recorded(NamedTuple):
 
 
 class _Reading(NamedTuple):
-    shape: Shape
+    shape: RecordShape
     defaults: dict[str, Any]  # The contents that are left out, a `_Recorded`, or `...` for any contents.
 
 
@@ -51,11 +51,11 @@ class ShapedReader(ContentsReader):
 
     def __init__(self, skipped: Collection[int] = (), recorded: Iterable[Sequence[Any]] = ()) -> None:
         super().__init__(skipped)
-        self._recorded = [Shape(*one) for one in recorded]
+        self._recorded = [RecordShape(*one) for one in recorded]
         self._classes: dict[type, _Reading] = {}
 
     @property
-    def shapes(self) -> list[Shape]:
+    def shapes(self) -> list[RecordShape]:
         """The shapes of the classes that have been read."""
         return [one.shape for one in self._classes.values()]
 
@@ -82,7 +82,7 @@ class ShapedReader(ContentsReader):
         recorded = self._take_shape(cls, declared.keys())
         checksums, defaults = dict[str, int | None](), dict[str, Any]()
         module = cls.__module__ if _class_in(cls.__module__, cls.__name__) is cls else ""
-        reading = self._classes[cls] = _Reading(recorded or Shape(cls.__name__, module, checksums), defaults)
+        reading = self._classes[cls] = _Reading(recorded or RecordShape(cls.__name__, module, checksums), defaults)
         for name, default in declared.items():
             contents = self._of_default(default)
             checksum = checksums[name] = None if contents is None or contents is ... else checksum_of(contents)
@@ -109,7 +109,7 @@ class ShapedReader(ContentsReader):
         reader._classes, reader._recorded = self._classes, self._recorded
         return reader.read(default)
 
-    def _take_shape(self, cls: type, fields: Collection[str]) -> Shape | None:
+    def _take_shape(self, cls: type, fields: Collection[str]) -> RecordShape | None:
         named = [one for one in self._recorded if one.name == cls.__name__]
         found = [one for one in named if one.module == cls.__module__] or named
         shape = next(iter(found or (one for one in self._recorded if _was_renamed(one, cls, {*fields}))), None)
@@ -124,7 +124,7 @@ def _is_left_out(contents: Any, default: Any) -> bool:
     return default is ... or contents is default or (type(contents) is type(default) and contents == default)
 
 
-def _was_renamed(shape: Shape, cls: type, fields: set[str]) -> bool:
+def _was_renamed(shape: RecordShape, cls: type, fields: set[str]) -> bool:
     holders = {_class_in(module, shape.name) for module in (shape.module, cls.__module__)} - {None}
     if holders:
         return holders == {cls}

@@ -17,7 +17,7 @@ import msgpack
 
 from trilogue.values.comparing.digests import UNSTORABLE, checksum_of, packed, record_fields
 from trilogue.values.comparing.functions import FIELD_ITEMS_MAX, InputFinder, StepInput, literals_of, parameters_of
-from trilogue.values.comparing.input_parts import NO_CONTENTS, Change, Part, Role, changes_between
+from trilogue.values.comparing.input_parts import NO_CONTENTS, Change, InputPart, Role, changes_between
 from trilogue.values.comparing.previews import is_secret_name, joined, shown_value, visible_fields
 from trilogue.values.comparing.record_shapes import ShapedReader
 from trilogue.values.comparing.surroundings import Surroundings
@@ -77,12 +77,12 @@ class InputsReading:
         self, reader: InputReader, work: partial[Any], exempt: Collection[str], key: str, is_alone: bool, digest: bytes = b""
     ) -> None:
         recorded, shapes, *_ = msgpack.unpackb(digest, unicode_errors="surrogatepass") if digest else ((), ())
-        self._recorded = [Part(*one[: len(Part._fields)]) for one in recorded]
+        self._recorded = [InputPart(*one[: len(InputPart._fields)]) for one in recorded]
         self._reader = reader
         self._exempt = exempt
         self._values = ShapedReader(reader.resource_ids, shapes)
         self._room = SHOWN_CHARACTERS_MAX
-        self._parts: dict[str, Part] = {}
+        self._parts: dict[str, InputPart] = {}
         self._shown: list[tuple[str, str]] = []
         self.changeable: dict[str, StepInput] = {}  # The inputs that the step may change, by their labels.
         positional, by_keyword, defaults = parameters_of(work.func)
@@ -115,25 +115,25 @@ class InputsReading:
         if counts and not (one.is_argument and part.is_constant):
             self.changeable[part.label] = one
 
-    def _equals(self, part: Part, value: Any, other: Any) -> bool:
+    def _equals(self, part: InputPart, value: Any, other: Any) -> bool:
         return value is other or NO_CONTENTS != part.checksum == self._checksum_of(part, other, SMALL_ITEMS_MAX)
 
-    def _checksum_of(self, part: Part, value: Any, items_max: float) -> int | None:
+    def _checksum_of(self, part: InputPart, value: Any, items_max: float) -> int | None:
         return self._part_of(part.label, part.role, value, items_max).checksum
 
-    def _part_of(self, label: str, role: int, value: Any, items_max: float, name: str | None = None) -> Part:
+    def _part_of(self, label: str, role: int, value: Any, items_max: float, name: str | None = None) -> InputPart:
         """Read a value. It is shown only if it has a `name`, by which a secret is recognized."""
         if label in self._exempt:
-            return Part(label, Role.EXEMPT, None)
+            return InputPart(label, Role.EXEMPT, None)
         fields = None if type(value) in PRIMITIVES or id(value) in self._reader.resource_ids else record_fields(value)
         if role == Role.ACTOR:
             read = {field: self._values.read(one, min(items_max, FIELD_ITEMS_MAX)) for field, one in (fields or {}).items()}
         elif (fields and self._reader.is_client(value, fields)) or (
             contents := self._values.read(value, items_max)
         ) is UNSTORABLE:
-            return Part(label, role, NO_CONTENTS, "…", False)
+            return InputPart(label, role, NO_CONTENTS, "…", False)
         elif fields is None or len(fields) > RECORD_FIELDS_MAX or type(contents) is not dict:
-            return Part(label, role, checksum_of(contents), self._show(value, name), type(contents) in PRIMITIVES)
+            return InputPart(label, role, checksum_of(contents), self._show(value, name), type(contents) in PRIMITIVES)
         else:
             read = {"": contents["record"][0], **contents["record"][1]}
         exempt = [one.removeprefix(f"{label}.") for one in self._exempt if one.startswith(f"{label}.")]
@@ -143,7 +143,7 @@ class InputsReading:
         visible = {} if name is None or is_secret_name(name) else visible_fields(value)
         texts = {field: self._show(one, field) for field, one in visible.items() if checksums.get(field) is not None}
         named = {field: (one, texts.get(field, "…") if field else type(value).__name__) for field, one in checksums.items()}
-        return Part(label, role, checksum_of(checksums), shown, False, named)
+        return InputPart(label, role, checksum_of(checksums), shown, False, named)
 
     def _show(self, value: Any, name: str | None) -> str:
         if name is None:
@@ -173,7 +173,7 @@ class InputsReading:
         return self._digest(changed)
 
     def _digest(self, changing: Collection[str]) -> bytes:
-        parts = [Part(label, one.role, None) if label in changing else one for label, one in self._parts.items()]
+        parts = [InputPart(label, one.role, None) if label in changing else one for label, one in self._parts.items()]
         kept = [one for one in parts if one.role != Role.DEFAULT or (one.is_constant and one.checksum != _NONE)]
         literals = [(one.label, one.role, one.checksum) for one in self._literals]
         return packed([[*kept, *literals], self._values.shapes])

@@ -6,7 +6,7 @@ import pytest
 
 from trilogue.client import CallFailed, CallStalled
 
-pytestmark = [pytest.mark.part("programs"), pytest.mark.guarantee("G12"), pytest.mark.real_clock]
+pytestmark = [pytest.mark.guarantee("G12"), pytest.mark.real_clock]
 
 ORDER = """
 keys = paid
@@ -57,6 +57,7 @@ RELEASES = {
 }
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("releases", RELEASES.values(), ids=RELEASES)
 def test_renamed_steps_and_waits_keep_their_records(shop, releases):
     def body(names):
@@ -78,6 +79,7 @@ def test_renamed_steps_and_waits_keep_their_records(shop, releases):
     assert (handle.done(), handle.result(), len(shop.paid)) == (True, ["", 7], 1)
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize(("first", "second"), [(A, B), (B, A), (B, "'b'"), (A, C)])
 def test_an_unfinished_step_keeps_its_key(shop, first, second):
     handle = begin(shop, f"await step({first}, fails=True)")
@@ -87,6 +89,7 @@ def test_an_unfinished_step_keeps_its_key(shop, first, second):
     assert (len(shop.paid), len({*shop.paid})) == (2, 1)
 
 
+@pytest.mark.part("programs")
 def test_a_step_reads_its_former_key_within_its_function(shop):
     handle = begin(shop, "await step('a', fails=True)")
     shop.deploy(method("await ctx.once('b', lambda: pay(ctx.step_key), formerly='a')"))
@@ -95,6 +98,7 @@ def test_a_step_reads_its_former_key_within_its_function(shop):
     assert shop.paid[0] == shop.paid[1]
 
 
+@pytest.mark.part("programs")
 def test_a_renamed_step_is_still_compared_and_a_wrong_former_name_leaves_no_trace(shop):
     body = "await step('a', 'x'); await ctx.sleep('day', 86_400); got = await step('b', 'y')"
     handle = begin(shop, body)
@@ -105,6 +109,7 @@ def test_a_renamed_step_is_still_compared_and_a_wrong_former_name_leaves_no_trac
     assert handle.result() == "y"
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize(("name", "other"), ["ab", "ba"])
 def test_a_renamed_wait_takes_one_signal_with_either_name(shop, name, other):
     body = "got = await ctx.receive({}); await ctx.sleep('day', 86_400)"
@@ -117,6 +122,7 @@ def test_a_renamed_wait_takes_one_signal_with_either_name(shop, name, other):
     assert handle.result() == 1
 
 
+@pytest.mark.part("programs")
 def test_one_of_two_sleeps_with_the_same_name_can_be_renamed(shop):
     body = "await ctx.sleep('a', 86_400); await ctx.sleep('a', 86_400)"
     handle = begin(shop, body)
@@ -126,6 +132,7 @@ def test_one_of_two_sleeps_with_the_same_name_can_be_renamed(shop):
     assert handle.done()
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize(
     ("before", "after"),
     [
@@ -142,7 +149,6 @@ def test_an_exempt_argument_may_change(shop, before, after):
     assert (handle.result(), len(shop.paid)) == (None, 1)
 
 
-@pytest.mark.part("gate")
 def test_a_misspelt_name_parks_a_waiting_call_until_it_is_corrected(shop):
     body = "await step('a', {}); await ctx.sleep('day', 86_400)"
     handle = begin(shop, body.format("'x'"))
@@ -153,10 +159,12 @@ def test_a_misspelt_name_parks_a_waiting_call_until_it_is_corrected(shop):
     assert handle.result() is None
 
 
+@pytest.mark.part("programs")
 def test_a_functions_own_keyword_ignore_reaches_it(shop):
     assert begin(shop, "got = await ctx.once('a', lambda ignore: ignore, ignore='x')").result() == "x"
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize(
     ("body", "text"),
     [

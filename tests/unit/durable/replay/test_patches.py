@@ -8,7 +8,7 @@ from deployed import Shop
 from trilogue.cli.commands.check_text import check_in_words
 from trilogue.testing import at_every_crash_point
 
-pytestmark = [pytest.mark.part("programs"), pytest.mark.guarantee("G12"), pytest.mark.real_clock]
+pytestmark = [pytest.mark.guarantee("G12"), pytest.mark.real_clock]
 
 ORDER = """
 def pay(amount):
@@ -54,7 +54,6 @@ def begin(shop, id, *signals):
     return signal(shop, handle, *signals)
 
 
-@pytest.mark.part("gate")
 def test_a_patch_survives_a_rollback_and_a_second_deploy(shop):
     shop.deploy(method(OLD))
     early, passed = begin(shop, "early"), begin(shop, "passed", "a")
@@ -72,6 +71,7 @@ def test_a_patch_survives_a_rollback_and_a_second_deploy(shop):
     assert sorted(shop.paid) == [1] * 3 + [2] * 4 + [9] * 7
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize(
     "patched",
     [
@@ -88,6 +88,7 @@ def test_a_call_keeps_the_old_branch_that_it_has_taken_during_a_rollback(shop, p
     assert signal(shop, handle, "b", "c").result() == shop.paid == [1, 9]
 
 
+@pytest.mark.part("programs")
 def test_the_check_tells_when_no_call_needs_the_old_branch_which_can_then_be_deleted(shop):
     def check(body):
         report = shop.load(method(body)).app.check(shop.system.client)
@@ -110,6 +111,7 @@ def test_the_check_tells_when_no_call_needs_the_old_branch_which_can_then_be_del
     assert signal(shop, new, "b", "c").result() == [2, 9]
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize(("name", "steps"), [("'extra'", [0, 1, 2]), ("f'extra {n}'", [0, 1, 12, 2])])
 def test_a_name_has_one_answer_in_all_passes_of_a_loop(shop, name, steps):
     loop = "for n in range(3):\n    {}\n    await step(n); await wait(str(n))"
@@ -119,6 +121,7 @@ def test_a_name_has_one_answer_in_all_passes_of_a_loop(shop, name, steps):
     assert signal(shop, handle, "1", "2").result() == shop.paid == steps
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("order", ["ab", "ba"])
 def test_only_the_tasks_that_had_not_passed_a_patch_take_it(shop, order):
     tasks = f"""
@@ -133,6 +136,7 @@ def test_only_the_tasks_that_had_not_passed_a_patch_take_it(shop, order):
     assert signal(shop, handle, "b").result() == shop.paid == [1, 2, 12]
 
 
+@pytest.mark.part("programs")
 @at_every_crash_point
 def test_a_crash_does_not_send_a_new_call_into_the_old_branch(system, monkeypatch):
     shop = Shop(system, monkeypatch)
@@ -140,6 +144,7 @@ def test_a_crash_does_not_send_a_new_call_into_the_old_branch(system, monkeypatc
     assert shop.order().run() == [5, 2, True]
 
 
+@pytest.mark.part("programs")
 def test_a_step_that_was_running_at_a_crash_is_not_repeated_by_the_new_branch(shop):
     new = shop.load(method("await step(5); await step(2 if ctx.patched('price') else 1)")).Order.run
     shop.deploy(method("await step(5); Order.run = deployed[0]; await step(1)"))
@@ -148,6 +153,7 @@ def test_a_step_that_was_running_at_a_crash_is_not_repeated_by_the_new_branch(sh
     assert (shop.order().run(), shop.paid) == ([5, 1], [5, 1, 1])
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize(("failure", "steps"), [("raise KeyError", [5, 2]), ("await step(-1)", [5, 1])])
 def test_a_resumed_call_has_passed_a_patch_only_if_it_has_failed_behind_it(shop, failure, steps):
     shop.deploy(method(f"await step(5); {failure}").replace("attempts=3", "attempts=1"))
@@ -156,6 +162,7 @@ def test_a_resumed_call_has_passed_a_patch_only_if_it_has_failed_behind_it(shop,
     assert handle.resume().result() == shop.paid == steps
 
 
+@pytest.mark.part("programs")
 def test_a_stopped_call_takes_a_patch_in_its_compensation(shop):
     body = "try: await wait('a')\nfinally: await step({})"
     shop.deploy(method(body.format(1)))
@@ -166,6 +173,7 @@ def test_a_stopped_call_takes_a_patch_in_its_compensation(shop):
     assert shop.paid == [2]
 
 
+@pytest.mark.part("programs")
 def test_a_patch_may_replace_a_child(shop):
     body = "self.log.append(await ctx.actor(Wallet, 'a').charge({})); await wait('a')"
     shop.deploy(method(body.format(1)))
@@ -175,6 +183,7 @@ def test_a_patch_may_replace_a_child(shop):
     assert signal(shop, old, "a").result() + signal(shop, new, "a").result() == shop.paid == [1, 2]
 
 
+@pytest.mark.part("programs")
 def test_a_method_that_is_not_async_keeps_its_answer_when_it_is_resumed(shop):
     body = "if ctx.patched('p') and not paid: raise KeyError\nself.log.append(ctx.patched('p'))"
     shop.deploy(method(body).replace("async def run", "def run").replace("attempts=3", "attempts=1"))
@@ -207,6 +216,7 @@ class Order:
 """
 
 
+@pytest.mark.part("programs")
 def test_an_agents_tool_can_say_what_its_edits_mean(shop):
     pytest.importorskip("agents").set_tracing_disabled(True)
     shop.deploy(AGENT.format("await ctx.once('pay', lambda n: paid.append(n), item)", 0))
@@ -227,6 +237,7 @@ HANDLER = """
 """
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("kind", ["def", "async def"])
 def test_a_rebuild_gives_past_events_the_answers_that_they_had(shop, kind):
     entries = "[event.timer, False]", "[event.timer, ctx.patched('p')]"
@@ -239,6 +250,7 @@ def test_a_rebuild_gives_past_events_the_answers_that_they_had(shop, kind):
     assert app.state(shop.system.client, "room-1")["log"] == [[one, new, 0] for new in (False, True) for one in ("", "again")]
 
 
+@pytest.mark.part("programs")
 def test_a_rebuild_is_refused_if_an_answer_may_be_lost(shop):
     shop.deploy(HANDLER.format(kind="def", entry="ctx.patched('p')").replace("not event.timer", "False"))
     for _ in range(70):
@@ -247,6 +259,7 @@ def test_a_rebuild_is_refused_if_an_answer_may_be_lost(shop):
     assert "the patch 'p'" in shop.module.app.rebuild(shop.system.client, "room-*").refused["room-1"]
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize(
     ("body", "text"),
     [("await ctx.once('a', lambda: ctx.patched('p'))", "ctx.patched in a step"), ("ctx.patched('')", "not a valid patch name")],

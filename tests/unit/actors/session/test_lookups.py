@@ -5,6 +5,7 @@ from typing import Any, cast
 
 import pytest
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.protocol.sequencing.sequencer_events import LookupEffect, LookupResultEvent, StoredSessionState
@@ -28,8 +29,8 @@ class Stores:
         self.answers = list(answers)
         self.asked: list[list[Any]] = []
 
-    async def ask(self, *items: Any) -> Any:
-        self.asked.append(list(items[1:]))
+    async def ask(self, read: Any, upto: int) -> Any:
+        self.asked.append([upto, read])
         answer = self.answers.pop(0)
         if isinstance(answer, Exception):
             raise answer
@@ -73,7 +74,7 @@ def test_partial_response_triggers_a_request_for_the_remaining_sessions() -> Non
         ),
         LookupResultEvent(ORDER.asked[2:], [StoredSessionState(2, {}, True, {}, True)], 7),
     ]
-    assert stores.asked == [[3, 5, [("s", [ALICE], []), ("t", [], []), ("u", [], [])]], [3, 5, [("u", [], [])]]]
+    assert stores.asked == [[5, wire.States(ORDER.asked)], [5, wire.States(ORDER.asked[2:])]]
 
 
 def test_sessions_are_queried_in_name_order_and_reported_in_request_order() -> None:
@@ -97,7 +98,7 @@ def test_looking_up_new_sessions_also_fetches_pages_of_existing_session_names() 
     names, new = UncachedNames(1), [1, 5, [[0, {}, True, {}, True]] * 3, []]
     first = Stores(new, [["a"], "b"], Unavailable("no store"))
     look_up(first, names=names)
-    assert [asked[:3] for asked in first.asked[1:]] == [[3, 5, ""], [3, 5, "b"]]
+    assert [(upto, read.start) for upto, read in first.asked[1:]] == [(5, ""), (5, "b")]
     assert not names.excludes("new")
     second = Stores(new, [["b"], None])
     look_up(second, names=names)

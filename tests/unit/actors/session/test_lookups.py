@@ -102,7 +102,7 @@ def test_looking_up_new_sessions_also_fetches_pages_of_existing_session_names() 
     assert not names.excludes("new")
     second = Stores(new, [["b"], None])
     look_up(second, names=names)
-    assert second.asked[1][2] == "b"
+    assert second.asked[1][1].start == "b"
     assert [*map(names.excludes, ("a", "b", "new"))] == [False, False, True]
 
 

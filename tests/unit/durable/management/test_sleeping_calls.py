@@ -419,7 +419,7 @@ async def without_the_wait(ctx):
     ],
 )
 @in_system
-async def test_a_suspended_call_whose_waits_a_deploy_has_changed_is_parked_until_it_goes_on_anyway(system, script, signal):
+async def test_a_suspended_call_whose_waits_have_changed_is_parked_and_goes_on_anyway_unless_renamed(system, script, signal):
     old = Shop(before_deploy)
     async with system.working(old.app):
         handle = await old.order(system).run.start()
@@ -429,8 +429,12 @@ async def test_a_suspended_call_whose_waits_a_deploy_has_changed_is_parked_until
         await asyncio.sleep(10)
         [parked] = (await group_status.status(system.client, "g"))["parked"]
         assert "is recorded, but" in str(parked)
-        assert await operator_commands.order(system.client, "g", "Order/1", "retry", choice=Choice.ANYWAY)
-        assert await handle.result() == "yes"
+        going_on = operator_commands.order(system.client, "g", "Order/1", "retry", choice=Choice.ANYWAY)
+        if script in (with_renamed_signal, with_renamed_sleep):
+            with pytest.raises(UsageError, match="looks like a rename"):
+                await going_on
+        else:
+            assert (await going_on, await handle.result()) == (True, "yes")
 
 
 @in_system

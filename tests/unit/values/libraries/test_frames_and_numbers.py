@@ -14,7 +14,7 @@ from pydantic_core import core_schema
 
 from trilogue import App, Context, DurableDict, DurableList, RetryPolicy
 from trilogue.client import InvalidArguments, InvalidRange
-from trilogue.durable.replay.inputs import Inputs, StoredInputs
+from trilogue.durable.replay.inputs import Inputs
 from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.real_clock
@@ -177,7 +177,8 @@ def test_the_inputs_of_steps_differ_only_after_a_change_in_place(kind):
     (make, change), inputs = CHANGES[kind], Inputs()
     twin = make()
     work = partial(len, table := make())
-    first = StoredInputs(digest=inputs.read(work)[1].after_run())
+    before, reading = inputs.read(work)
+    first = before._replace(digest=reading.after_run())
     assert (inputs.difference(work, first), inputs.difference(partial(len, twin), first)) == (None, None)
     change(table)
     assert inputs.difference(work, first)

@@ -17,6 +17,7 @@ from trilogue.values.value_format import PRIMITIVES
 OBJECTS_MAX: Final = 2_000
 _RUNNING_CODE: Final = (FrameType, CoroutineType, GeneratorType, AsyncGeneratorType)
 _RUNTIME_PACKAGES: Final = ("trilogue", "asyncio", "_asyncio", "uvloop", "_contextvars", "concurrent", "threading", "logging")
+_CLOSED_PACKAGES: Final = (*_RUNTIME_PACKAGES, "_pytest")  # In a test, its objects lead to those of all other tests.
 
 
 class Surroundings:
@@ -99,7 +100,7 @@ def _held_in(owner: Any) -> list[Any]:
         is_own = _is_own_module(vars(owner))
         values = [] if vars(owner).get("__name__") in sys.stdlib_module_names else [*vars(owner).values()]
         return [one for one in values if is_own or not issubclass(type(one), ModuleType)]
-    is_closed = cls in _RUNNING_CODE or str(cls.__module__).partition(".")[0] in _RUNTIME_PACKAGES
+    is_closed = cls in _RUNNING_CODE or str(cls.__module__).partition(".")[0] in _CLOSED_PACKAGES
     return [] if is_closed else gc.get_referents(owner)
 
 

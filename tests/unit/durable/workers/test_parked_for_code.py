@@ -171,6 +171,7 @@ def test_a_client_gets_an_error_for_a_call_that_has_not_begun_and_parks_nothing(
         assert shop.system.failures == []
 
 
+@pytest.mark.bounds(signal_verdict_ms=120_000)
 def test_a_signal_that_does_not_fit_parks_nothing(shop, recwarn):
     shop.deploy(ORDER)
     handle = shop.order().place.start("tea")

@@ -591,6 +591,7 @@ def test_a_move_to_one_partition_changes_nothing_for_two_open_browsers(browser: 
             stranger = visit(browser, messenger, "eve")
             enter(stranger, "#create", "board")
             shows(stranger, "#problem", "this name is taken")
+            ann.once("dialog", lambda dialog: dialog.accept())
             ann.get_by_label("Remove bob").click()  # Ann owns the room since its founder has gone.
             shows_rooms(bob, "quiet (1)", "tea (2)")
 

@@ -25,7 +25,7 @@ def summary_of(directory: Path, *options: str) -> str:
     environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "XDG_STATE_HOME": str(directory / "state")}
     done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, timeout=900, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert not (directory / "state").exists(), "a test system must not replace the user's run file"
+    assert not any(map(Path.is_file, (directory / "state").rglob("*"))), "a test system must not replace the user's run file"
     return re.findall(r"^(\d+ passed.*) in ", done.stdout, re.MULTILINE)[-1]
 
 

@@ -123,7 +123,7 @@ export const render = serial(async () => {
   const { room, messages } = shown
   const own = messages.filter(({ sender }) => sender === me)
   const seen = own.length ? await seenByOthers(open.name, own) : 0
-  if (open !== chat) return
+  if (open !== chat || shown.to !== (open.end ?? room?.lastSeq ?? 0)) return  // The member has moved on, so another run is due.
   noteScrolling()
   open.shown = shown
   say("problem", open.problem || open.refusal || problemWords(open, room))

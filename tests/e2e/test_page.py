@@ -3,6 +3,7 @@
 import contextlib
 import json
 import re
+import shutil
 import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -327,6 +328,14 @@ def test_calls_that_are_using_the_database_survive_when_the_browser_clears_it(de
     shows(page, ["before", "mine"], ["stored"])
 
 
+def with_the_page_of_0_3(directory: Path) -> Path:
+    """Install today's code with that release's page, because its gateway cannot talk to the system."""
+    page = releases.install("HEAD", directory / "today") / "trilogue/gateway/page"
+    shutil.rmtree(page)
+    shutil.copytree(releases.install(releases.V0_3, directory / "released") / "trilogue/cluster/gateway/page", page)
+    return directory / "today"
+
+
 def with_todays_wire(release: str, directory: Path) -> Path:
     """Install a release for the sake of its page. Its gateway claims a wire version that the system accepts."""
     handshake = releases.install(release, directory) / "trilogue/actors/net/handshake.py"
@@ -342,7 +351,7 @@ def test_unsent_messages_of_the_released_page_are_stored_once_after_an_upgrade(
     texts = ["ack lost", "never sent", "new"]
     with LocalGateway(system, has_key=True) as gateway:
         gateway.kill()
-        gateway.start(with_todays_wire(releases.V0_3, tmp_path))
+        gateway.start(with_the_page_of_0_3(tmp_path))
         device = new_device(gateway)
         names = [room.name, f"{room.name}/seen"]  # Both releases read exact names alike.
         old = device.tab(token=token_of(device.member, read=names, write=names))

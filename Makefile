@@ -10,7 +10,7 @@ SERVERS := .venv/.servers
 # A system has a dozen processes. Without cached bytecode, each of them would compile every module that it imports.
 unexport PYTHONDONTWRITEBYTECODE
 COMPILE := $(BIN)/python -m compileall -qq -j 0
-COMPILE_SOURCE := $(COMPILE) root wire actors values client cluster data_tools durable gateway cli testing bench tests/support
+COMPILE_SOURCE := $(COMPILE) root wire actors values commits client cluster data_tools durable gateway cli testing bench tests/support
 # The tests import few modules from these large packages, so Python compiles those on first use.
 RARELY_IMPORTED := .*/tests|ray/(rllib|train|tune|llm)|moto|mypyc?|openai|fontTools|pip|polars|pygments|playwright
 RARELY_IMPORTED := $(RARELY_IMPORTED)|django|sqlalchemy|psycopg|debugpy|jedi|IPython|prompt_toolkit|tornado

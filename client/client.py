@@ -43,12 +43,11 @@ from trilogue.actors.protocol.retention_policy import RetentionPolicy, policy_in
 from trilogue.actors.runtime.tasks import Tasks, Timer, shielded
 from trilogue.client import program_end, tracing
 from trilogue.client.calls import tracer
-from trilogue.client.calls.call_messages import ActorId
 from trilogue.client.calls.references import ActorRef, new_reference
 from trilogue.client.calls.unfinished import ClientExpressions
-from trilogue.client.commits.forgetting import check_not_own_session, delete, forget
-from trilogue.client.commits.stored_calls import CommittedCalls
-from trilogue.client.commits.value_review import freeing_values
+from trilogue.client.commit_io.forgetting import check_not_own_session, delete, forget
+from trilogue.client.commit_io.stored_calls import CommittedCalls
+from trilogue.client.commit_io.value_review import freeing_values
 from trilogue.client.connection.discovery import DiscoveredSystem, find
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.outbox_system import OutboxSystem
@@ -79,6 +78,7 @@ from trilogue.client.reading.pattern_source import check_patterns
 from trilogue.client.reading.shared_cursors import SharedCursor
 from trilogue.client.reading.subscriptions import MissedMessages, OnChange, Sessions, Subscription
 from trilogue.client.rooms import unread_counts
+from trilogue.commits.calls.call_messages import ActorId
 
 if TYPE_CHECKING:
     import pyarrow

@@ -8,11 +8,11 @@ from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.format.grants import Grant, after_in
 from trilogue.actors.protocol.ids import CATALOGUE, HIDDEN, check_session
 from trilogue.actors.protocol.rights import Rights
-from trilogue.client.commits.commits import unpack
 from trilogue.client.connection.queries import START
 from trilogue.client.direct.read_positions import MemberPositions
 from trilogue.client.direct.unread_counts import UnreadCount, count_unread, depth_for
 from trilogue.client.parts import ClientParts
+from trilogue.commits.commit import unpack
 
 
 class RoomScope(NamedTuple):

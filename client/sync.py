@@ -35,10 +35,9 @@ from trilogue.actors.runtime.green_threads import are_threads_green, green_runne
 from trilogue.actors.runtime.tasks import settle
 from trilogue.client import ownership, program_end
 from trilogue.client.calls import tracer
-from trilogue.client.calls.call_messages import ActorId
 from trilogue.client.calls.references import SyncActorRef
 from trilogue.client.client import Client
-from trilogue.client.commits.forgetting import check_not_own_session
+from trilogue.client.commit_io.forgetting import check_not_own_session
 from trilogue.client.connection.queries import SEQ_MAX, START, Since, check_count
 from trilogue.client.connection.state import ClientState
 from trilogue.client.direct.batches import bodies_of
@@ -54,6 +53,7 @@ from trilogue.client.ownership import CLOSED, new_loop
 from trilogue.client.reading.following import OnTrimmed, PatternSubscription
 from trilogue.client.reading.page_steps import Convert, messages_in, table_in
 from trilogue.client.reading.subscriptions import MissedMessages, OnChange, Sessions, Subscription
+from trilogue.commits.calls.call_messages import ActorId
 
 if TYPE_CHECKING:
     import pyarrow

@@ -18,13 +18,13 @@ from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.runtime.process import rare_collections
 from trilogue.client import Client, SyncClient
-from trilogue.client.calls.choices import choice_of
-from trilogue.client.calls.schedules import Duration
 from trilogue.client.connection.queries import SEQ_MAX, check_count
 from trilogue.client.sync import with_client
 from trilogue.cluster.reloading.local_workers import actors_started, thread_started
 from trilogue.cluster.reloading.notebooks import lasting_group
 from trilogue.cluster.steps.ray_steps import own_ray_work
+from trilogue.commits.calls.continuations import choice_of
+from trilogue.commits.calls.schedules import Duration
 from trilogue.durable.handlers.actor_classes import add_actor_class
 from trilogue.durable.handlers.group import Function, Group
 from trilogue.durable.handlers.limit import Limit, limit_settings

@@ -6,6 +6,7 @@ COPY --chown=ray:users root /tmp/trilogue/root
 COPY --chown=ray:users wire /tmp/trilogue/wire
 COPY --chown=ray:users actors /tmp/trilogue/actors
 COPY --chown=ray:users values /tmp/trilogue/values
+COPY --chown=ray:users commits /tmp/trilogue/commits
 COPY --chown=ray:users client /tmp/trilogue/client
 COPY --chown=ray:users data_tools /tmp/trilogue/data_tools
 COPY --chown=ray:users cluster /tmp/trilogue/cluster

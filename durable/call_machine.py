@@ -20,7 +20,7 @@ from enum import IntEnum, auto
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.invariants import require, violated
-from trilogue.client.commits.signals import LISTED_NAMES_MAX, PASSING_ON, STOP, CallSignal, Suspension, Taken, Timeouts, stop_of
+from trilogue.commits.long_calls import LISTED_NAMES_MAX, PASSING_ON, STOP, CallSignal, Suspension, Taken, Timeouts, stop_of
 from trilogue.durable.task_machine import ENDED, TaskInput, TaskMachine
 
 

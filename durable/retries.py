@@ -12,7 +12,7 @@ from trilogue.actors.printable import text_or_base64
 from trilogue.actors.protocol.errors import InvalidArguments, InvalidRange, TerminalError, UsageError
 from trilogue.actors.protocol.ids import check_writable
 from trilogue.actors.protocol.plain_numbers import make_fields_plain
-from trilogue.client.calls.outcomes import is_unsent
+from trilogue.commits.calls.outcomes import is_unsent
 
 SECONDS_MAX: Final = 365 * 86_400
 MISTAKE_ATTEMPTS_MAX: Final = 3

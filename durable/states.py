@@ -13,7 +13,7 @@ from weakref import WeakSet
 import msgpack
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
-from trilogue.client.commits.chunked_log import is_manifest
+from trilogue.commits.chunked_log import is_manifest
 from trilogue.values.class_changes.names import without_names
 from trilogue.values.collections.references import Attacher, Separator, SplitState, State, data_of, root_of
 from trilogue.values.large.large_fields import split_in_place

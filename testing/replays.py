@@ -11,11 +11,10 @@ from contextlib import suppress
 from typing import Final, cast
 
 from trilogue.actors.protocol.errors import TrilogueError
-from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, HandlerCommit, Parked
-from trilogue.client.commits.partition_io import PartitionAccess
-from trilogue.client.commits.record_io import load_log
-from trilogue.client.commits.record_logs import unread_log
-from trilogue.client.commits.state_io import read_state
+from trilogue.client.commit_io.chunk_io import load_log, read_state
+from trilogue.client.commit_io.partition_io import PartitionAccess
+from trilogue.commits.chunked_log import unread_log
+from trilogue.commits.commit import NO_LOGS, GroupSessionNames, HandlerCommit, Parked
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.management.trials import ReplayTrial, StoredWork
 from trilogue.durable.replay.inline_form import journal_of

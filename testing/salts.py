@@ -5,7 +5,7 @@ import secrets
 import sys
 from collections import Counter
 
-from trilogue.client.calls.causes import cause_of
+from trilogue.commits.calls.call_messages import cause_of
 
 _systems = Counter[str]()  # Those of the running test.
 

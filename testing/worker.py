@@ -22,17 +22,17 @@ from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks
-from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.early_results import Listening
 from trilogue.client.client import Client, parts_of
-from trilogue.client.commits.commit_codec import commit_of
-from trilogue.client.commits.commits import SPAN_US, GroupSessionNames, HandlerCommit, Parked, unpack
-from trilogue.client.commits.forgetting import running_session
-from trilogue.client.commits.partition_io import PartitionAccess, partition_for, retry_forever
-from trilogue.client.commits.signals import Suspension
+from trilogue.client.commit_io.forgetting import running_session
+from trilogue.client.commit_io.partition_io import PartitionAccess, partition_for, retry_forever
 from trilogue.client.parts import ClientParts
 from trilogue.cluster.steps.ray_steps import own_ray_work
+from trilogue.commits.calls.call_messages import OutgoingCall
+from trilogue.commits.commit import SPAN_US, GroupSessionNames, HandlerCommit, Parked, unpack
+from trilogue.commits.commit_codec import commit_of
+from trilogue.commits.long_calls import Suspension
 from trilogue.durable.bookkeeping.failures.failure_review import review_failures
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.limit_host import GrantedUse, waiting_thread

@@ -28,7 +28,7 @@ from typing import Final
 from trilogue.actors.protocol.limits import Limits, tuned
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.client import Client
-from trilogue.client.commits.failures.notes import Shelf
+from trilogue.commits.failures import Shelf
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.handlers.tracebacks import stack_of

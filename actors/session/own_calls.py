@@ -3,7 +3,7 @@
 1. A call is a token's own if a restricted caller has stored it under a name that the token may use.
 2. Only the call's message says that. So a call whose message is gone has no owner.
 3. All calls of an actor have their events in one session. The records of other calls keep only their first two fields, with
-   which a reader searches (``trilogue.client.commits.event_log``).
+   which a reader searches (``trilogue.commits.event_log``).
 4. Whoever may get a call's result may also ask where it stands (``call_standing``), even without the right to read commits.
 """
 

@@ -22,9 +22,9 @@ from trilogue.cli.commands.failures.failed_calls import (
 from trilogue.cli.commands.options import Address, Data, Json, flag, named_by, option, read_standard_input, seconds_option
 from trilogue.cli.commands.output import FAILURE, end_with, json_lines, print_table
 from trilogue.cli.commands.sessions import local_time
-from trilogue.client.calls.continuations import resumed_text
 from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import json_text, reporting_interruption, run, shell_command_line, write_lines
+from trilogue.commits.calls.continuations import resumed_text
 
 if TYPE_CHECKING:
     from trilogue.durable.catalogue.entries import ClassDescription, Schema

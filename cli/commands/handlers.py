@@ -30,7 +30,6 @@ from trilogue.cli.commands.options import Address, Data, Json, flag, named_by, o
 from trilogue.cli.commands.output import PROBLEMS_SHOWN, end_with, print_lines
 from trilogue.cli.operations import handler_groups, resuming
 from trilogue.cli.operations.user_code import print_handler_logs
-from trilogue.client.calls.choices import Choice, choice_of
 from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.cluster.app import start_workers
 from trilogue.cluster.health.groups import problems_of_group
@@ -38,6 +37,7 @@ from trilogue.cluster.health.kinds import passes, worst_first
 from trilogue.cluster.on_ray.worker_homes import join_system
 from trilogue.cluster.running.locate import check_system_responds, locate
 from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, write_lines
+from trilogue.commits.calls.continuations import Choice, choice_of
 from trilogue.durable.management import operator_commands
 from trilogue.durable.management.failures.resuming import Included
 from trilogue.durable.management.unfinished_calls import FAILED

@@ -285,7 +285,7 @@ def print_line(message: Message, prefix: str = "") -> None:
 
 def _text_of(message: Message) -> str:
     if "/" in message.session and not message.body[:1].isascii():  # The message may be a call to a durable actor.
-        from trilogue.client.calls.readable import call_text, continuation_text
+        from trilogue.commits.calls.readable import call_text, continuation_text
 
         if (text := call_text(message.body)) is not None:
             return f"{text} {continuation_text(message)}".rstrip()

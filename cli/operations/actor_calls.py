@@ -14,19 +14,19 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.cli.operations.messages import default_sender
 from trilogue.client import Client
-from trilogue.client.calls.call_messages import CALL, SEND, pack_call, session_of
 from trilogue.client.calls.events import progress_json
-from trilogue.client.calls.outcomes import failure_in
-from trilogue.client.calls.readable import readable, result_json
 from trilogue.client.client import parts_of
-from trilogue.client.commits.chunked_log import is_manifest
-from trilogue.client.commits.commit_codec import commit_of
-from trilogue.client.commits.commits import HandlerCommit, check_group
-from trilogue.client.commits.partition_io import PartitionAccess, access_to
-from trilogue.client.commits.progress import progress_of
-from trilogue.client.commits.state_io import current_state
+from trilogue.client.commit_io.chunk_io import current_state
+from trilogue.client.commit_io.event_reader import progress_of
+from trilogue.client.commit_io.partition_io import PartitionAccess, access_to
 from trilogue.client.connection.queries import SEQ_MAX, check_count
 from trilogue.cluster.running.locate import LocatedSystem, check_system_responds, client_of
+from trilogue.commits.calls.call_messages import CALL, SEND, pack_call, session_of
+from trilogue.commits.calls.outcomes import failure_in
+from trilogue.commits.calls.readable import readable, result_json
+from trilogue.commits.chunked_log import is_manifest
+from trilogue.commits.commit import HandlerCommit, check_group
+from trilogue.commits.commit_codec import commit_of
 from trilogue.durable.catalogue.entries import CATALOGUE, Catalogue, ClassDescription, NotInCatalogue, read_catalogue
 from trilogue.durable.management import operator_commands
 from trilogue.durable.management.failures.failed_calls import listing_report

@@ -12,14 +12,14 @@ from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.cli.operations.handler_groups import groups_named
 from trilogue.client import Client
-from trilogue.client.calls.choices import Choice
 from trilogue.client.client import parts_of
-from trilogue.client.commits.commits import GroupSessionNames
-from trilogue.client.commits.failures.kept import failures_of
-from trilogue.client.commits.failures.notes import ActorFailures
-from trilogue.client.commits.failures.resuming import parked_run
-from trilogue.client.commits.partition_io import with_partition_for
+from trilogue.client.commit_io.kept_failures import failures_of
+from trilogue.client.commit_io.partition_io import with_partition_for
+from trilogue.client.commit_io.resuming import parked_run
 from trilogue.cluster.running.locate import LocatedSystem, client_of
+from trilogue.commits.calls.continuations import Choice
+from trilogue.commits.commit import GroupSessionNames
+from trilogue.commits.failures import ActorFailures
 from trilogue.durable.management import group_status, operator_commands
 from trilogue.durable.management.failures import discarding
 from trilogue.durable.management.failures.failed_calls import OpenFailedCall, fair_share, open_failures

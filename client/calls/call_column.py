@@ -6,8 +6,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from trilogue.client.calls.call_messages import CALL, UNSCHEDULE
-from trilogue.client.calls.readable import call_json
+from trilogue.commits.calls.call_messages import CALL, UNSCHEDULE
+from trilogue.commits.calls.readable import call_json
 
 CALL_FIELD: Final = pa.field("call", pa.string())
 # A call is a short msgpack array that begins with its kind. No text begins like that.

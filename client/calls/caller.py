@@ -34,16 +34,11 @@ from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.sequencing.restricted_calls import marked, not_exposed
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.calls import tracer
-from trilogue.client.calls.call_messages import OutgoingSignal, unpack_call
-from trilogue.client.calls.choices import Choice
-from trilogue.client.calls.continuations import resumed_text
 from trilogue.client.calls.early_results import EarlyResults, Listening
 from trilogue.client.calls.events import CallProgress, EventSource
 from trilogue.client.calls.interface import MethodInterface
 from trilogue.client.calls.large_calls import DetachedBody, LargeCalls, StoredValues, whole_body
-from trilogue.client.calls.large_values import LargeValue, large_value
 from trilogue.client.calls.originals import CallIdentity, OriginalCall, Originals
-from trilogue.client.calls.outcomes import LARGE
 from trilogue.client.calls.own_calls import own_body
 from trilogue.client.calls.pending_schedules import PendingSchedule
 from trilogue.client.calls.repeats import original_body
@@ -53,6 +48,10 @@ from trilogue.client.connection.links import Links, PartitionLink
 from trilogue.client.connection.queries import History
 from trilogue.client.outbox.outbox import Outbox, check_size
 from trilogue.client.outbox.session_queue import SessionQueue
+from trilogue.commits.calls.call_messages import OutgoingSignal, unpack_call
+from trilogue.commits.calls.continuations import Choice, resumed_text
+from trilogue.commits.calls.large_values import LargeValue, large_value
+from trilogue.commits.calls.outcomes import LARGE
 
 DEFAULT_SENDER: Final = "caller"
 REMIND_S: Final = 5.0
@@ -69,7 +68,7 @@ ADVICE: Final = "is a worker running, or is the actor blocked? See `trilogue han
 
 
 class StoredCalls(Protocol):
-    """What a reference needs from an actor's commits. ``commits.stored_calls`` implements it."""
+    """What a reference needs from an actor's commits. ``commit_io.stored_calls`` implements it."""
 
     async def is_done(self, group: str, session: str, seq: int) -> bool:
         """Implement `CallHandle.done`."""
@@ -92,7 +91,7 @@ class StoredCalls(Protocol):
         """Return the seq for `CallHandle.resume`."""
 
     async def resumed_as(self, group: str, session: str, seq: int) -> int | None:
-        """Return the seq of the call's present run, if that is a later one (``failures.chains``)."""
+        """Return the seq of the call's present run, if that is a later one (``commit_io.kept_failures``)."""
 
     async def continuations(self, calls: Mapping[tuple[str, str], Collection[int]]) -> dict[tuple[str, int], bytes]:
         """Return the packed continuation of each call that has failed, by session and seq. `calls` is by group and session."""

@@ -3,10 +3,10 @@
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, NamedTuple, Protocol
 
-from trilogue.client.calls.call_messages import OutgoingCall, OutgoingSignal
 from trilogue.client.calls.interface import MethodInterface
 from trilogue.client.calls.methods import signal_for
 from trilogue.client.calls.unfinished import NO_AWAIT, Expressions, OpenExpression
+from trilogue.commits.calls.call_messages import OutgoingCall, OutgoingSignal
 
 
 class StoredCall(NamedTuple):

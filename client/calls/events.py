@@ -1,4 +1,4 @@
-"""What `CallHandle.events` and `CallHandle.progress` return. ``commits.event_reader`` and ``commits.progress`` read it."""
+"""What `CallHandle.events` and `CallHandle.progress` return. ``commit_io.event_reader`` reads it."""
 
 import asyncio
 from collections import deque

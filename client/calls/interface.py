@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.protocol.errors import InvalidArguments, UsageError
 from trilogue.actors.protocol.globs import matcher
-from trilogue.client.calls.call_messages import Arguments, CallMessage
-from trilogue.client.calls.outcomes import JSON, VALUE, error_of_failure, failure_in, unsent_call
+from trilogue.commits.calls.call_messages import Arguments, CallMessage
+from trilogue.commits.calls.outcomes import JSON, VALUE, error_of_failure, failure_in, unsent_call
 from trilogue.values.class_changes.names import without_names
 from trilogue.values.large.size_bounds import FarTooLarge
 from trilogue.values.type_hints.annotations import UNRESOLVED, adopt_hints, is_importable, method_hints, signature_of

@@ -1,4 +1,4 @@
-"""The caller's side of large arguments and results (``large_values``). Rules:
+"""The caller's side of large arguments and results (``calls.large_values``). Rules:
 
 1. A call whose arguments do not fit a message enters the outbox at once, with a reference in its body and the value as its
    `Attachment`. So it keeps its place in the order, and an outbox file saves both in one transaction.
@@ -29,8 +29,11 @@ from trilogue.actors.protocol.errors import (
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, body_in, content_of
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks
-from trilogue.client.calls.call_messages import Arguments, CallMessage, pack_call, unpack_call
-from trilogue.client.calls.large_values import (
+from trilogue.client.connection.links import Links
+from trilogue.client.outbox.outbox import Outbox
+from trilogue.client.outbox.session_queue import Attachment, SessionQueue
+from trilogue.commits.calls.call_messages import Arguments, CallMessage, pack_call, unpack_call
+from trilogue.commits.calls.large_values import (
     LARGE_ARGUMENTS,
     LargeValue,
     ValueRef,
@@ -39,9 +42,6 @@ from trilogue.client.calls.large_values import (
     ref_of_call,
     ref_of_outcome,
 )
-from trilogue.client.connection.links import Links
-from trilogue.client.outbox.outbox import Outbox
-from trilogue.client.outbox.session_queue import Attachment, SessionQueue
 from trilogue.values.value_format import VALUE_BYTES_MAX, over_limit_text
 
 FRESH_US: Final = 300_000_000

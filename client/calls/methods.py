@@ -11,7 +11,15 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.runtime.clocks import wall_us
-from trilogue.client.calls.call_messages import (
+from trilogue.client.calls.caller import Caller
+from trilogue.client.calls.events import CallEvents, CallProgress, SyncCallEvents
+from trilogue.client.calls.interface import MethodInterface
+from trilogue.client.calls.large_calls import detached
+from trilogue.client.calls.pending_schedules import ScheduledCall, listed_arguments
+from trilogue.client.calls.unfinished import ClientExpression, ClientExpressions, Scheduler
+from trilogue.client.connection.queries import SEQ_MAX, check_count
+from trilogue.client.handler_writes import check_write, running_handler
+from trilogue.commits.calls.call_messages import (
     CALL,
     SCHEDULE,
     SEND,
@@ -21,17 +29,8 @@ from trilogue.client.calls.call_messages import (
     check_name,
     pack_call,
 )
-from trilogue.client.calls.caller import Caller
-from trilogue.client.calls.choices import choice_of
-from trilogue.client.calls.continuations import resumed_text
-from trilogue.client.calls.events import CallEvents, CallProgress, SyncCallEvents
-from trilogue.client.calls.interface import MethodInterface
-from trilogue.client.calls.large_calls import detached
-from trilogue.client.calls.pending_schedules import ScheduledCall, listed_arguments
-from trilogue.client.calls.schedules import UNSET, Duration, Schedule, check_schedule_name, new_schedule
-from trilogue.client.calls.unfinished import ClientExpression, ClientExpressions, Scheduler
-from trilogue.client.connection.queries import SEQ_MAX, check_count
-from trilogue.client.handler_writes import check_write, running_handler
+from trilogue.commits.calls.continuations import choice_of, resumed_text
+from trilogue.commits.calls.schedules import UNSET, Duration, Schedule, check_schedule_name, new_schedule
 from trilogue.values.large.size_bounds import FarTooLarge
 from trilogue.values.value_format import over_limit_text
 

@@ -6,12 +6,12 @@ from datetime import datetime
 from typing import Any, Final, NoReturn, Protocol, Self
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.client.calls.call_messages import SCHEDULE, SEND, UNSCHEDULE, Arguments, OutgoingCall, ReplyTarget, check_name
 from trilogue.client.calls.child_handle import ChildHandle, HandleOwner, HandleRequests, when_awaited
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
 from trilogue.client.calls.methods import DEFAULT_TIMEOUT_S, check_timeout, seq_or_none
-from trilogue.client.calls.schedules import Duration, check_schedule_name, new_schedule
 from trilogue.client.calls.unfinished import NO_ARGUMENTS, UNAWAITED_CALL, OpenExpression, Scheduler
+from trilogue.commits.calls.call_messages import SCHEDULE, SEND, UNSCHEDULE, Arguments, OutgoingCall, ReplyTarget, check_name
+from trilogue.commits.calls.schedules import Duration, check_schedule_name, new_schedule
 from trilogue.values.large.size_bounds import arguments_too_large
 
 _UNCHANGED: Final[Any] = ...

@@ -8,10 +8,9 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
-from trilogue.client.calls.call_messages import SCHEDULE, CallMessage, unpack_call
 from trilogue.client.calls.interface import MethodInterface
-from trilogue.client.calls.parties import OWN, party_of_timer
-from trilogue.client.calls.schedules import Schedule, schedule_of
+from trilogue.commits.calls.call_messages import OWN, SCHEDULE, CallMessage, party_of_timer, unpack_call
+from trilogue.commits.calls.schedules import Schedule, schedule_of
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -8,12 +8,12 @@ from functools import lru_cache
 from typing import Any, Concatenate, Final, overload
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.client.calls.call_messages import ActorId, session_of
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.interface import ActorInterface, MethodInterface, interface_of
 from trilogue.client.calls.methods import ActorMethod, RunInClient, SyncActorMethod
 from trilogue.client.calls.one_way import OneWayMethod, OneWaySender
 from trilogue.client.calls.unfinished import ClientExpressions
+from trilogue.commits.calls.call_messages import ActorId, session_of
 
 CACHED_CLASSES_MAX: Final = 4_096
 

@@ -15,11 +15,11 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from trilogue.actors.protocol.errors import CallTimeout, ConflictingKey, Forbidden, MessageTooLarge, Unavailable
-from trilogue.client.calls.call_messages import SCHEDULE, Arguments, CallMessage, pack_call, pack_comparison, unpack_call
 from trilogue.client.calls.interface import MethodInterface
 from trilogue.client.calls.large_calls import DetachedBody, LargeCalls, detached, whole_call
-from trilogue.client.calls.outcomes import ARE_EQUAL
-from trilogue.client.calls.schedules import TIMES_FIELDS
+from trilogue.commits.calls.call_messages import SCHEDULE, Arguments, CallMessage, pack_call, pack_comparison, unpack_call
+from trilogue.commits.calls.outcomes import ARE_EQUAL
+from trilogue.commits.calls.schedules import TIMES_FIELDS
 from trilogue.values.class_changes.names import without_names
 from trilogue.values.json.json_marks import without_marks
 from trilogue.values.secret_marks import unfenced

@@ -26,8 +26,8 @@ from trilogue.actors.protocol.errors import TrilogueError, Unavailable, VersionM
 from trilogue.actors.protocol.limits import KIB, Limits
 from trilogue.actors.runtime.huge_pages import buffer_of
 from trilogue.actors.runtime.tasks import Tasks
-from trilogue.client.calls.large_values import LargeValue
-from trilogue.client.calls.outcomes import ERROR, VALUE, Failure
+from trilogue.commits.calls.large_values import LargeValue
+from trilogue.commits.calls.outcomes import ERROR, VALUE, Failure
 from trilogue.values.class_changes.classes import name_of
 
 STEP: Final = b"\xc1"  # No msgpack value begins with this byte.

@@ -1,10 +1,10 @@
-"""Writes and reads large values (``large_values``). Each has an internal session in the partition of its actor. Rules:
+"""Writes and reads large values (``calls.large_values``). Each has an internal session in the partition of its actor. Rules:
 
 1. After its last deletion, the session has a `ValueHeader`, then the value's *pieces* in order, and then any `ValueNote`s.
 2. The header and each piece are appended only at their own seq. So the writers of equal values share the work, a writer
    continues where a killed one has stopped, and a stored value is not written again.
-3. A writer ends with a note, and only then stores the reference. A review (``value_review``) deletes a session only at
-   the last seq that it has read. So either it sees the note, or the writer notices the deletion and begins again.
+3. A writer ends with a note, and only then stores the reference. A review (``commit_io.value_review``) deletes a session only
+   at the last seq that it has read. So either it sees the note, or the writer notices the deletion and begins again.
 4. A client has a bounded number of pieces under way, however many values it transfers.
 5. A reader checks the whole value against its writer's CRC, or against the digest if the header has none.
 6. A long value is read directly from a store, so that it does not delay the partition's writer.
@@ -30,13 +30,12 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.mutations import ANY, APPEND, DELETE, Mutation, MutationOutcome, MutationResult
 from trilogue.actors.runtime.huge_pages import buffer_of
 from trilogue.actors.runtime.tasks import cancel_and_wait
-from trilogue.client.calls.arriving_arguments import ArrivingArguments
-from trilogue.client.calls.call_messages import Arguments
-from trilogue.client.calls.large_values import LargeValue, ValueRef
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.queries import History
 from trilogue.client.direct.mutation_requests import MutationSender
 from trilogue.client.reading.bulk import PartitionStores
+from trilogue.commits.calls.call_messages import Arguments
+from trilogue.commits.calls.large_values import ArrivingArguments, LargeValue, ValueRef
 
 LONG_PIECE_BYTES_MAX: Final = 2 << 20
 LONG_PIECES_AT_ONCE_MAX: Final = 2

@@ -4,7 +4,7 @@ A later state may continue another history, after an earlier restore, in which t
 identified by their times as well.
 
 `Client.forget` leaves a sender id in the session (``mutation_requests``). It also deletes each group's commits, and so does
-`ctx.forget` for its own group. Nothing else deletes all commits of a session (``forgetting``).
+`ctx.forget` for its own group. Nothing else deletes all commits of a session (``commit_io.forgetting``).
 """
 
 from collections.abc import Iterable, Sequence

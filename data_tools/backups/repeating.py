@@ -5,8 +5,8 @@
    no reader takes them for the lost frames at those indexes.
 3. A member's grants are compared with the newest state that knows the member. No grant is added or raised.
 4. Deletions are only reported, because undoing one is what a restore is for.
-5. A forgetting leaves the same records as in a running system (``forgetting``), so that later restores recognize it. It cannot
-   be refused: work that the restored state has begun in that session ends without a compensation.
+5. A forgetting leaves the same records as in a running system (``commit_io.forgetting``), so that later restores recognize it.
+   It cannot be refused: work that the restored state has begun in that session ends without a compensation.
 """
 
 import secrets
@@ -46,11 +46,11 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.protocol.sequencing.mutations import APPEND, DELETE, REPLACE, Mutation, decide
-from trilogue.client.commits.commit_codec import pack_commit
-from trilogue.client.commits.commits import WRITER, GroupSessionNames, HandlerCommit
 from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.client.direct.mutation_requests import forgetter_id
 from trilogue.cluster.restoring.manifest import ChainEnd, LogCopy
+from trilogue.commits.commit import WRITER, GroupSessionNames, HandlerCommit
+from trilogue.commits.commit_codec import pack_commit
 from trilogue.data_tools.backups.later_removals import (
     RUNS,
     Forgetting,

@@ -1,4 +1,4 @@
-"""The exported form of a call whose arguments are a large value (``client.calls.large_values``).
+"""The exported form of a call whose arguments are a large value (``calls.large_values``).
 
 The row's body is the stored array with one more item: the value, which is the msgpack map of the arguments. So the value shares
 its row's fate in edits and deletions, and an import can restore the stored body exactly.
@@ -12,8 +12,8 @@ from typing import Final
 import msgpack
 
 from trilogue.actors.protocol.format.records import Run, part_of
-from trilogue.client.calls.large_values import PACKED_NAME, LargeValue, large_value, ref_of_body
 from trilogue.client.direct.value_store import ValueStore
+from trilogue.commits.calls.large_values import PACKED_NAME, LargeValue, large_value, ref_of_body
 
 _STORED: Final = b"\x95"  # The headers of msgpack arrays with five items, and with six.
 EXPORTED: Final = b"\x96"

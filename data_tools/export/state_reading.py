@@ -18,14 +18,14 @@ from trilogue.actors.protocol.format.grants import GRANTS
 from trilogue.actors.protocol.format.handler_sessions import LogKind, archived_results, identity_of, values_of
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RESERVED, sender_id_of
-from trilogue.client.commits.chunked_log import manifest_of, states_of
-from trilogue.client.commits.commit_codec import pack_commit
-from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, HandlerCommit, RecordLogs, Send, pack, unpack
-from trilogue.client.commits.failures.kept import entries_in
-from trilogue.client.commits.failures.notes import Shelf, all_lists, notes_of, shelf_of, unpack_note, work_of
-from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commit_io.kept_failures import entries_in
+from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.client.direct.value_store import ValueNote, ValueUse, header_at
 from trilogue.client.reading.bulk import SeqRange, SessionBounds
+from trilogue.commits.chunked_log import manifest_of, states_of
+from trilogue.commits.commit import NO_LOGS, GroupSessionNames, HandlerCommit, RecordLogs, Send, pack, unpack
+from trilogue.commits.commit_codec import pack_commit
+from trilogue.commits.failures import Shelf, all_lists, notes_of, shelf_of, unpack_note, work_of
 from trilogue.data_tools.export.state_files import StateRecord
 
 LARGE_READS_AT_ONCE: Final = 4
@@ -174,7 +174,7 @@ class StateRecordReader:
         return [body for body in _bodies(runs) if max(archived_results(body), default=end) < end]
 
     async def _failures(self, session: str) -> tuple[dict[str, list[bytes]], dict[str, dict[int, bytes]]]:
-        """Return the notes and the work, without the chains that are forgotten (``erasing``)."""
+        """Return the notes and the work, without the chains that are forgotten (``commit_io.erased_failures``)."""
         names, notes, work = self._names, {}, {}
         for shelf in Shelf:
             if not (found := {body: unpack_note(body) for body in _bodies(await self._all(notes_of(names, session, shelf)))}):

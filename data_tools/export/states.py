@@ -25,13 +25,13 @@ from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.ids import HIDDEN, RESERVED
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.restricted_calls import is_call
-from trilogue.client.commits.commit_codec import commit_of
-from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
-from trilogue.client.commits.moves import ARRIVALS_MAX, Arrivals, SenderKind
-from trilogue.client.commits.partition_io import PartitionAccess
-from trilogue.client.commits.timers import first_due_us
+from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange, SessionBounds
+from trilogue.commits.commit import GroupSessionNames, HandlerCommit
+from trilogue.commits.commit_codec import commit_of
+from trilogue.commits.origins import ARRIVALS_MAX, Arrivals, SenderKind
+from trilogue.commits.timers import first_due_us
 from trilogue.data_tools.export.grants import concurrently
 from trilogue.data_tools.export.manifest import ExportedGroup, ExportedStates, ExportManifest, ExportScope
 from trilogue.data_tools.export.state_files import BUSY, CROWDED, PARTIAL, PAUSES, StateEntry, StreamWriter, digest_of

@@ -42,9 +42,9 @@ from trilogue.actors.protocol.sequencing.copies import Copy
 from trilogue.actors.protocol.sequencing.placements import PlacedMessage, placed_bytes
 from trilogue.actors.protocol.sequencing.restricted_calls import is_call
 from trilogue.actors.runtime.tasks import for_each
-from trilogue.client.calls.large_values import ref_of_body
 from trilogue.client.client import Client, parts_of
 from trilogue.client.reading.tables import with_headers_column
+from trilogue.commits.calls.large_values import ref_of_body
 from trilogue.data_tools.export.formats import DAMAGED, read_ranges
 from trilogue.data_tools.export.keys import read_keys
 from trilogue.data_tools.export.large_calls import EXPORTED, split_exported

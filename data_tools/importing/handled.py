@@ -7,7 +7,7 @@ from itertools import groupby
 from operator import itemgetter
 from typing import Final
 
-from trilogue.client.calls.call_messages import CALL, SCHEDULE, CallMessage, unpack_call
+from trilogue.commits.calls.call_messages import CALL, SCHEDULE, CallMessage, unpack_call
 from trilogue.data_tools.importing.findings import InputFindings
 from trilogue.data_tools.importing.staging import StagedMessage, StagedSession, Staging
 

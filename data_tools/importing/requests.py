@@ -13,9 +13,9 @@ from trilogue.actors.protocol.limits import FixedLimits
 from trilogue.actors.protocol.messages import Edit, Message
 from trilogue.actors.protocol.sequencing.mutations import DELETE, REPLACE, Mutation, MutationOutcome, MutationResult
 from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER, Placement
-from trilogue.client.calls.large_values import LargeValue, ValueRef
 from trilogue.client.client import Client, parts_of
 from trilogue.client.direct.mutation_requests import forgetter_id
+from trilogue.commits.calls.large_values import LargeValue, ValueRef
 
 OUTAGE_S_MAX: Final = FixedLimits.import_outage_ms / 1000
 PAGE_MESSAGES_MAX: Final = 500

@@ -21,7 +21,7 @@ from trilogue.actors.protocol.ids import (
 )
 from trilogue.actors.protocol.provenance import are_structures, form_of, imported_id_of, values_of
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
-from trilogue.client.calls.readable import CALL_JSON_STARTS, call_json
+from trilogue.commits.calls.readable import CALL_JSON_STARTS, call_json
 from trilogue.data_tools.export.large_calls import EXPORTED, split_exported
 from trilogue.data_tools.importing.columns import ORDER, TEXT, TIMES, Columns, RecordLayout
 from trilogue.data_tools.importing.field_columns import FieldColumns, by_layout

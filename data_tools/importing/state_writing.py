@@ -16,12 +16,12 @@ from trilogue.actors.protocol.format.stored_kinds import COMMIT_KIND, Eraser, ki
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, sender_id_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.placements import PLACED_RECORD_BYTES
-from trilogue.client.calls.large_values import large_value
-from trilogue.client.commits.chunked_log import manifest_of, states_of
-from trilogue.client.commits.commits import WRITER, GroupSessionNames, HandlerCommit, Send, pack
-from trilogue.client.commits.failures.notes import FailureNote, Shelf, notes_of, state_digest_of, unpack_note, work_of
-from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.client.direct.value_store import ValueNote
+from trilogue.commits.calls.large_values import large_value
+from trilogue.commits.chunked_log import manifest_of, states_of
+from trilogue.commits.commit import WRITER, GroupSessionNames, HandlerCommit, Send, pack
+from trilogue.commits.failures import FailureNote, Shelf, notes_of, state_digest_of, unpack_note, work_of
 from trilogue.data_tools.export.state_files import StateRecord
 
 

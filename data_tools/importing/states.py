@@ -1,6 +1,6 @@
 """Places the states of an export (``export.states``) in the target of a move, which no worker has used yet. Rules:
 
-1. A placed commit records where it came from (``commits.moves``), by which a repeated import recognizes it.
+1. A placed commit records where it came from (``commits.origins``), by which a repeated import recognizes it.
 2. Each state first gets a *hold*: an empty commit that no operator can resume. Its number makes each attempt's writes distinct.
 3. The lists that point to sessions, such as alarms, are written with the holds.
 4. A state that may not continue correctly is placed as paused, and named. One that lacks handled messages stays held.
@@ -21,14 +21,14 @@ from trilogue.actors.protocol.ids import partition_of, sender_id_of
 from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.client import Client, parts_of
-from trilogue.client.commits.commit_codec import commit_of, pack_commit
-from trilogue.client.commits.commits import AT_ONCE, REMOVED, SPAN_US, GroupSessionNames, HandlerCommit, ParkCause, Parked, pack
-from trilogue.client.commits.failures.kept import entries_in, log_time_us
-from trilogue.client.commits.failures.notes import Shelf, all_lists, unpack_listed
-from trilogue.client.commits.moves import Moved
-from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions, with_partition_for
-from trilogue.client.commits.value_review import review_for
+from trilogue.client.commit_io.kept_failures import entries_in, log_time_us
+from trilogue.client.commit_io.partition_io import Partition, PartitionAccess, with_all_partitions, with_partition_for
+from trilogue.client.commit_io.value_review import review_for
 from trilogue.client.reading.bulk import SeqRange
+from trilogue.commits.commit import AT_ONCE, REMOVED, SPAN_US, GroupSessionNames, HandlerCommit, ParkCause, Parked, pack
+from trilogue.commits.commit_codec import commit_of, pack_commit
+from trilogue.commits.failures import Shelf, all_lists, unpack_listed
+from trilogue.commits.origins import Moved
 from trilogue.data_tools.export.formats import DAMAGED
 from trilogue.data_tools.export.grants import concurrently
 from trilogue.data_tools.export.manifest import ExportedGroup, ExportedStates, ExportManifest

@@ -17,8 +17,8 @@ from itertools import dropwhile
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from trilogue.client import Client, ConflictingRetry, SyncClient, UsageError
-from trilogue.client.calls.call_messages import check_name
 from trilogue.client.extras import install_advice
+from trilogue.commits.calls.call_messages import check_name
 from trilogue.durable.agents.runs import with_context
 from trilogue.durable.agents.thread_steps import SteppedThread
 from trilogue.durable.agents.threads import ThreadRecord, View, new_id

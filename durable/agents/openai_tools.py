@@ -17,7 +17,7 @@ from agents import ApplyPatchTool, ComputerTool, CustomTool, FunctionTool, Local
 from agents.tool import _FailureHandlingFunctionToolInvoker, resolve_function_tool_failure_error_function
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.client.calls.outcomes import failure_behind
+from trilogue.commits.calls.outcomes import failure_behind
 from trilogue.durable.agents.runs import Mistake, RunPart, current_part, result_of, takes_context
 from trilogue.durable.replay.attempt import Superseded
 from trilogue.durable.replay.once import OwnWork, is_storable

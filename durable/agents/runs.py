@@ -13,8 +13,8 @@ from typing import Any, Concatenate, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.client.calls.call_messages import check_name
-from trilogue.client.calls.schedules import Duration
+from trilogue.commits.calls.call_messages import check_name
+from trilogue.commits.calls.schedules import Duration
 from trilogue.durable.agents.run_ids import RunClaim, RunId, RunIds, RunInputs, digest
 from trilogue.durable.handlers.context import Context
 from trilogue.durable.replay.former_names import names_in

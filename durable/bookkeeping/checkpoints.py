@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, pack_shares, share_of, unpack_shares
-from trilogue.client.commits.commits import SPAN_US, unpack
+from trilogue.commits.commit import SPAN_US, unpack
 
 CHECKPOINT_BYTES_MAX: Final = 960 << 10
 BOOKMARK_SENDER: Final = "bookmarks"

@@ -1,4 +1,4 @@
-"""Frees the chunks of a large state or step result whose commit was never written (``chunked_log``). Rules:
+"""Frees the chunks of a large state or step result whose commit was never written (``commits.chunked_log``). Rules:
 
 1. A log's next beginning frees such chunks anyway. So the sweeper trims only logs of which the newest commit lists nothing.
 2. That commit must be stored after the last chunk, so that the chunk's writer has lost its commit number.
@@ -13,12 +13,12 @@ from typing import Final
 from trilogue.actors.protocol.format.handler_sessions import LogKind, described_by
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.ids import RESERVED
-from trilogue.client.commits.chunked_log import all_states, manifest_of
-from trilogue.client.commits.commit_codec import commit_of
-from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames
-from trilogue.client.commits.partition_io import PartitionAccess
-from trilogue.client.commits.timers import first_due_us
+from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.client.reading.bulk import SeqRange, SessionBounds
+from trilogue.commits.chunked_log import all_states, manifest_of
+from trilogue.commits.commit import NO_LOGS, GroupSessionNames
+from trilogue.commits.commit_codec import commit_of
+from trilogue.commits.timers import first_due_us
 
 FIRST_PAUSE_S: Final = 60.0
 PAUSE_S: Final = 600.0

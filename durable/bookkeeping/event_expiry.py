@@ -13,10 +13,10 @@ from trilogue.actors.protocol.errors import HistoryTrimmed
 from trilogue.actors.protocol.format.handler_sessions import LogKind, described_by
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.retention_policy import policy_in
-from trilogue.client.commits.chunked_log import all_states
-from trilogue.client.commits.commits import GroupSessionNames
-from trilogue.client.commits.event_log import last_before, record_at
-from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commit_io.event_reader import last_before, record_at
+from trilogue.client.commit_io.partition_io import PartitionAccess
+from trilogue.commits.chunked_log import all_states
+from trilogue.commits.commit import GroupSessionNames
 from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS
 
 

@@ -15,13 +15,13 @@ from contextlib import aclosing
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.format.handler_sessions import COMMITS, name_in_partition
-from trilogue.client.commits.commit_codec import commit_of
-from trilogue.client.commits.commits import GroupSessionNames, pack, unpack
-from trilogue.client.commits.failures.kept import log_time_us, read_failures, read_work
-from trilogue.client.commits.failures.notes import GRACE_US, ActorFailures, FailedWork
-from trilogue.client.commits.partition_io import PartitionAccess, partitions_of_handler
-from trilogue.client.commits.timers import first_due_us
+from trilogue.client.commit_io.kept_failures import log_time_us, read_failures, read_work
+from trilogue.client.commit_io.partition_io import PartitionAccess, partitions_of_handler
 from trilogue.client.reading.bulk import SeqRange
+from trilogue.commits.commit import GroupSessionNames, pack, unpack
+from trilogue.commits.commit_codec import commit_of
+from trilogue.commits.failures import GRACE_US, ActorFailures, FailedWork
+from trilogue.commits.timers import first_due_us
 from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS
 
 CACHED_WORKS_MAX: Final = 10_000

@@ -9,11 +9,11 @@ from typing import Final
 from trilogue.actors.protocol.errors import HistoryTrimmed
 from trilogue.actors.protocol.format.records import ERASED
 from trilogue.actors.runtime.clocks import wall_us
-from trilogue.client.commits.amending import CommitConflict, NumberedCommit, amend_commit
-from trilogue.client.commits.commit_codec import commit_of
-from trilogue.client.commits.commits import SIGNALLED, GroupSessionNames, HandlerCommit, Parked
-from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commit_io.amending import CommitConflict, NumberedCommit, amend_commit
+from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.client.reading.bulk import SeqRange
+from trilogue.commits.commit import SIGNALLED, GroupSessionNames, HandlerCommit, Parked
+from trilogue.commits.commit_codec import commit_of
 
 OVERDUE_US: Final = 10_000_000
 PAGE_SESSIONS: Final = 500

@@ -6,7 +6,7 @@
 3. A checkpoint without `Checkpoint.listed_since` is from a worker that listed nothing. The list is *complete* if that has never
    happened, or if a *scan* of all actors has begun since, and has listed the suspended ones. Until then, readers scan too.
    A scan finds only actors.
-4. A review wakes the actors whose suspension is unverified (``commits.signals``, rule 5). It looks only at those that a scan
+4. A review wakes the actors whose suspension is unverified (``commits.long_calls``, rule 5). It looks only at those that a scan
    has found, or that are listed under another sender's name.
 """
 
@@ -21,9 +21,9 @@ from typing import Final
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.ids import sender_id_of, sender_of
 from trilogue.actors.runtime.clocks import EPOCH, wall_us
-from trilogue.client.commits.commits import GroupSessionNames, pack
-from trilogue.client.commits.partition_io import PartitionAccess, retry_forever
+from trilogue.client.commit_io.partition_io import PartitionAccess, retry_forever
 from trilogue.client.reading.bulk import SeqRange
+from trilogue.commits.commit import GroupSessionNames, pack
 from trilogue.durable.bookkeeping.checkpoints import ALWAYS_LISTED, Checkpoint, checkpoint_of
 from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of, each_commit
 

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import aclosing
 
-from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commit_io.partition_io import PartitionAccess
 
 
 async def trim_each(access: PartitionAccess, firsts: Mapping[str, int]) -> None:

@@ -14,10 +14,10 @@ from itertools import chain
 from typing import Final
 
 from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND
-from trilogue.client.commits.commits import GroupSessionNames, unpack
-from trilogue.client.commits.partition_io import PartitionAccess
-from trilogue.client.commits.signals import Unreceived
+from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.client.reading.bulk import SeqRange
+from trilogue.commits.commit import GroupSessionNames, unpack
+from trilogue.commits.long_calls import Unreceived
 
 KEPT_FOR: Final = timedelta(days=7)
 LISTED_MAX: Final = 10_000  # For each partition.

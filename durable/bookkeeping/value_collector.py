@@ -1,4 +1,4 @@
-"""Regularly frees the large values of a group's actors in one partition (``value_review``). Rules:
+"""Regularly frees the large values of a group's actors in one partition (``commit_io.value_review``). Rules:
 
 1. While the group's classes have had no large value, a round is one small request.
 2. A value is reviewed only after it has been unchanged for `value_quiet_ms`, so that a writer is not interrupted. Pieces
@@ -16,8 +16,8 @@ from itertools import compress
 from typing import Final
 
 from trilogue.actors.protocol.format.handler_sessions import values_of_class
-from trilogue.client.commits.partition_io import PartitionAccess
-from trilogue.client.commits.value_review import TEMPORARY, Referrer, ValueReview, classes_with_values, value_pages
+from trilogue.client.commit_io.partition_io import PartitionAccess
+from trilogue.client.commit_io.value_review import TEMPORARY, Referrer, ValueReview, classes_with_values, value_pages
 from trilogue.client.direct.value_store import header_at
 from trilogue.client.reading.bulk import SessionBounds
 

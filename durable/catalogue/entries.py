@@ -17,9 +17,9 @@ from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.ids import CATALOGUE as CATALOGUE
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.client.client import Client, parts_of
-from trilogue.client.commits.commits import unpack
-from trilogue.client.commits.partition_io import PartitionAccess, access_to
+from trilogue.client.commit_io.partition_io import PartitionAccess, access_to
 from trilogue.client.parts import ClientParts
+from trilogue.commits.commit import unpack
 
 DEFINITIONS: Final = "#/$defs/"
 """The prefix of a `$ref` that points into `ClassDescription.definitions`."""

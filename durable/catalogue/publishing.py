@@ -23,8 +23,8 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import KIB, FixedLimits
 from trilogue.client.calls.interface import ActorInterface
 from trilogue.client.client import Client, parts_of
-from trilogue.client.commits.commits import pack
-from trilogue.client.commits.partition_io import PartitionAccess, access_to
+from trilogue.client.commit_io.partition_io import PartitionAccess, access_to
+from trilogue.commits.commit import pack
 from trilogue.durable.catalogue.entries import (
     CATALOGUE,
     Catalogue,

@@ -10,8 +10,8 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import InvalidArguments, UsageError
-from trilogue.client.calls.call_messages import CallMessage
 from trilogue.client.calls.interface import MethodInterface
+from trilogue.commits.calls.call_messages import CallMessage
 
 METHODS_CACHED_MAX: Final = 4_096
 

@@ -20,7 +20,13 @@ from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.runtime.clocks import EPOCH
 from trilogue.client.calls import tracer
-from trilogue.client.calls.call_messages import (
+from trilogue.client.calls.child_handle import HandleRequests
+from trilogue.client.calls.interface import ActorInterface
+from trilogue.client.calls.references import OneWayRef
+from trilogue.client.calls.unfinished import Expressions
+from trilogue.client.connection.queries import check_count
+from trilogue.client.outbox.outbox import as_bytes, with_headers
+from trilogue.commits.calls.call_messages import (
     SCHEDULE,
     SEND,
     ActorId,
@@ -30,13 +36,7 @@ from trilogue.client.calls.call_messages import (
     check_name,
     pack_call,
 )
-from trilogue.client.calls.child_handle import HandleRequests
-from trilogue.client.calls.interface import ActorInterface
-from trilogue.client.calls.references import OneWayRef
-from trilogue.client.calls.schedules import Duration, microseconds_in, unix_time_us
-from trilogue.client.calls.unfinished import Expressions
-from trilogue.client.connection.queries import check_count
-from trilogue.client.outbox.outbox import as_bytes, with_headers
+from trilogue.commits.calls.schedules import Duration, microseconds_in, unix_time_us
 from trilogue.durable.handlers.emitting import as_event
 from trilogue.durable.handlers.keys import step_key
 from trilogue.durable.handlers.resources import resource_in

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.actors.protocol.limits import Limits
-from trilogue.client.commits.forgetting import running_session
+from trilogue.client.commit_io.forgetting import running_session
 from trilogue.durable.handlers.event_ledger import Action, Began, Emitted, Ended, Reused
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.branches import Branch

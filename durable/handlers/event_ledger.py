@@ -14,7 +14,7 @@ from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from trilogue.client.commits.event_log import EventGroup, EventRecord
+from trilogue.commits.event_log import EventGroup, EventRecord
 from trilogue.durable.replay.step_runs import StepRun
 
 DISCARDS_PER_EVENT_MAX: Final = 4_096

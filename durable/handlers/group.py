@@ -9,8 +9,8 @@ from typing import Any, Literal, NamedTuple
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.pattern_relations import covers
-from trilogue.client.commits.commits import check_group
 from trilogue.client.connection.queries import check_count
+from trilogue.commits.commit import check_group
 from trilogue.durable.handlers.context import Context
 from trilogue.durable.handlers.context_parameter import check_context
 from trilogue.durable.handlers.event import Event

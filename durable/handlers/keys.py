@@ -15,9 +15,8 @@ from typing import Final
 from urllib.parse import quote
 from uuid import UUID
 
-from trilogue.client.calls.call_messages import Arguments
-from trilogue.client.calls.causes import cause_of, digest_of_arguments
-from trilogue.client.calls.continuations import Continuation
+from trilogue.commits.calls.call_messages import Arguments, cause_of, digest_of_arguments
+from trilogue.commits.calls.continuations import Continuation
 from trilogue.durable.handlers.event import Event
 
 QUOTED_KEY_CHARACTERS_MAX: Final = 255  # Services such as Stripe accept no longer idempotency key.

@@ -7,9 +7,9 @@ from typing import Final, NoReturn
 
 from trilogue.actors.protocol.delivery.named_limits import COST_UNITS
 from trilogue.actors.protocol.errors import InvalidRange, UsageError
-from trilogue.client.calls.call_messages import check_name
-from trilogue.client.calls.schedules import Duration, microseconds_in
 from trilogue.client.connection.queries import check_count
+from trilogue.commits.calls.call_messages import check_name
+from trilogue.commits.calls.schedules import Duration, microseconds_in
 from trilogue.durable.handlers.limit_blocks import LimitBlock
 from trilogue.wire import CONCURRENCY_MAX, LimitSettings
 

@@ -13,7 +13,7 @@
    actor. Its one-way and scheduled calls fail like awaited ones. The error of a one-way call is stored as its result. A
    scheduled call has no seq, so its error is stored as a `DeadLetter` in the actor's own session.
 7. A scheduled call has the sender and the restrictions of the party that has set the schedule.
-8. A continuation has the key, the time, the sender, the restrictions and the receivers of its origin (``continuations``).
+8. A continuation has the key, the time, the sender, the restrictions and the receivers of its origin (``calls.continuations``).
 """
 
 import asyncio
@@ -33,20 +33,26 @@ from trilogue.actors.protocol.ids import check_writable, is_handler_id, sender_o
 from trilogue.actors.protocol.sequencing.restricted_calls import is_of_owner, is_restricted, name_refusal, not_exposed
 from trilogue.actors.runtime.clocks import EPOCH, wall_us
 from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
-from trilogue.client.calls.call_messages import (
+from trilogue.client.calls.interface import ActorInterface, MethodInterface
+from trilogue.client.calls.one_way import ActorCall
+from trilogue.commits.calls.call_messages import (
     CALL,
+    OWN,
     SCHEDULE,
     SEND,
     Arguments,
     CallMessage,
+    Party,
     ReplyTarget,
+    StoredEvent,
+    cause_of,
     pack_call,
+    party_of_timer,
     starts_of_call,
     unpack_call,
     unpack_comparison,
 )
-from trilogue.client.calls.causes import cause_of
-from trilogue.client.calls.continuations import (
+from trilogue.commits.calls.continuations import (
     CONTINUED,
     Continuation,
     continuation_of,
@@ -54,12 +60,9 @@ from trilogue.client.calls.continuations import (
     unpack_continuation,
     without_continuation,
 )
-from trilogue.client.calls.interface import ActorInterface, MethodInterface
-from trilogue.client.calls.large_values import LARGE_ARGUMENTS
-from trilogue.client.calls.one_way import ActorCall
-from trilogue.client.calls.outcomes import ARE_EQUAL, JSON, Failure, describe_error, failure_in
-from trilogue.client.calls.parties import OWN, Party, StoredEvent, party_of_timer
-from trilogue.client.commits.commits import Parked, pack, unpack
+from trilogue.commits.calls.large_values import LARGE_ARGUMENTS
+from trilogue.commits.calls.outcomes import ARE_EQUAL, JSON, Failure, describe_error, failure_in
+from trilogue.commits.commit import Parked, pack, unpack
 from trilogue.durable.handlers import scheduled_calls
 from trilogue.durable.handlers.call_start import (
     NO_START,

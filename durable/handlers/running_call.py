@@ -9,14 +9,13 @@ from trilogue.actors.protocol.format.handler_sessions import Results
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
-from trilogue.client.calls.call_messages import Arguments, CallMessage
 from trilogue.client.calls.child_handle import HandleRequests
-from trilogue.client.calls.continuations import Continuation
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
-from trilogue.client.calls.parties import Party, StoredEvent
 from trilogue.client.calls.unfinished import Expressions
-from trilogue.client.commits.commits import Parked
-from trilogue.client.commits.schedule_rules import PastRuns
+from trilogue.commits.calls.call_messages import Arguments, CallMessage, Party, StoredEvent
+from trilogue.commits.calls.continuations import Continuation
+from trilogue.commits.calls.schedules import PastRuns
+from trilogue.commits.commit import Parked
 from trilogue.durable.handlers.call_start import CallStart
 from trilogue.durable.handlers.emitting import Emitter
 from trilogue.durable.handlers.event import Event

@@ -11,7 +11,7 @@ Each body also names the party that has set the schedule. The timers of a restri
 it can replace and cancel only its own schedules, and cannot occupy another party's name. All other parties share their names,
 and also replace and cancel the schedules that restricted parties have under the same name.
 
-``schedule_rules`` keeps a new schedule from replacing or repeating another.
+``calls.schedules`` keeps a new schedule from replacing or repeating another.
 
 A time (`at`, `cron`) is compared with the time of the event that sets it, so it does not depend on when a worker gets there. A
 delay (`after`, `every`) counts from the moment at which it is set. Otherwise a late actor would not wait at all.
@@ -21,11 +21,32 @@ from itertools import count
 from typing import NamedTuple
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.client.calls.call_messages import SCHEDULE, SEND, UNSCHEDULE, CallMessage, unpack_call
-from trilogue.client.calls.causes import cause_of
-from trilogue.client.calls.parties import OWN, Party, Setting, pack_timer, party_of_timer, setting_of_timer
-from trilogue.client.calls.schedules import TIMES_FIELDS, UNSET, Schedule, check_schedule_name, schedule_of
-from trilogue.client.commits.schedule_rules import PastRuns, SameArguments, has_run, is_same_schedule, replacing_error
+from trilogue.commits.calls.call_messages import (
+    OWN,
+    SCHEDULE,
+    SEND,
+    UNSCHEDULE,
+    CallMessage,
+    Party,
+    Setting,
+    cause_of,
+    pack_timer,
+    party_of_timer,
+    setting_of_timer,
+    unpack_call,
+)
+from trilogue.commits.calls.schedules import (
+    TIMES_FIELDS,
+    UNSET,
+    PastRuns,
+    SameArguments,
+    Schedule,
+    check_schedule_name,
+    has_run,
+    is_same_schedule,
+    replacing_error,
+    schedule_of,
+)
 from trilogue.durable.handlers.timer_table import VARIANT, TimerTable
 
 

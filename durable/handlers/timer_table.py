@@ -5,7 +5,7 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.actors.protocol.limits import Limits
-from trilogue.client.commits.timers import (
+from trilogue.commits.timers import (
     PlacedTimer,
     TimerIndex,
     Timers,

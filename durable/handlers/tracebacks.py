@@ -17,8 +17,9 @@ _WRAPPERS: Final = (
     "trilogue.durable.handlers.scheduled_calls",
 )
 _WORKER: Final = (
-    "trilogue.client.commits.",
+    "trilogue.client.commit_io.",
     "trilogue.cluster.steps.ray_steps",
+    "trilogue.commits.",
     "trilogue.durable.handlers.",
     "trilogue.durable.replay.",
     "trilogue.durable.retries",

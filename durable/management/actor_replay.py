@@ -12,11 +12,10 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.client.calls.call_messages import CALL, pack_call
-from trilogue.client.calls.outcomes import ERROR
-from trilogue.client.calls.parties import OWN
-from trilogue.client.commits.commits import HandlerCommit
-from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commit_io.partition_io import PartitionAccess
+from trilogue.commits.calls.call_messages import CALL, OWN, pack_call
+from trilogue.commits.calls.outcomes import ERROR
+from trilogue.commits.commit import HandlerCommit
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.handlers.running_call import MethodRunner
 from trilogue.durable.management.equality import different_fields

@@ -14,10 +14,10 @@
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final, NotRequired, TypedDict
 
-from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
-from trilogue.client.commits.partition_io import PartitionAccess
-from trilogue.client.commits.timers import NEVER_US, UnreadTimers, first_due_us
+from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.client.reading.bulk import SeqRange
+from trilogue.commits.commit import GroupSessionNames, HandlerCommit
+from trilogue.commits.timers import NEVER_US, UnreadTimers, first_due_us
 from trilogue.durable.management.observations import Observation
 from trilogue.durable.management.statuses import HELD_UP
 from trilogue.durable.workers.awaiting.sleeping_calls import open_requests

@@ -18,15 +18,14 @@ from trilogue.actors.protocol.globs import literal_parts, matches
 from trilogue.actors.protocol.provenance import original_times_us
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import for_each
-from trilogue.client.calls.call_messages import unpack_call
 from trilogue.client.client import Client, parts_of
-from trilogue.client.commits.amending import CommitConflict, NumberedCommit, amend_commit
-from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, HandlerCommit, ParkCause, Parked, bounded
-from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions, workers_of
-from trilogue.client.commits.record_io import load_log
-from trilogue.client.commits.record_logs import unread_log
-from trilogue.client.commits.state_io import read_state
+from trilogue.client.commit_io.amending import CommitConflict, NumberedCommit, amend_commit
+from trilogue.client.commit_io.chunk_io import load_log, read_state
+from trilogue.client.commit_io.partition_io import Partition, PartitionAccess, with_all_partitions, workers_of
 from trilogue.client.reading.bulk import SeqRange
+from trilogue.commits.calls.call_messages import unpack_call
+from trilogue.commits.chunked_log import unread_log
+from trilogue.commits.commit import NO_LOGS, GroupSessionNames, HandlerCommit, ParkCause, Parked, bounded
 from trilogue.durable.bookkeeping.checkpoints import checkpoint_of
 from trilogue.durable.bookkeeping.parked_list import commits_of, noted_as_parked
 from trilogue.durable.bookkeeping.suspended_list import possibly_suspended

@@ -11,9 +11,9 @@ from typing import Final
 
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, share_of, unpack_shares
 from trilogue.actors.protocol.format.records import Run
-from trilogue.client.commits.commits import AT_ONCE, SPAN_US, GroupSessionNames, unpack
-from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.client.reading.bulk import SeqRange
+from trilogue.commits.commit import AT_ONCE, SPAN_US, GroupSessionNames, unpack
 from trilogue.durable.bookkeeping.checkpoints import Checkpoint
 from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS
 from trilogue.durable.management.backlog import stored_at

@@ -2,8 +2,8 @@
 
 from typing import Final, TypedDict
 
-from trilogue.client.commits.commits import Claim, HandlerCommit
-from trilogue.client.commits.failing_steps import REPORTS_APART_S, FailingSteps, failing_steps_of
+from trilogue.commits.commit import Claim, HandlerCommit
+from trilogue.commits.long_calls import REPORTS_APART_S, FailingSteps, failing_steps_of
 from trilogue.durable.management.statuses import CallStatus
 
 

@@ -16,10 +16,9 @@ from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.ids import HIDDEN, sender_of
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.client import Client, parts_of
-from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, Parked, unpack
-from trilogue.client.commits.limit_waits import read_limits
-from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions
-from trilogue.client.commits.timers import UnreadTimers
+from trilogue.client.commit_io.partition_io import Partition, PartitionAccess, read_limits, with_all_partitions
+from trilogue.commits.commit import GroupSessionNames, HandlerCommit, Parked, unpack
+from trilogue.commits.timers import UnreadTimers
 from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER, Checkpoint, checkpoint_of
 from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, parked_at_erased, read_from_both_ends
 from trilogue.durable.bookkeeping.suspended_list import listed_as_suspended

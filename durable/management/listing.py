@@ -13,10 +13,10 @@ from typing import Final, NamedTuple
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.ids import HIDDEN, SESSION_BYTES_MAX, check_session
 from trilogue.client.client import Client, parts_of
-from trilogue.client.commits.commit_codec import commit_of
-from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
-from trilogue.client.commits.partition_io import PartitionAccess, all_partitions
+from trilogue.client.commit_io.partition_io import PartitionAccess, all_partitions
 from trilogue.client.connection.routes import Divided
+from trilogue.commits.commit import GroupSessionNames, HandlerCommit
+from trilogue.commits.commit_codec import commit_of
 from trilogue.durable.handlers.group import Group, Handler
 
 PAGE_SESSIONS_MAX: Final = 512

@@ -15,9 +15,9 @@ from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import Forbidden
 from trilogue.actors.status import BlockingCall
-from trilogue.client.commits.commits import Claim, GroupSessionNames, HandlerCommit
-from trilogue.client.commits.failing_steps import FailingSteps
-from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commit_io.partition_io import PartitionAccess
+from trilogue.commits.commit import Claim, GroupSessionNames, HandlerCommit
+from trilogue.commits.long_calls import FailingSteps
 from trilogue.durable.bookkeeping.parked_list import commits_of
 from trilogue.durable.management.failing_calls import explains_stall, failing_steps_in
 from trilogue.durable.management.statuses import CallStatus

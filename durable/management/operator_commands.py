@@ -15,23 +15,23 @@ from trilogue.actors.protocol.format.handler_sessions import values_of_class
 from trilogue.actors.protocol.format.stored_kinds import COMMIT_KIND, Eraser, kinds_of_groups
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.runtime.clocks import wall_us
-from trilogue.client.calls.choices import Choice
 from trilogue.client.client import Client, parts_of
-from trilogue.client.commits.amending import NumberedCommit, amend_commit
-from trilogue.client.commits.cancelling import cancel_call
-from trilogue.client.commits.commit_codec import commit_of
-from trilogue.client.commits.commits import REMOVED, SIGNALLED, GroupSessionNames, HandlerCommit, ParkCause
-from trilogue.client.commits.failing_steps import failing_steps_of
-from trilogue.client.commits.failures.notes import all_kept
-from trilogue.client.commits.partition_io import (
+from trilogue.client.commit_io.amending import NumberedCommit, amend_commit
+from trilogue.client.commit_io.cancelling import cancel_call
+from trilogue.client.commit_io.chunk_io import current_state
+from trilogue.client.commit_io.partition_io import (
     Partition,
     PartitionAccess,
     with_all_partitions,
     with_partition_for,
     workers_of,
 )
-from trilogue.client.commits.state_io import current_state
-from trilogue.client.commits.value_review import ValueReview, classes_with_values
+from trilogue.client.commit_io.value_review import ValueReview, classes_with_values
+from trilogue.commits.calls.continuations import Choice
+from trilogue.commits.commit import REMOVED, SIGNALLED, GroupSessionNames, HandlerCommit, ParkCause
+from trilogue.commits.commit_codec import commit_of
+from trilogue.commits.failures import all_kept
+from trilogue.commits.long_calls import failing_steps_of
 from trilogue.durable.bookkeeping.parked_list import review_parked
 from trilogue.durable.bookkeeping.trimming import trim_all
 from trilogue.durable.catalogue.entries import owner_of, read_catalogue

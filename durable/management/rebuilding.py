@@ -17,14 +17,14 @@ from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import Unavailable, UsageError
 from trilogue.actors.runtime.tasks import for_each
 from trilogue.client.client import Client, parts_of
-from trilogue.client.commits.amending import CommitConflict, NumberedCommit, amend_commit
-from trilogue.client.commits.chunked_log import manifest_of, states_of, trimmed_before
-from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
-from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for, workers_of
-from trilogue.client.commits.state_io import read_state, write_chunks
-from trilogue.client.commits.state_log import StoredState, commit_bytes_of, inline, snapshot
-from trilogue.client.commits.trails import trail_of
+from trilogue.client.commit_io.amending import CommitConflict, NumberedCommit, amend_commit
+from trilogue.client.commit_io.chunk_io import read_state, write_chunks
+from trilogue.client.commit_io.partition_io import PartitionAccess, with_partition_for, workers_of
 from trilogue.client.connection.routes import Divided
+from trilogue.commits.chunked_log import manifest_of, states_of, trimmed_before
+from trilogue.commits.commit import GroupSessionNames, HandlerCommit
+from trilogue.commits.origins import trail_of
+from trilogue.commits.state_log import StoredState, commit_bytes_of, inline, snapshot
 from trilogue.durable.handlers.group import Handler
 from trilogue.durable.handlers.resources import Resources, opened, test_replacements
 from trilogue.durable.management.actor_replay import ActorReplay

@@ -22,18 +22,17 @@ from trilogue.actors.protocol.format.records import ERASED, Run, part_of
 from trilogue.actors.protocol.format.setbacks import Setbacks
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.provenance import original_times_us
-from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.early_results import Listening
-from trilogue.client.calls.parties import with_cause
 from trilogue.client.calls.stalls import StallWatchers
-from trilogue.client.commits.commit_codec import commit_of
-from trilogue.client.commits.commits import HandlerCommit, Parked
-from trilogue.client.commits.partition_io import PartitionAccess
-from trilogue.client.commits.record_io import journal_of
-from trilogue.client.commits.timers import UnreadTimers, without
-from trilogue.client.commits.trails import TIMERS_MAX, Trail, digest_with, trail_of
+from trilogue.client.commit_io.chunk_io import journal_of
+from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.client.reading.bulk import SeqRange
+from trilogue.commits.calls.call_messages import OutgoingCall, with_cause
+from trilogue.commits.commit import HandlerCommit, Parked
+from trilogue.commits.commit_codec import commit_of
+from trilogue.commits.origins import TIMERS_MAX, Trail, digest_with, trail_of
+from trilogue.commits.timers import UnreadTimers, without
 from trilogue.durable.call_machine import CallMachine
 from trilogue.durable.handlers.limit_host import GrantedUse, limit_host
 from trilogue.durable.handlers.resources import Resources

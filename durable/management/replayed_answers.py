@@ -11,15 +11,15 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.format.headers import body_in
 from trilogue.actors.protocol.ids import is_handler_id
-from trilogue.client.calls.call_messages import SEND, CallMessage, unpack_call
-from trilogue.client.calls.continuations import CONTINUED
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
-from trilogue.client.calls.large_values import ValueRef, ref_of_call, ref_of_outcome, with_arguments
-from trilogue.client.calls.outcomes import JSON, VALUE, failure_in
-from trilogue.client.calls.readable import readable
-from trilogue.client.commits.commits import HandlerCommit, pack
-from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.client.reading.bulk import SeqRange
+from trilogue.commits.calls.call_messages import SEND, CallMessage, unpack_call
+from trilogue.commits.calls.continuations import CONTINUED
+from trilogue.commits.calls.large_values import ValueRef, ref_of_call, ref_of_outcome, with_arguments
+from trilogue.commits.calls.outcomes import JSON, VALUE, failure_in
+from trilogue.commits.calls.readable import readable
+from trilogue.commits.commit import HandlerCommit, pack
 from trilogue.durable.management.equality import are_equal
 from trilogue.durable.management.sent_replies import SentReplies
 from trilogue.durable.management.stored_results import StoredResults

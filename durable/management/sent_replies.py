@@ -11,10 +11,10 @@ from typing import Final
 from trilogue.actors.protocol.format.handler_sessions import identity_of
 from trilogue.actors.protocol.format.records import RUN, Run
 from trilogue.actors.protocol.ids import MOVED_HANDLER_ID, is_handler_id, sender_of
-from trilogue.client.commits.commits import HandlerCommit, rank_of
-from trilogue.client.commits.partition_io import partition_for
+from trilogue.client.commit_io.partition_io import partition_for
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange
+from trilogue.commits.commit import HandlerCommit, rank_of
 
 ENTRY_OVERHEAD_BYTES: Final = 256
 

@@ -21,9 +21,9 @@ from pydantic_core import to_json
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.client import Client, parts_of
-from trilogue.client.commits.chunked_log import is_manifest
-from trilogue.client.commits.partition_io import with_partition_for
-from trilogue.client.commits.state_io import current_state
+from trilogue.client.commit_io.chunk_io import current_state
+from trilogue.client.commit_io.partition_io import with_partition_for
+from trilogue.commits.chunked_log import is_manifest
 from trilogue.durable.management.listing import PAGE_BYTES, Selection, pages
 from trilogue.durable.states import StateCodec
 from trilogue.values.collections.references import DURABLE_CLASSES, State

@@ -3,9 +3,9 @@
 from typing import Final
 
 from trilogue.actors.protocol.format.handler_sessions import archived_results, identity_of
-from trilogue.client.commits.commits import HandlerCommit
-from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.client.reading.bulk import SeqRange
+from trilogue.commits.commit import HandlerCommit
 
 PAGE_MESSAGES_MAX: Final = 256
 

@@ -21,15 +21,15 @@ from trilogue.actors.protocol.format.setbacks import Setbacks
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.calls import tracer
-from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.early_results import Listening
 from trilogue.client.calls.stalls import StallWatchers
-from trilogue.client.commits.commits import HandlerCommit, Parked
-from trilogue.client.commits.forgetting import running_session
-from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
+from trilogue.client.commit_io.forgetting import running_session
+from trilogue.client.commit_io.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.client.connection.routes import Divided
+from trilogue.commits.calls.call_messages import OutgoingCall
+from trilogue.commits.commit import HandlerCommit, Parked
 from trilogue.durable.bookkeeping.kept_outcomes import find_kept
 from trilogue.durable.call_machine import CallMachine
 from trilogue.durable.catalogue.entries import catalogue_of, owner_of

@@ -16,16 +16,15 @@ from typing import Any, Final
 from trilogue.actors.protocol.delivery.named_limits import LimitWait
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.runtime.clocks import EPOCH, time_of, wall_us
-from trilogue.client.calls.call_messages import unpack_call
 from trilogue.client.calls.pending_schedules import method_of
 from trilogue.client.client import Client, parts_of
-from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
-from trilogue.client.commits.limit_waits import read_limits
-from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions
-from trilogue.client.commits.record_io import journal_of
-from trilogue.client.commits.signals import LISTED_NAMES_MAX
+from trilogue.client.commit_io.chunk_io import journal_of
+from trilogue.client.commit_io.partition_io import Partition, PartitionAccess, read_limits, with_all_partitions
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange
+from trilogue.commits.calls.call_messages import unpack_call
+from trilogue.commits.commit import GroupSessionNames, HandlerCommit
+from trilogue.commits.long_calls import LISTED_NAMES_MAX
 from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, noted_as_parked
 from trilogue.durable.bookkeeping.suspended_list import possibly_suspended
 from trilogue.durable.handlers.group import Group

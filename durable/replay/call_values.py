@@ -1,4 +1,4 @@
-"""The large values (``large_values``) that one handler call receives and produces. Pure. Rules:
+"""The large values (``calls.large_values``) that one handler call receives and produces. Pure. Rules:
 
 1. What fits into its commit stays there. Arguments that no commit could hold are *detached* at once: a reference replaces them.
 2. If an event would overfill its commit, the largest results and calls are detached until the rest fits. If that
@@ -14,9 +14,9 @@ from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, body_in
-from trilogue.client.calls.call_messages import Arguments, CallMessage, pack_call, unpack_call
-from trilogue.client.calls.continuations import CONTINUED, continuing, without_continuation
-from trilogue.client.calls.large_values import (
+from trilogue.commits.calls.call_messages import Arguments, CallMessage, pack_call, unpack_call
+from trilogue.commits.calls.continuations import CONTINUED, continuing, without_continuation
+from trilogue.commits.calls.large_values import (
     LARGE_ARGUMENTS,
     DetachedArguments,
     LargeValue,

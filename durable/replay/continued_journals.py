@@ -10,11 +10,11 @@
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from trilogue.client.calls.call_messages import Arguments
-from trilogue.client.calls.choices import Choice
-from trilogue.client.calls.large_values import LARGE_ARGUMENTS
-from trilogue.client.calls.outcomes import ERROR
-from trilogue.client.commits.failures.notes import FailedWork
+from trilogue.commits.calls.call_messages import Arguments
+from trilogue.commits.calls.continuations import Choice
+from trilogue.commits.calls.large_values import LARGE_ARGUMENTS
+from trilogue.commits.calls.outcomes import ERROR
+from trilogue.commits.failures import FailedWork
 from trilogue.durable.replay.children.continuing import outstanding_calls, recorded_seq
 from trilogue.durable.replay.inline_form import InlineForm, journal_of
 from trilogue.durable.replay.journal import CallJournal, JournalEntry, Kind

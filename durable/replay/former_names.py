@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.client.calls.call_messages import check_name
+from trilogue.commits.calls.call_messages import check_name
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.journal import RETURNED, JournalEntry, Kind
 

@@ -13,7 +13,7 @@ from collections.abc import Container
 from typing import Final
 
 from trilogue.actors.protocol.errors import TerminalError, UsageError
-from trilogue.client.calls.outcomes import failure_behind, is_error
+from trilogue.commits.calls.outcomes import failure_behind, is_error
 from trilogue.durable.replay.journal import RETURNED, CallJournal
 from trilogue.durable.retries import is_marked_as_own
 

@@ -14,7 +14,7 @@ from zlib import crc32
 
 import msgpack
 
-from trilogue.client.commits.commits import pack, unpack
+from trilogue.commits.commit import pack, unpack
 from trilogue.durable.replay.journal import RETURNED, CallJournal, JournalEntry, Kind, StepResult, entry_of
 from trilogue.durable.replay.old_journals import derived_entries, present_form
 

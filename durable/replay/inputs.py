@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from zlib_ng.zlib_ng import crc32
 
-from trilogue.client.commits.commits import pack
+from trilogue.commits.commit import pack
 from trilogue.durable.replay.old_journals import differs_from_checksum
 from trilogue.values.comparing.input_parts import Role
 from trilogue.values.comparing.surroundings import Surroundings

@@ -17,9 +17,9 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.client.commits.chunked_log import packed_in_parts
-from trilogue.client.commits.commits import KEPT_MESSAGE, pack, unpack
-from trilogue.client.commits.signals import RENAMED_KIND, REQUEST_KIND, WOKEN_KIND
+from trilogue.commits.chunked_log import packed_in_parts
+from trilogue.commits.commit import KEPT_MESSAGE, pack, unpack
+from trilogue.commits.long_calls import RENAMED_KIND, REQUEST_KIND, WOKEN_KIND
 
 LARGE_RESULT_BYTES: Final = 1 << 20  # A larger result fits into no commit, and is costly to copy.
 ENTRIES_MAX: Final = 900_000
@@ -97,7 +97,7 @@ class RequestOrigin(NamedTuple):
     waited_ms: int
     is_inserted: bool = False  # True if it is new work within the recorded past.
     handles_error: bool = False  # True for a step or a call that began while the method handled an error.
-    asks_once: int | None = None  # True. A stored request without it takes signals as a queue (``commits.signals``).
+    asks_once: int | None = None  # True. A stored request without it takes signals as a queue (``commits.long_calls``).
     arguments: int | None = None  # This and the next two are a step's `StoredInputs`.
     digest: bytes | None = None
     preview: str = ""

@@ -9,7 +9,7 @@ is not enough, the end is not kept.
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from trilogue.client.calls.outcomes import ERROR
+from trilogue.commits.calls.outcomes import ERROR
 from trilogue.durable.replay.inline_form import journal_of
 from trilogue.durable.replay.journal import RETURNED, CallJournal, JournalEntry, Kind
 

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.protocol.errors import MessageTooLarge, TerminalError
 from trilogue.client.calls.unfinished import UNAWAITED_STEP, OpenExpression
-from trilogue.client.commits.commits import unpack
+from trilogue.commits.commit import unpack
 from trilogue.durable.replay.asyncio_internals import intercept_cancel
 from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.former_names import FormerNames

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
-from trilogue.client.commits.commits import pack
+from trilogue.commits.commit import pack
 from trilogue.durable.replay.inline_form import NOTES, InlineForm, journal_of
 from trilogue.durable.replay.journal import RETURNED, JournalEntry, Kind
 

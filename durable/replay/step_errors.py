@@ -3,7 +3,7 @@
 from dataclasses import FrozenInstanceError
 from typing import Any, Final
 
-from trilogue.client.calls.outcomes import error_of_failure, failure_behind, failure_in
+from trilogue.commits.calls.outcomes import error_of_failure, failure_behind, failure_in
 from trilogue.values.exceptions import (
     PART_BYTES_MAX,
     fields_of,

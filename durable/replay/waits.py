@@ -1,7 +1,7 @@
 """The sleeps and signals of one attempt (`Context.sleep` and `Context.receive`), which are its *waits*. Rules:
 
 1. A wait is a request. Loops and branches may repeat the name of a sleep or of a queue (``matching.waits``), but not that of a
-   question (``commits.signals``), however its first wait has ended: a late answer to that one would count for the next.
+   question (``commits.long_calls``), however its first wait has ended: a late answer to that one would count for the next.
 2. Its due time is recorded when it is first made.
 3. The ``call_machine`` decides its outcome when its turn in the line has come, and that is recorded. So a wait that is
    cancelled first leaves a queue's signal to the next one.
@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.calls.unfinished import NO_AWAIT, OpenExpression
-from trilogue.client.commits.signals import asks_once
+from trilogue.commits.long_calls import asks_once
 from trilogue.durable.call_machine import OpenWait
 from trilogue.durable.replay.asyncio_internals import Waiting, fail_join, is_blocked, waiting_of
 from trilogue.durable.replay.attempt import Attempt, Superseded

@@ -46,19 +46,18 @@ from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
 from trilogue.actors.runtime.tasks import Tasks, Timer
-from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.early_results import Listening
 from trilogue.client.client import Client, parts_of
-from trilogue.client.commits.cancelling import STOP_NOTICE
-from trilogue.client.commits.commits import WRITER, Claim, GroupSessionNames
-from trilogue.client.commits.failures.notes import NAME_CHARACTERS_MAX
-from trilogue.client.commits.forgetting import delete_past, running_session
-from trilogue.client.commits.partition_io import Partition, PartitionAccess, access_to, retry_forever
-from trilogue.client.commits.record_io import trim_spent
-from trilogue.client.commits.state_io import write_chunks
+from trilogue.client.commit_io.cancelling import STOP_NOTICE
+from trilogue.client.commit_io.chunk_io import trim_spent, write_chunks
+from trilogue.client.commit_io.forgetting import delete_past, running_session
+from trilogue.client.commit_io.partition_io import Partition, PartitionAccess, access_to, retry_forever
 from trilogue.client.connection.routes import Divided
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange
+from trilogue.commits.calls.call_messages import OutgoingCall
+from trilogue.commits.commit import WRITER, Claim, GroupSessionNames
+from trilogue.commits.failures import NAME_CHARACTERS_MAX
 from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER
 from trilogue.durable.bookkeeping.parked_list import retry_parked
 from trilogue.durable.catalogue.publishing import check_class_names, publish_classes

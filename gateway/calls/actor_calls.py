@@ -46,12 +46,12 @@ from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation
 from trilogue.actors.protocol.sequencing.restricted_calls import is_call, name_refusal, not_exposed, only_calls_text
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
-from trilogue.client.calls.call_messages import CALL, SEND, pack_call, session_of
 from trilogue.client.calls.caller import RepeatedOutcome
-from trilogue.client.calls.outcomes import VALUE, failure_in
-from trilogue.client.calls.readable import result_json
 from trilogue.client.client import parts_of
 from trilogue.client.connection.queries import SEQ_MAX
+from trilogue.commits.calls.call_messages import CALL, SEND, pack_call, session_of
+from trilogue.commits.calls.outcomes import VALUE, failure_in
+from trilogue.commits.calls.readable import result_json
 from trilogue.durable.catalogue.arguments import encode_json, encode_texts
 from trilogue.durable.catalogue.entries import Catalogue, ClassDescription, NotInCatalogue, read_catalogue
 from trilogue.durable.catalogue.schema_check import MayBeSlow

@@ -17,16 +17,15 @@ from typing import NamedTuple
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.globs import matcher
-from trilogue.client.calls.call_messages import unpack_call
 from trilogue.client.calls.caller import DEFAULT_SENDER
-from trilogue.client.calls.continuations import party_of
-from trilogue.client.calls.parties import Party, StoredEvent
-from trilogue.client.commits.commits import GroupSessionNames
-from trilogue.client.commits.failures.chains import present_run
-from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
-from trilogue.client.commits.record_io import journal_of
-from trilogue.client.commits.signals import STOP
+from trilogue.client.commit_io.chunk_io import journal_of
+from trilogue.client.commit_io.kept_failures import present_run
+from trilogue.client.commit_io.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.parts import ClientParts
+from trilogue.commits.calls.call_messages import Party, StoredEvent, unpack_call
+from trilogue.commits.calls.continuations import party_of
+from trilogue.commits.commit import GroupSessionNames
+from trilogue.commits.long_calls import STOP
 from trilogue.durable.catalogue.entries import ClassDescription
 from trilogue.durable.workers.rules.long_calls import kept_message
 from trilogue.gateway.auth.access import MemberRights

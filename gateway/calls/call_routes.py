@@ -14,14 +14,12 @@ from trilogue.actors.protocol.errors import ClientClosed, InvalidArguments, Over
 from trilogue.actors.protocol.globs import matcher
 from trilogue.actors.protocol.replication.disk_space import full_disk_in
 from trilogue.actors.protocol.rights import CALL
-from trilogue.client.calls.call_messages import check_name
 from trilogue.client.calls.events import progress_json
-from trilogue.client.commits.cancelling import cancel_call, check_call_exists
-from trilogue.client.commits.event_reader import EventReader
-from trilogue.client.commits.progress import progress_of
-from trilogue.client.commits.signalling import SignalRequest, signal_call
-from trilogue.client.commits.signals import SIGNALS_BYTES_MAX, STOP
+from trilogue.client.commit_io.cancelling import SignalRequest, cancel_call, check_call_exists, signal_call
+from trilogue.client.commit_io.event_reader import EventReader, progress_of
 from trilogue.client.parts import ClientParts
+from trilogue.commits.calls.call_messages import check_name
+from trilogue.commits.long_calls import SIGNALS_BYTES_MAX, STOP
 from trilogue.durable.catalogue import exact_json
 from trilogue.durable.catalogue.entries import Catalogue
 from trilogue.gateway.auth.authentication import AdmittedRequest

@@ -10,7 +10,7 @@
 
 from trilogue.actors.protocol.ids import HIDDEN, partition_of
 from trilogue.actors.protocol.rights import Rights
-from trilogue.client.commits.commits import GroupSessionNames
+from trilogue.commits.commit import GroupSessionNames
 from trilogue.gateway.responses import BadRequest
 
 

@@ -5,11 +5,11 @@ from typing import Any, Final, NamedTuple, cast
 
 from trilogue.actors.protocol.ids import check_session
 from trilogue.client import Client
-from trilogue.client.calls.choices import Choice
 from trilogue.client.client import parts_of
-from trilogue.client.commits.cancelling import cancel_call, cancel_timer
-from trilogue.client.commits.commits import check_group
+from trilogue.client.commit_io.cancelling import cancel_call, cancel_timer
 from trilogue.client.connection.queries import SEQ_MAX
+from trilogue.commits.calls.continuations import Choice
+from trilogue.commits.commit import check_group
 from trilogue.durable.management import operator_commands
 from trilogue.gateway.responses import JSON, BadRequest, Request, value_of
 

@@ -4,9 +4,10 @@ from collections.abc import Mapping
 from contextlib import aclosing
 from typing import Any, Final, NamedTuple
 
-from trilogue.client.commits.commits import GroupSessionNames
-from trilogue.client.commits.event_log import events_of, last_before, pages, record_of
-from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commit_io.event_reader import last_before, pages
+from trilogue.client.commit_io.partition_io import PartitionAccess
+from trilogue.commits.commit import GroupSessionNames
+from trilogue.commits.event_log import events_of, record_of
 from trilogue.durable.management.timeline.values import value_of
 from trilogue.gateway.console.views import VALUE_BYTES_MAX
 from trilogue.gateway.console.whole_values import link_values

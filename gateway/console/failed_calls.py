@@ -10,9 +10,9 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.runtime.clocks import time_of
-from trilogue.client.calls.call_messages import session_of
-from trilogue.client.calls.choices import Choice
 from trilogue.client.connection.queries import SEQ_MAX
+from trilogue.commits.calls.call_messages import session_of
+from trilogue.commits.calls.continuations import Choice
 from trilogue.durable.management.failures.failed_calls import OpenFailedCall, fair_share
 from trilogue.durable.management.failures.resuming import Included, LeftOut, Result
 from trilogue.durable.management.unfinished_calls import FAILED, UnfinishedCall

@@ -11,12 +11,12 @@ from typing import Any, Final, NamedTuple
 from trilogue.actors.protocol.errors import Overloaded, UsageError
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
-from trilogue.client.calls.call_messages import session_of
 from trilogue.client.client import parts_of
-from trilogue.client.commits.chunked_log import manifest_of
-from trilogue.client.commits.commits import GroupSessionNames
-from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
-from trilogue.client.commits.state_io import current_state
+from trilogue.client.commit_io.chunk_io import current_state
+from trilogue.client.commit_io.partition_io import PartitionAccess, with_partition_for
+from trilogue.commits.calls.call_messages import session_of
+from trilogue.commits.chunked_log import manifest_of
+from trilogue.commits.commit import GroupSessionNames
 from trilogue.durable.catalogue.entries import Catalogue
 from trilogue.durable.management.failures.failed_calls import listing_report, open_failures
 from trilogue.durable.management.failures.resuming import resume_listed

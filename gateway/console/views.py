@@ -14,9 +14,9 @@ from trilogue.actors.protocol.format.records import RUN
 from trilogue.actors.protocol.globs import Automaton
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.provenance import form_of, form_of_message, shown_time_us, values_of
-from trilogue.client.calls.call_messages import unpack_call
-from trilogue.client.calls.readable import continuation_text
-from trilogue.client.commits.commits import pack
+from trilogue.commits.calls.call_messages import unpack_call
+from trilogue.commits.calls.readable import continuation_text
+from trilogue.commits.commit import pack
 from trilogue.durable.catalogue.entries import Catalogue
 from trilogue.durable.management.timeline.building import timeline_of
 from trilogue.durable.management.timeline.reading import ActorPast, Page

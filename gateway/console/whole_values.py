@@ -15,7 +15,7 @@ from urllib.parse import urlencode
 import msgpack
 
 from trilogue.actors.protocol.provenance import no_constant
-from trilogue.client.calls.readable import readable
+from trilogue.commits.calls.readable import readable
 from trilogue.durable.management.timeline.values import Detached, ShownValue, returned_in
 from trilogue.gateway.responses import JSON, NO_STORE, BadRequest, HttpResponse, json_of, json_response
 from trilogue.values.collections.references import SplitState

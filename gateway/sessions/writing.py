@@ -23,7 +23,7 @@ from trilogue.actors.protocol.sequencing.mutations import (
     MutationResult,
     split_number,
 )
-from trilogue.client.commits.forgetting import delete, forget
+from trilogue.client.commit_io.forgetting import delete, forget
 from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.client.outbox.outbox import check_size
 from trilogue.client.parts import ClientParts

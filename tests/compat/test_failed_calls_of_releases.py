@@ -9,7 +9,7 @@ import asyncio, json, os, sys
 from dataclasses import dataclass
 from trilogue import App, Client, Context, RetryPolicy, SyncClient, retried
 from trilogue.client.client import parts_of
-from trilogue.client.commits.partition_io import partition_for
+from trilogue.client.commit_io.partition_io import partition_for
 app, charges, bugs = App("shop"), [], {{"pay"}}
 
 @app.actor

@@ -18,15 +18,14 @@ from history_checker import read_store
 from history_checker.journals import UNKNOWN_CRC
 from trilogue.actors.protocol.format.folds import FoldedNumbers
 from trilogue.actors.protocol.format.records import Fold
-from trilogue.client.calls.call_messages import pack_call, unpack_call
-from trilogue.client.calls.outcomes import failure_in
-from trilogue.client.calls.schedules import schedule_of
-from trilogue.client.commits.chunked_log import manifest_of
-from trilogue.client.commits.commit_codec import commit_of
-from trilogue.client.commits.event_log import record_of
-from trilogue.client.commits.failing_steps import failing_steps_of
-from trilogue.client.commits.failures.notes import note_in, unpack_listed, unpack_note
-from trilogue.client.commits.signals import stop_of, token_of
+from trilogue.commits.calls.call_messages import pack_call, unpack_call
+from trilogue.commits.calls.outcomes import failure_in
+from trilogue.commits.calls.schedules import schedule_of
+from trilogue.commits.chunked_log import manifest_of
+from trilogue.commits.commit_codec import commit_of
+from trilogue.commits.event_log import record_of
+from trilogue.commits.failures import note_in, unpack_listed, unpack_note
+from trilogue.commits.long_calls import failing_steps_of, stop_of, token_of
 from trilogue.durable.bookkeeping.checkpoints import checkpoint_of
 from trilogue.durable.bookkeeping.kept_outcomes import KeptOutcome
 from trilogue.durable.replay.inline_form import journal_of

@@ -28,7 +28,7 @@ from manual import block_with
 from trilogue import Client, SyncClient
 from trilogue.client import Prefix
 from trilogue.client.client import parts_of
-from trilogue.client.commits.partition_io import all_partitions
+from trilogue.client.commit_io.partition_io import all_partitions
 from unread import numbers_of
 
 pytestmark = pytest.mark.part("web")

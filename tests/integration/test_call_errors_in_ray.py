@@ -4,7 +4,7 @@ import pytest
 from ray.exceptions import RayError, RayTaskError
 
 from trilogue.client import CallFailed
-from trilogue.client.calls.outcomes import describe_error, error_of_failure
+from trilogue.commits.calls.outcomes import describe_error, error_of_failure
 
 pytestmark = pytest.mark.part("programs")
 

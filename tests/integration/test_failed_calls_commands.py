@@ -16,7 +16,7 @@ from local_system.scripts import DEADLINE_S
 from local_system.waiting import eventually
 from trilogue import App, CallFailed, Context, RetryPolicy, SyncClient, TerminalError, launch, retried
 from trilogue.cli import main as cli
-from trilogue.client.commits.failures import resuming
+from trilogue.client.commit_io import resuming
 
 pytestmark = pytest.mark.part("programs")
 

@@ -10,7 +10,7 @@ from local_system.working import working
 from trilogue.actors.protocol.limits import Limits, tuned
 from trilogue.client import Client, HistoryTrimmed
 from trilogue.client.client import parts_of
-from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.cluster import App, Context, Event
 from trilogue.durable.management import operator_commands
 

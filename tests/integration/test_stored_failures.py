@@ -21,9 +21,9 @@ from trilogue.actors.protocol.limits import Limits, tuned
 from trilogue.actors.protocol.retention_policy import RetentionRule
 from trilogue.client import HistoryTrimmed, Unavailable
 from trilogue.client.client import parts_of
-from trilogue.client.commits.failures.notes import Shelf
-from trilogue.client.commits.partition_io import all_partitions
+from trilogue.client.commit_io.partition_io import all_partitions
 from trilogue.client.sync import with_client
+from trilogue.commits.failures import Shelf
 from trilogue.durable.bookkeeping.failures import failure_review
 
 trilogue, back_up = in_process.trilogue, in_process.back_up

@@ -11,10 +11,10 @@ import msgpack
 
 from trilogue.actors.protocol.format.setbacks import NO_SETBACKS
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.client.calls.call_messages import CALL, pack_call
-from trilogue.client.calls.outcomes import VALUE
 from trilogue.client.calls.stalls import StallWatchers
-from trilogue.client.commits.commits import HandlerCommit
+from trilogue.commits.calls.call_messages import CALL, pack_call
+from trilogue.commits.calls.outcomes import VALUE
+from trilogue.commits.commit import HandlerCommit
 from trilogue.durable.call_machine import CallMachine
 from trilogue.durable.replay import loop_hooks
 from trilogue.durable.replay.children.host import StopOutcome

@@ -11,8 +11,8 @@ from state_space import Violation, reachable
 
 from source_patches import patched
 from trilogue.actors.protocol.invariants import InvariantBroken
-from trilogue.client.commits.commits import HandlerCommit
-from trilogue.client.commits.signals import CallSignal, stop_of
+from trilogue.commits.commit import HandlerCommit
+from trilogue.commits.long_calls import CallSignal, stop_of
 from trilogue.durable.call_machine import CALL_TRANSITIONS, CallInput, CallMachine, CallPhase, OpenWait
 from trilogue.durable.workers.rules import long_calls
 from trilogue.durable.workers.rules.effects import CallResult

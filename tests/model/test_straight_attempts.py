@@ -18,8 +18,8 @@ from lone_call import LoneCall
 
 from sizes import full_size
 from source_patches import patched
-from trilogue.client.commits.signals import CallSignal, stop_of
 from trilogue.cluster import App, Context, signal_queue
+from trilogue.commits.long_calls import CallSignal, stop_of
 from trilogue.durable.replay.attempt import Attempt
 
 pytestmark = pytest.mark.part("gate")

@@ -24,7 +24,10 @@ from trilogue.durable.management import operator_commands
 try:  # The release's path comes first, because an editable install would add the current module to a release.
     from trilogue.client.durable.partition_io import partition_for
 except ImportError:
-    from trilogue.client.commits.partition_io import partition_for
+    try:
+        from trilogue.client.commits.partition_io import partition_for
+    except ImportError:
+        from trilogue.client.commit_io.partition_io import partition_for
 """
 """Imports what such a program needs to read commits and to give an operator's orders, from release 0.3.0 on."""
 

@@ -27,7 +27,7 @@ from local_system.bare import NEW, BareSystem
 from local_system.working import working
 from trilogue import App, Client, Context, RetryPolicy, retried
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits, tuned
-from trilogue.client.commits.failures.notes import Shelf
+from trilogue.commits.failures import Shelf
 from trilogue.durable.bookkeeping.failures import failure_review
 
 app = App("shop")

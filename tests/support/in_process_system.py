@@ -20,7 +20,7 @@ from trilogue.actors.runtime import process
 from trilogue.actors.session import actor as session_actor
 from trilogue.actors.store import actor as store_actor
 from trilogue.client import Client
-from trilogue.client.commits import amending
+from trilogue.client.commit_io import amending
 from trilogue.cluster import App
 from trilogue.cluster.running.locate import LocatedSystem, ask, connection_to
 from trilogue.durable.bookkeeping import parked_list

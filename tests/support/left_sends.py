@@ -1,6 +1,6 @@
 """Writes the journal entry of a one-way call that has left before its commit, which only release 0.9.0 and earlier ones do."""
 
-from trilogue.client.calls.call_messages import unpack_call
+from trilogue.commits.calls.call_messages import unpack_call
 from trilogue.durable.replay.journal import JournalEntry, Kind
 from trilogue.durable.replay.matching.call_records import call_record
 

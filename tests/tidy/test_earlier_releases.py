@@ -8,11 +8,24 @@ import pytest
 pytestmark = pytest.mark.quick
 
 ROOT = Path(__file__).resolve().parents[2]
-FOLDERS = ("root", "wire", "actors", "values", "client", "durable", "cluster", "data_tools", "gateway", "cli", "testing")
+FOLDERS = (
+    "root",
+    "wire",
+    "actors",
+    "values",
+    "commits",
+    "client",
+    "durable",
+    "cluster",
+    "data_tools",
+    "gateway",
+    "cli",
+    "testing",
+)
 MENTION = re.compile(r"\b(earlier|older|old|former|previous)[\s#]+releases?\b|(?<![\w.])0\.[1-8]\.0\b(?!\.\d)", re.IGNORECASE)
 DECODERS = (
     "actors/migrations/",
-    "client/commits/old_commits.py",
+    "commits/old_commits.py",
     "cluster/on_ray/migration.py",
     "data_tools/backups/old_backups.py",
     "data_tools/export/formats.py",

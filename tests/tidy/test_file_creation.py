@@ -9,7 +9,7 @@ import pytest
 pytestmark = pytest.mark.quick
 
 ROOT = Path(__file__).resolve().parents[2]
-FOLDERS = ("wire", "actors", "values", "client", "durable", "cluster", "data_tools", "gateway", "cli", "testing")
+FOLDERS = ("wire", "actors", "values", "commits", "client", "durable", "cluster", "data_tools", "gateway", "cli", "testing")
 CREATES = re.compile(
     r".*\.(mkdir|makedirs|mknod|write_text|write_bytes|create_dir|open_output_stream|open_append_stream|write_dataset)\(.*"
     r"|.*\.touch\(((mode=)?\d+|exist_ok=.*)?\)|shutil\.(copy|copy2|copyfile|copytree|move)\(.*|pq\.write_table\(.*"

@@ -19,6 +19,7 @@ FOLDERS = (
     "wire",
     "actors",
     "values",
+    "commits",
     "client",
     "durable",
     "cluster",

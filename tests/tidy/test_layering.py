@@ -18,7 +18,20 @@ from trilogue import wire
 pytestmark = pytest.mark.quick
 
 ROOT = Path(__file__).resolve().parents[2]
-FOLDERS = ("wire", "actors", "values", "client", "durable", "cluster", "data_tools", "gateway", "cli", "testing", "bench")
+FOLDERS = (
+    "wire",
+    "actors",
+    "values",
+    "commits",
+    "client",
+    "durable",
+    "cluster",
+    "data_tools",
+    "gateway",
+    "cli",
+    "testing",
+    "bench",
+)
 MODULES = sorted(path for folder in ("root", *FOLDERS) for path in (ROOT / folder).rglob("*.py"))
 WIRE = sorted((ROOT / "wire").glob("*.py"))
 PROTOCOL = [*WIRE, *sorted((ROOT / "actors" / "protocol").rglob("*.py"))]

@@ -15,7 +15,20 @@ from installations import Environment, copy_source
 from trilogue.actors.protocol import errors
 
 ROOT = Path(__file__).resolve().parents[2]
-FOLDERS = ("wire", "actors", "values", "client", "durable", "cluster", "data_tools", "gateway", "cli", "testing", "bench")
+FOLDERS = (
+    "wire",
+    "actors",
+    "values",
+    "commits",
+    "client",
+    "durable",
+    "cluster",
+    "data_tools",
+    "gateway",
+    "cli",
+    "testing",
+    "bench",
+)
 DOCUMENTS = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("tests/**/README.md")]
 
 HANDLER_LOGS = "trilogue.client.handlers"  # The name of a logger, and not of a module.

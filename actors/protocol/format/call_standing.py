@@ -1,4 +1,4 @@
-"""Reads from an actor's newest commit where one of its calls stands (``trilogue.client.commits.commit_codec``). Pure.
+"""Reads from an actor's newest commit where one of its calls stands (``trilogue.commits.commit_codec``). Pure.
 
 It reads no journal, so its cost does not depend on the call's history. For the same reason, a hung call counts as running.
 The result has no value, argument or error of the call.

@@ -1,7 +1,7 @@
 """The parts of the handlers' stored data that a SessionActor or a store reads.
 
 A SessionActor needs the names of the reserved sessions that hold commits and results. It also extracts call results from the
-messages of those sessions. ``trilogue.client.commits.commits`` defines the rest of the format, and ``stored_kinds`` lists
+messages of those sessions. ``trilogue.commits.commit`` defines the rest of the format, and ``stored_kinds`` lists
 what applies to each kind of session.
 
 The *outcome* of a call is its encoded return value or exception. The SessionActor treats it as opaque bytes. It knows only the
@@ -217,7 +217,7 @@ def may_be_actor(session: str) -> bool:
 
 
 def is_call_body(body: bytes) -> bool:
-    """Return whether a body has the fields of a call, which ``trilogue.client.calls.call_messages`` defines."""
+    """Return whether a body has the fields of a call, which ``trilogue.commits.calls.call_messages`` defines."""
     if not b"\x95" <= body[:1] <= b"\x9f":  # An array of at least five items. No text begins like that.
         return False
     try:

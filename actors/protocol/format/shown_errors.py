@@ -1,4 +1,4 @@
-"""What a restricted caller sees of a failed call's outcome. ``trilogue.client.calls.outcomes`` defines the format. Pure. Rules:
+"""What a restricted caller sees of a failed call's outcome. ``commits.calls.outcomes`` defines the format. Pure. Rules:
 
 1. A *refusal* is meant for the caller, so it keeps its text and its attributes.
 2. Any other error keeps only its classes, because its text may have a password or another user's data.

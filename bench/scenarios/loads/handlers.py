@@ -27,11 +27,11 @@ from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.load.workload import Workload
 from trilogue.client import Client
 from trilogue.client.client import parts_of
-from trilogue.client.commits.commit_codec import commit_of
-from trilogue.client.commits.commits import GroupSessionNames, unpack
-from trilogue.client.commits.partition_io import PartitionAccess, workers_of
+from trilogue.client.commit_io.partition_io import PartitionAccess, workers_of
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.cluster.app import App
+from trilogue.commits.commit import GroupSessionNames, unpack
+from trilogue.commits.commit_codec import commit_of
 from trilogue.durable.handlers.context import Context
 from trilogue.durable.handlers.event import Event
 from trilogue.durable.management import operator_commands

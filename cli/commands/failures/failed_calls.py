@@ -11,8 +11,8 @@ from trilogue.actors.protocol.errors import Unavailable, UsageError, counted
 from trilogue.cli.commands.options import option, time_option
 from trilogue.cli.commands.output import PROBLEMS_SHOWN, print_lines, print_table
 from trilogue.cli.commands.sessions import local_time
-from trilogue.client.calls.choices import Choice
 from trilogue.cluster.terminal import shell_command_line, size
+from trilogue.commits.calls.continuations import Choice
 
 if TYPE_CHECKING:
     from trilogue.durable.management.failures.resuming import LeftOutCounts

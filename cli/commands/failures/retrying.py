@@ -8,9 +8,9 @@ from trilogue.cli.commands.failures.failed_calls import CallOptions, Confirmatio
 from trilogue.cli.commands.output import print_lines
 from trilogue.cli.operations import resuming
 from trilogue.cli.operations.resuming import ParkedSeqs
-from trilogue.client.calls.choices import Choice
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.terminal import reporting_interruption, run
+from trilogue.commits.calls.continuations import Choice
 from trilogue.durable.management.failures.failed_calls import OpenFailedCall
 from trilogue.durable.management.failures.failure_counts import kinds_among
 from trilogue.durable.management.failures.resuming import Included, LeftOutCounts, left_out_counts

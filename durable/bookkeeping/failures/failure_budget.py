@@ -14,11 +14,11 @@ from typing import Final, NamedTuple
 
 from trilogue import wire
 from trilogue.actors.protocol.retention_policy import policy_in
-from trilogue.client.commits.commits import GroupSessionNames
-from trilogue.client.commits.failures.kept import ListEntry, entries_in, log_time_us, read_failures
-from trilogue.client.commits.failures.notes import ActorFailures, Shelf, all_lists, shelf_of
-from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commit_io.kept_failures import ListEntry, entries_in, log_time_us, read_failures
+from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.client.reading.bulk import SeqRange, SessionBounds
+from trilogue.commits.commit import GroupSessionNames
+from trilogue.commits.failures import ActorFailures, Shelf, all_lists, shelf_of
 
 KEPT_EIGHTHS: Final = 7
 PUBLISHED_WITHIN_US: Final = 60_000_000

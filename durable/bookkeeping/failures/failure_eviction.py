@@ -6,7 +6,8 @@
 4. Eviction stops at a recent entry whose note may still be published, because nothing else would lead to that note.
 5. A chain that began with a refusal loses that refusal before its later notes. A continuation would otherwise start from it.
 6. Besides the regular review, each worker checks a list whenever it has added a `CHECKS_PER_BOUND`th of a bound.
-7. Eviction only trims, so it works on a full disk. The errors that were still open are recorded afterwards (``drops``).
+7. Eviction only trims, so it works on a full disk. The errors that were still open are recorded afterwards
+   (``commit_io.kept_failures``).
 """
 
 import asyncio
@@ -24,12 +25,13 @@ from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
-from trilogue.client.commits.chunked_log import manifest_of
-from trilogue.client.commits.commit_codec import commit_of
-from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
-from trilogue.client.commits.failures.drops import record_drop
-from trilogue.client.commits.failures.kept import PAGE_ACTORS, ListEntry, entries_in, log_time_us, read_published
-from trilogue.client.commits.failures.notes import (
+from trilogue.client.commit_io.kept_failures import PAGE_ACTORS, ListEntry, entries_in, log_time_us, read_published, record_drop
+from trilogue.client.commit_io.partition_io import PartitionAccess
+from trilogue.client.reading.bulk import SeqRange, SessionBounds
+from trilogue.commits.chunked_log import manifest_of
+from trilogue.commits.commit import GroupSessionNames, HandlerCommit
+from trilogue.commits.commit_codec import commit_of
+from trilogue.commits.failures import (
     ActorFailures,
     FailureNote,
     ListedFailure,
@@ -42,8 +44,6 @@ from trilogue.client.commits.failures.notes import (
     unpack_note,
     work_of,
 )
-from trilogue.client.commits.partition_io import PartitionAccess
-from trilogue.client.reading.bulk import SeqRange, SessionBounds
 from trilogue.durable.bookkeeping.failures.failure_budget import PUBLISHED_WITHIN_US, Excess, FailureMeter, budget_bytes
 from trilogue.durable.bookkeeping.trimming import trim_each
 

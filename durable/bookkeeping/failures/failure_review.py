@@ -5,7 +5,8 @@
    ``withdrawn_failures``. Without failures, that costs five requests. It checks the size limit more often, because an
    operator may set one on a full disk.
 3. Nothing of an actor expires while a resumed call waits for its turn there, unless only a digest of its name is known.
-4. If an unattended failure expires whose call has begun work, or was only started, that is logged and recorded (``drops``).
+4. If an unattended failure expires whose call has begun work, or was only started, that is logged and recorded
+   (``commit_io.kept_failures``).
 """
 
 import logging
@@ -18,12 +19,11 @@ from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.handler_sessions import described_by
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
-from trilogue.client.commits.commits import GroupSessionNames
-from trilogue.client.commits.failures.drops import record_drop
-from trilogue.client.commits.failures.kept import read_published
-from trilogue.client.commits.failures.notes import GRACE_US, ActorFailures, Shelf, all_kept, all_lists, shelf_of, unpack_note
-from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commit_io.kept_failures import read_published, record_drop
+from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.client.reading.bulk import SeqRange
+from trilogue.commits.commit import GroupSessionNames
+from trilogue.commits.failures import GRACE_US, ActorFailures, Shelf, all_kept, all_lists, shelf_of, unpack_note
 from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of
 from trilogue.durable.bookkeeping.trimming import trim_each
 

@@ -1,14 +1,14 @@
-"""Finds the failed calls whose messages were removed over HTTP or with a restricted token (``failures.erasing``)."""
+"""Finds the failed calls whose messages were removed over HTTP or with a restricted token (``commit_io.erased_failures``)."""
 
 from contextlib import aclosing
 from typing import Final
 
 from trilogue.actors.protocol.format.handler_sessions import class_of
-from trilogue.client.commits.commits import GroupSessionNames
-from trilogue.client.commits.failures.erasing import erase_withdrawn
-from trilogue.client.commits.failures.notes import all_lists, unpack_listed
-from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commit_io.erased_failures import erase_withdrawn
+from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.client.reading.bulk import SeqRange
+from trilogue.commits.commit import GroupSessionNames
+from trilogue.commits.failures import all_lists, unpack_listed
 
 PAGE_ENTRIES: Final = 1_000
 

@@ -4,12 +4,12 @@ from collections.abc import Sequence
 
 from trilogue.actors.protocol.errors import Unavailable, UsageError
 from trilogue.actors.runtime.clocks import wall_us
-from trilogue.client.calls.choices import Choice
-from trilogue.client.commits import record_io
-from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, HandlerCommit, ParkCause
-from trilogue.client.commits.partition_io import PartitionAccess
-from trilogue.client.commits.record_logs import MISSING_JOURNAL, with_journal
-from trilogue.client.commits.signals import stop_of
+from trilogue.client.commit_io import chunk_io
+from trilogue.client.commit_io.partition_io import PartitionAccess
+from trilogue.commits.calls.continuations import Choice
+from trilogue.commits.chunked_log import MISSING_JOURNAL, with_journal
+from trilogue.commits.commit import NO_LOGS, GroupSessionNames, HandlerCommit, ParkCause
+from trilogue.commits.long_calls import stop_of
 from trilogue.durable.management.timeline.parking import cause_in
 from trilogue.durable.replay.continued_journals import afresh, going_on, may_start_afresh, stored_form
 from trilogue.durable.replay.inline_form import journal_of
@@ -43,7 +43,7 @@ async def with_choice(
         return commit.retried()
     if commit.claim is not None:
         raise UsageError(f"{session!r} is running an attempt at its call: choose once that has ended")
-    if (logged := await record_io.journal_of(access, names, session, commit)) is None:
+    if (logged := await chunk_io.journal_of(access, names, session, commit)) is None:
         raise Unavailable(MISSING_JOURNAL)
     if choice is Choice.ANYWAY:
         if parked.cause == ParkCause.RENAME:

@@ -13,16 +13,16 @@ from itertools import takewhile
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.format.handler_sessions import values_of
 from trilogue.actors.runtime.tasks import for_each
-from trilogue.client.calls.continuations import Continuation
 from trilogue.client.client import Client, parts_of
-from trilogue.client.commits.chunked_log import manifest_of
-from trilogue.client.commits.commits import GroupSessionNames
-from trilogue.client.commits.failures.erasing import LocatedFailures, erase_chains
-from trilogue.client.commits.failures.kept import entries_in, read_failures
-from trilogue.client.commits.failures.notes import FailureNote, NoteKind, Shelf, all_lists, notes_of, work_of
-from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions, with_partition_for
-from trilogue.client.commits.value_review import review_for
+from trilogue.client.commit_io.erased_failures import LocatedFailures, erase_chains
+from trilogue.client.commit_io.kept_failures import entries_in, read_failures
+from trilogue.client.commit_io.partition_io import Partition, PartitionAccess, with_all_partitions, with_partition_for
+from trilogue.client.commit_io.value_review import review_for
 from trilogue.client.reading.bulk import SeqRange
+from trilogue.commits.calls.continuations import Continuation
+from trilogue.commits.chunked_log import manifest_of
+from trilogue.commits.commit import GroupSessionNames
+from trilogue.commits.failures import FailureNote, NoteKind, Shelf, all_lists, notes_of, work_of
 from trilogue.durable.management.failures.failed_calls import OpenFailedCall
 from trilogue.durable.management.failures.resuming import ACTORS_AT_ONCE_MAX
 

@@ -14,10 +14,12 @@ from typing import Any, Final, NamedTuple
 from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND, time_of
 from trilogue.client.client import Client, parts_of
-from trilogue.client.commits.commits import GroupSessionNames
-from trilogue.client.commits.failures.erasing import deletions_of, is_withdrawn
-from trilogue.client.commits.failures.kept import entries_in, log_time_us, read_failures, read_published
-from trilogue.client.commits.failures.notes import (
+from trilogue.client.commit_io.erased_failures import deletions_of, is_withdrawn
+from trilogue.client.commit_io.kept_failures import entries_in, log_time_us, read_failures, read_published
+from trilogue.client.commit_io.partition_io import Partition, PartitionAccess, with_all_partitions
+from trilogue.client.reading.bulk import SeqRange, SessionBounds
+from trilogue.commits.commit import GroupSessionNames
+from trilogue.commits.failures import (
     ActorFailures,
     FailureNote,
     ListedFailure,
@@ -27,8 +29,6 @@ from trilogue.client.commits.failures.notes import (
     shelf_of,
     unpack_listed,
 )
-from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions
-from trilogue.client.reading.bulk import SeqRange, SessionBounds
 from trilogue.durable.management.failures.parents import Parents
 from trilogue.durable.management.unfinished_calls import (
     FAILED,

@@ -14,11 +14,10 @@ from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.client.client import Client, parts_of
-from trilogue.client.commits.commits import GroupSessionNames
-from trilogue.client.commits.failures.drops import recent_drops
-from trilogue.client.commits.failures.kept import log_time_us
-from trilogue.client.commits.failures.notes import ListedFailure, all_lists
-from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions
+from trilogue.client.commit_io.kept_failures import log_time_us, recent_drops
+from trilogue.client.commit_io.partition_io import Partition, PartitionAccess, with_all_partitions
+from trilogue.commits.commit import GroupSessionNames
+from trilogue.commits.failures import ListedFailure, all_lists
 from trilogue.durable.catalogue.entries import owner_of, read_catalogue
 from trilogue.durable.management import group_status
 from trilogue.durable.management.failures.failed_calls import OpenFailedCall, PartitionFailures

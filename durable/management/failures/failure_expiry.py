@@ -4,10 +4,10 @@ from collections.abc import Mapping
 from datetime import timedelta
 from typing import Final
 
-from trilogue.client.commits.commits import GroupSessionNames
-from trilogue.client.commits.failures.notes import Shelf, all_lists
-from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.client.reading.bulk import SessionBounds
+from trilogue.commits.commit import GroupSessionNames
+from trilogue.commits.failures import Shelf, all_lists
 from trilogue.durable.management.failures.failed_calls import PartitionFailures
 from trilogue.durable.management.unfinished_calls import FAILED, CallQuery
 

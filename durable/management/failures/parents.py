@@ -13,13 +13,13 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.runtime.tasks import for_each
-from trilogue.client.commits import record_io
-from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
-from trilogue.client.commits.failures.kept import published_failures, read_work
-from trilogue.client.commits.failures.notes import ActorFailures, FailureNote, NoteKind, note_in
-from trilogue.client.commits.partition_io import PartitionAccess, partitions_of_handler
-from trilogue.client.commits.signals import STOP, stop_of
+from trilogue.client.commit_io import chunk_io
+from trilogue.client.commit_io.kept_failures import published_failures, read_work
+from trilogue.client.commit_io.partition_io import PartitionAccess, partitions_of_handler
 from trilogue.client.parts import ClientParts
+from trilogue.commits.commit import GroupSessionNames, HandlerCommit
+from trilogue.commits.failures import ActorFailures, FailureNote, NoteKind, note_in
+from trilogue.commits.long_calls import STOP, stop_of
 from trilogue.durable.replay.continued_journals import unsuccessful_children
 from trilogue.durable.replay.inline_form import journal_of
 from trilogue.durable.replay.journal import CallJournal, Kind
@@ -114,7 +114,7 @@ async def _holders_in(
             holder = Holder(actor, newest if actor.next_seq(newest) is None else None, has_stop)
             holders.update(_held_by(holder, journal_of(work.steps, work.entries), work.call_seqs))
     if commit.steps:
-        if (logged := await record_io.journal_of(access, names, session, commit)) is None:
+        if (logged := await chunk_io.journal_of(access, names, session, commit)) is None:
             return None
         holder = Holder(actor, None, not commit.steps_timer and stop_of(commit.cursor + 1) in commit.signals)
         holders.update(_held_by(holder, journal_of(commit.steps, logged), commit.call_seqs))

@@ -17,12 +17,12 @@ from trilogue.actors.protocol.errors import NoResult, UsageError, counted
 from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.actors.runtime.clocks import time_of
 from trilogue.actors.runtime.tasks import for_each
-from trilogue.client.calls.choices import Choice
 from trilogue.client.client import Client, parts_of
-from trilogue.client.commits.failures.kept import failures_of
-from trilogue.client.commits.failures.notes import ActorFailures, FailureNote
-from trilogue.client.commits.failures.resuming import parked_commit, resume_calls
-from trilogue.client.commits.partition_io import with_partition_for
+from trilogue.client.commit_io.kept_failures import failures_of
+from trilogue.client.commit_io.partition_io import with_partition_for
+from trilogue.client.commit_io.resuming import parked_commit, resume_calls
+from trilogue.commits.calls.continuations import Choice
+from trilogue.commits.failures import ActorFailures, FailureNote
 from trilogue.durable.management import operator_commands
 from trilogue.durable.management.failures.failed_calls import microseconds_of
 from trilogue.durable.management.failures.parents import Parents

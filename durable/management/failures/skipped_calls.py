@@ -4,16 +4,16 @@ from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.actors.protocol.format.records import headers_of
 from trilogue.actors.protocol.ids import sender_id_of
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
-from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.client import Client
-from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, Parked, pack
-from trilogue.client.commits.failures.kept import keep_work, log_time_us, publish
-from trilogue.client.commits.failures.notes import SKIPPED, ended_call, error_of, note_in
-from trilogue.client.commits.partition_io import PartitionAccess
-from trilogue.client.commits.record_io import journal_of, with_timers
-from trilogue.client.commits.schedule_rules import with_run
-from trilogue.client.commits.timers import UnreadTimers
+from trilogue.client.commit_io.chunk_io import journal_of, with_timers
+from trilogue.client.commit_io.kept_failures import keep_work, log_time_us, publish
+from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.client.reading.bulk import SeqRange
+from trilogue.commits.calls.call_messages import StoredEvent
+from trilogue.commits.calls.schedules import with_run
+from trilogue.commits.commit import GroupSessionNames, HandlerCommit, Parked, pack
+from trilogue.commits.failures import SKIPPED, ended_call, error_of, note_in
+from trilogue.commits.timers import UnreadTimers
 from trilogue.durable.catalogue.entries import owner_of, read_catalogue
 from trilogue.durable.workers.rules.long_calls import kept_message
 

@@ -15,12 +15,14 @@ from itertools import accumulate
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.messages import Message
-from trilogue.client.calls.continuations import Continuation
-from trilogue.client.calls.readable import continuation_in
-from trilogue.client.commits.chunked_log import manifest_of
-from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
-from trilogue.client.commits.failures.kept import log_time_us, read_work
-from trilogue.client.commits.failures.notes import (
+from trilogue.client.commit_io.kept_failures import log_time_us, read_work
+from trilogue.client.commit_io.partition_io import PartitionAccess
+from trilogue.client.reading.bulk import SeqRange
+from trilogue.commits.calls.continuations import Continuation
+from trilogue.commits.calls.readable import continuation_in
+from trilogue.commits.chunked_log import manifest_of
+from trilogue.commits.commit import GroupSessionNames, HandlerCommit
+from trilogue.commits.failures import (
     ActorFailures,
     FailedWork,
     FailureNote,
@@ -30,8 +32,6 @@ from trilogue.client.commits.failures.notes import (
     notes_of,
     unpack_note,
 )
-from trilogue.client.commits.partition_io import PartitionAccess
-from trilogue.client.reading.bulk import SeqRange
 from trilogue.durable.management.failures.parents import Parents
 from trilogue.durable.management.timeline.evidence import Firing
 

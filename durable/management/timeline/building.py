@@ -14,14 +14,13 @@ from typing import Final, TypedDict
 from trilogue.actors.protocol.format.handler_sessions import STOPPED_OUTCOME
 from trilogue.actors.protocol.ids import sender_of
 from trilogue.actors.protocol.messages import Message
-from trilogue.client.calls.call_messages import unpack_call
-from trilogue.client.calls.cancellations import cancelled_outcome, is_cancellation
-from trilogue.client.calls.outcomes import failure_in
 from trilogue.client.calls.pending_schedules import PendingSchedule, by_due_time, method_of, pending_schedule, schedule_name_of
-from trilogue.client.calls.readable import continuation_in, duration_text
-from trilogue.client.commits.commits import NO_LOGS
-from trilogue.client.commits.failures.notes import SKIPPED, FailedWork
-from trilogue.client.commits.signals import STOP, stop_of
+from trilogue.commits.calls.call_messages import unpack_call
+from trilogue.commits.calls.outcomes import cancelled_outcome, failure_in, is_cancellation
+from trilogue.commits.calls.readable import continuation_in, duration_text
+from trilogue.commits.commit import NO_LOGS
+from trilogue.commits.failures import SKIPPED, FailedWork
+from trilogue.commits.long_calls import STOP, stop_of
 from trilogue.durable.management.failures.timeline_failures import KeptFailure, firing_of
 from trilogue.durable.management.statuses import CallStatus
 from trilogue.durable.management.timeline.evidence import (

@@ -2,7 +2,7 @@
 
 1. A commit has the steps and the last failure of the unfinished event only. Those of a finished event are in earlier commits,
    until these are trimmed.
-2. A one-way or scheduled call has no outcome. It has succeeded if the trail (``commits.trails``) would list it as skipped
+2. A one-way or scheduled call has no outcome. It has succeeded if the trail (``commits.origins``) would list it as skipped
    otherwise. If the trail has overflowed, and the commits around the call are gone, its end is unknown.
 3. The first few failures of an event are not committed, so the number of attempts is a lower bound.
 """
@@ -14,10 +14,10 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.client.calls.call_messages import SCHEDULE, unpack_call
-from trilogue.client.commits.commits import NO_LOGS, HandlerCommit, Parked
-from trilogue.client.commits.signals import STOP
-from trilogue.client.commits.trails import trail_of
+from trilogue.commits.calls.call_messages import SCHEDULE, unpack_call
+from trilogue.commits.commit import NO_LOGS, HandlerCommit, Parked
+from trilogue.commits.long_calls import STOP
+from trilogue.commits.origins import trail_of
 from trilogue.durable.management.statuses import CallStatus
 from trilogue.durable.management.timeline.steps import StoredJournal
 from trilogue.durable.replay.journal_ends import with_end

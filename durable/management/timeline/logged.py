@@ -1,15 +1,14 @@
-"""Reads the timers and the steps that an actor's commits keep in record logs (``commits.record_logs``)."""
+"""Reads the timers and the steps that an actor's commits keep in record logs (``commits.chunked_log``)."""
 
 from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import groupby
 
 from trilogue.actors.protocol.format.handler_sessions import LogKind
-from trilogue.client.commits.chunked_log import ChunkManifest, manifest_of
-from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, HandlerCommit
-from trilogue.client.commits.partition_io import PartitionAccess
-from trilogue.client.commits.record_io import journal_of, read_log
-from trilogue.client.commits.record_logs import RecordReader, index_of, with_index, with_records
+from trilogue.client.commit_io.chunk_io import journal_of, read_log
+from trilogue.client.commit_io.partition_io import PartitionAccess
+from trilogue.commits.chunked_log import ChunkManifest, RecordReader, index_of, manifest_of, with_index, with_records
+from trilogue.commits.commit import NO_LOGS, GroupSessionNames, HandlerCommit
 
 
 async def with_logs(

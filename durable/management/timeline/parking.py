@@ -3,7 +3,7 @@
 import re
 from typing import Final, Literal, TypedDict
 
-from trilogue.client.commits.commits import ParkCause, Parked
+from trilogue.commits.commit import ParkCause, Parked
 from trilogue.durable.retries import ASKS_CHOICE, AWAITS_CODE
 
 _EXCEPTION_LINE: Final = re.compile(r"^([A-Za-z_][\w.<>]*)(?:: |$)", re.MULTILINE)

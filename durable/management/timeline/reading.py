@@ -9,11 +9,11 @@ from trilogue.actors.protocol.errors import Forbidden, HistoryTrimmed, NoResult
 from trilogue.actors.protocol.format.records import messages_of
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.runtime.clocks import EPOCH, wall_us
-from trilogue.client.commits.commit_codec import commit_of
-from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
-from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
+from trilogue.client.commit_io.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.connection.queries import History
 from trilogue.client.parts import ClientParts
+from trilogue.commits.commit import GroupSessionNames, HandlerCommit
+from trilogue.commits.commit_codec import commit_of
 from trilogue.durable.management.failures.timeline_failures import PageBounds, PageFailures, read_page_failures
 from trilogue.durable.management.observations import Observation, read_workers_if_allowed
 from trilogue.durable.management.timeline.logged import with_logs

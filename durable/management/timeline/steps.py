@@ -8,11 +8,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, Final, Literal, NamedTuple, NotRequired, TypedDict
 
-from trilogue.client.calls.continuations import unpack_continuation
-from trilogue.client.calls.outcomes import failure_in
-from trilogue.client.commits.commits import unpack
-from trilogue.client.commits.failing_steps import FailingSteps
-from trilogue.client.commits.signals import CallSignal
+from trilogue.commits.calls.continuations import unpack_continuation
+from trilogue.commits.calls.outcomes import failure_in
+from trilogue.commits.commit import unpack
+from trilogue.commits.long_calls import CallSignal, FailingSteps
 from trilogue.durable.handlers.call_start import start_of
 from trilogue.durable.management.timeline.values import Value, result_of, value_of
 from trilogue.durable.replay.children.continuing import argument_of, recorded_seq

@@ -11,11 +11,11 @@ from contextlib import suppress
 from decimal import Decimal
 from typing import Any, Final, NamedTuple, TypedDict
 
-from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, CallMessage
-from trilogue.client.calls.continuations import without_continuation
-from trilogue.client.calls.large_values import ValueRef, ref_of_call, ref_of_outcome
-from trilogue.client.calls.outcomes import JSON
-from trilogue.client.calls.readable import may_shorten, readable, schedule_text
+from trilogue.commits.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, CallMessage
+from trilogue.commits.calls.continuations import without_continuation
+from trilogue.commits.calls.large_values import ValueRef, ref_of_call, ref_of_outcome
+from trilogue.commits.calls.outcomes import JSON
+from trilogue.commits.calls.readable import may_shorten, readable, schedule_text
 from trilogue.values.collections.references import State
 from trilogue.values.secret_marks import masked_json
 

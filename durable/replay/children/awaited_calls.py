@@ -7,7 +7,7 @@
    That does not apply if it was cancelled or stopped. A failure on which the handler has acted is closed.
 4. A started call has the same record as an awaited one, so a deploy may turn one into the other. Its chain is empty, because
    nothing need wait for it.
-5. The handler never gets the error of a lost call (``continuations``). Only the operator lets it make that call again.
+5. The handler never gets the error of a lost call (``calls.continuations``). Only the operator lets it make that call again.
    The same holds for a call that had begun when the handler gave it up (``giving_up``). But a replay may give it up
    again, so it is parked only when a new call of that method to that actor would leave.
 """
@@ -18,13 +18,22 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import CallTimeout, NoResult, UsageError
 from trilogue.actors.protocol.format.handler_sessions import STOPPED_OUTCOME
-from trilogue.client.calls.call_messages import OutgoingCall
-from trilogue.client.calls.cancellations import SKIPPED_OUTCOME, Cancellation, cancelled_outcome, is_cancellation
 from trilogue.client.calls.child_handle import StoredCall
-from trilogue.client.calls.continuations import FailedChild, continuation_in, is_lost, unpack_continuation
-from trilogue.client.calls.large_values import ref_of_outcome
-from trilogue.client.calls.outcomes import ERROR, LARGE, VALUE, error_of_failure, failure_in
 from trilogue.client.connection.queries import SEQ_MAX
+from trilogue.commits.calls.call_messages import OutgoingCall
+from trilogue.commits.calls.continuations import FailedChild, continuation_in, is_lost, unpack_continuation
+from trilogue.commits.calls.large_values import ref_of_outcome
+from trilogue.commits.calls.outcomes import (
+    ERROR,
+    LARGE,
+    SKIPPED_OUTCOME,
+    VALUE,
+    Cancellation,
+    cancelled_outcome,
+    error_of_failure,
+    failure_in,
+    is_cancellation,
+)
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.caught import OpenFailure
 from trilogue.durable.replay.children.continuing import as_recorded, note_interruption, voiding

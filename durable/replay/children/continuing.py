@@ -1,4 +1,4 @@
-"""Lets a later attempt continue the calls whose failures the handler has not acted on (``continuations``). Rules:
+"""Lets a later attempt continue the calls whose failures the handler has not acted on (``calls.continuations``). Rules:
 
 1. The record of such a call is *void*, and has the argument for its continuation.
 2. The call that finds that record (``lookup``) leaves again, with that argument.
@@ -11,9 +11,9 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, 
 from typing import Any
 
 from trilogue.actors.protocol.format.handler_sessions import STOPPED_OUTCOME, class_of
-from trilogue.client.calls.call_messages import OutgoingCall
-from trilogue.client.calls.continuations import continuation_in
-from trilogue.client.commits.commits import listed_seqs
+from trilogue.commits.calls.call_messages import OutgoingCall
+from trilogue.commits.calls.continuations import continuation_in
+from trilogue.commits.commit import listed_seqs
 from trilogue.durable.replay.journal import CallJournal, JournalEntry, Kind
 from trilogue.durable.replay.recorder import Recorder
 

@@ -20,8 +20,8 @@ from functools import partial
 
 from trilogue.actors.protocol.errors import NoResult
 from trilogue.actors.protocol.format.handler_sessions import CANCELLED_OUTCOME, STOPPED_OUTCOME
-from trilogue.client.calls.call_messages import OutgoingCall
-from trilogue.client.calls.outcomes import is_error
+from trilogue.commits.calls.call_messages import OutgoingCall
+from trilogue.commits.calls.outcomes import is_error
 from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.replay.asyncio_internals import errors_held_by
 from trilogue.durable.replay.attempt import Attempt

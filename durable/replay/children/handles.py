@@ -15,11 +15,11 @@ from hashlib import blake2b
 from typing import Any
 
 from trilogue.actors.protocol.errors import NoResult
-from trilogue.client.calls.call_messages import OutgoingCall, OutgoingSignal
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.child_handle import StoredCall
-from trilogue.client.calls.outcomes import LARGE, is_error
-from trilogue.client.commits.commits import pack, unpack
+from trilogue.commits.calls.call_messages import OutgoingCall, OutgoingSignal
+from trilogue.commits.calls.outcomes import LARGE, is_error
+from trilogue.commits.commit import pack, unpack
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.children.awaited_calls import AwaitedCalls, label_of
 from trilogue.durable.replay.children.continuing import recorded_seq

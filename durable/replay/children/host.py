@@ -3,11 +3,11 @@
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple, Protocol
 
-from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.early_results import Listening
-from trilogue.client.calls.large_values import ValueRef
 from trilogue.client.calls.stalls import StallWatchers
+from trilogue.commits.calls.call_messages import OutgoingCall
+from trilogue.commits.calls.large_values import ValueRef
 from trilogue.durable.replay.call_values import CallValues, Send
 from trilogue.durable.replay.once import Steps
 

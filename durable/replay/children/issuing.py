@@ -11,8 +11,8 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.format.headers import body_in
-from trilogue.client.calls.call_messages import OutgoingCall, unpack_call
-from trilogue.client.calls.large_values import LARGE_ARGUMENTS
+from trilogue.commits.calls.call_messages import OutgoingCall, unpack_call
+from trilogue.commits.calls.large_values import LARGE_ARGUMENTS
 from trilogue.durable.replay.asyncio_internals import may_proceed
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.call_values import Send

@@ -14,8 +14,8 @@ from contextlib import suppress
 from contextvars import Context
 
 from trilogue.actors.protocol.errors import NoResult
-from trilogue.client.calls.call_messages import OutgoingCall
-from trilogue.client.calls.outcomes import is_error
+from trilogue.commits.calls.call_messages import OutgoingCall
+from trilogue.commits.calls.outcomes import is_error
 from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.children.continuing import as_recorded

@@ -12,11 +12,10 @@ from typing import Any, Final, cast
 
 from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.actors.protocol.format.headers import Content, HeadedBody
-from trilogue.client.calls.call_messages import CALL, OutgoingCall, pack_call, unpack_call
-from trilogue.client.calls.causes import cause_of
-from trilogue.client.calls.continuations import continuing
 from trilogue.client.calls.early_results import Listening
-from trilogue.client.commits.commits import listed_seqs, pack
+from trilogue.commits.calls.call_messages import CALL, OutgoingCall, cause_of, pack_call, unpack_call
+from trilogue.commits.calls.continuations import continuing
+from trilogue.commits.commit import listed_seqs, pack
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.call_values import Send
 from trilogue.durable.replay.children.continuing import argument_of

@@ -6,9 +6,9 @@ from typing import Final
 
 from msgpack import unpackb
 
-from trilogue.client.calls.call_messages import Arguments
-from trilogue.client.calls.large_values import DetachedArguments
-from trilogue.client.commits.commits import pack
+from trilogue.commits.calls.call_messages import Arguments
+from trilogue.commits.calls.large_values import DetachedArguments
+from trilogue.commits.commit import pack
 from trilogue.durable.replay.journal import CallRecord
 from trilogue.values.class_changes.names import without_names
 

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.actors.runtime.tasks import for_each
-from trilogue.client.commits.cancelling import cancel_call
+from trilogue.client.commit_io.cancelling import cancel_call
 from trilogue.client.parts import ClientParts
 from trilogue.durable.catalogue.entries import catalogue_of, owner_of
 from trilogue.durable.replay.continued_journals import unsuccessful_children

@@ -1,6 +1,6 @@
 """Waits for the outcomes of the calls that a worker's handlers await, and ends their deadlocks. Rules:
 
-1. A call that has not begun when its timeout ends is cancelled (``commits.cancelling``), and then never runs.
+1. A call that has not begun when its timeout ends is cancelled (``commit_io.cancelling``), and then never runs.
 2. Once a commit shows that a call has begun, it is awaited without a limit, and without further requests. Any cycle of waiting
    actors includes a call that has not begun, so rule 1 ends every deadlock.
 3. An outcome that retention has deleted is read from the ``bookkeeping.kept_outcomes``.
@@ -9,8 +9,8 @@
    queued (``queued_calls``) in between. Looks are half a timeout apart, or more while the call itself is the queued one.
    An actor that is working, or awaits one that is, is not stuck (``sleeping_calls``, rule 6).
 6. A call that another event has made is never cancelled. So if two looks find its actor in a cycle, the worker warns.
-7. If a call has failed, and was resumed, its outcome is that of its present run (``failures.chains``). A continuation that has
-   a journal, or that shares its chain with another unfinished run, is awaited as in rule 6.
+7. If a call has failed, and was resumed, its outcome is that of its present run (``commit_io.kept_failures``). A continuation
+   that has a journal, or that shares its chain with another unfinished run, is awaited as in rule 6.
 """
 
 import asyncio
@@ -26,20 +26,19 @@ from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks
-from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.caller import Caller
-from trilogue.client.calls.cancellations import SKIPPED_OUTCOME, Cancellation, cancelled_outcome, is_cancellation
-from trilogue.client.calls.continuations import continuable, is_lost
 from trilogue.client.calls.early_results import Listening
-from trilogue.client.calls.outcomes import is_error
 from trilogue.client.calls.stalls import StallWatchers
-from trilogue.client.commits.amending import CommitConflict
-from trilogue.client.commits.cancelling import Verdict, call_off, cancel_calls
-from trilogue.client.commits.commit_codec import commit_of
-from trilogue.client.commits.commits import SIGNALLED, GroupSessionNames, HandlerCommit
-from trilogue.client.commits.failures.chains import PresentRun, find_present_run, present_run
-from trilogue.client.commits.partition_io import PartitionAccess, retry_forever, with_partition_for
+from trilogue.client.commit_io.amending import CommitConflict
+from trilogue.client.commit_io.cancelling import Verdict, call_off, cancel_calls
+from trilogue.client.commit_io.kept_failures import PresentRun, find_present_run, present_run
+from trilogue.client.commit_io.partition_io import PartitionAccess, retry_forever, with_partition_for
 from trilogue.client.parts import ClientParts
+from trilogue.commits.calls.call_messages import OutgoingCall
+from trilogue.commits.calls.continuations import continuable, is_lost
+from trilogue.commits.calls.outcomes import SKIPPED_OUTCOME, Cancellation, cancelled_outcome, is_cancellation, is_error
+from trilogue.commits.commit import SIGNALLED, GroupSessionNames, HandlerCommit
+from trilogue.commits.commit_codec import commit_of
 from trilogue.durable.bookkeeping.failures.failure_eviction import Warn
 from trilogue.durable.bookkeeping.kept_outcomes import find_kept, of_chain
 from trilogue.durable.catalogue.entries import catalogue_of, owner_of

@@ -11,11 +11,11 @@ import asyncio
 from collections.abc import Collection, Iterator, Mapping
 
 from trilogue.actors.protocol.format.handler_sessions import class_of
-from trilogue.client.calls.call_messages import OutgoingCall
-from trilogue.client.calls.continuations import continuation_in
-from trilogue.client.calls.outcomes import is_error
-from trilogue.client.commits.commits import HandlerCommit
-from trilogue.client.commits.signals import stop_of
+from trilogue.commits.calls.call_messages import OutgoingCall
+from trilogue.commits.calls.continuations import continuation_in
+from trilogue.commits.calls.outcomes import is_error
+from trilogue.commits.commit import HandlerCommit
+from trilogue.commits.long_calls import stop_of
 from trilogue.durable.replay.children.continuing import as_recorded, recorded_seq, void_failed_since
 from trilogue.durable.replay.children.handles import was_seen_done
 from trilogue.durable.replay.children.host import CalledActors

@@ -5,8 +5,8 @@ from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import Forbidden
 from trilogue.actors.protocol.globs import matches
-from trilogue.client.commits.commits import HandlerCommit
-from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commit_io.partition_io import PartitionAccess
+from trilogue.commits.commit import HandlerCommit
 from trilogue.durable.bookkeeping.checkpoints import checkpoint_of
 from trilogue.durable.workers.rules.long_calls import is_due
 

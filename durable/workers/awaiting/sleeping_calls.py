@@ -21,12 +21,11 @@ from typing import Final, NamedTuple, TypedDict
 
 from trilogue.actors.protocol.errors import Forbidden
 from trilogue.actors.protocol.ids import partition_of
-from trilogue.client.commits import record_io
-from trilogue.client.commits.chunked_log import manifest_of
-from trilogue.client.commits.commits import NO_LOGS, Claim, HandlerCommit, listed_seqs, unpack
-from trilogue.client.commits.limit_waits import read_limits
-from trilogue.client.commits.partition_io import PartitionAccess
-from trilogue.client.commits.signals import LISTED_NAMES_MAX
+from trilogue.client.commit_io import chunk_io
+from trilogue.client.commit_io.partition_io import PartitionAccess, read_limits
+from trilogue.commits.chunked_log import manifest_of
+from trilogue.commits.commit import NO_LOGS, Claim, HandlerCommit, listed_seqs, unpack
+from trilogue.commits.long_calls import LISTED_NAMES_MAX
 from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, each_commit
 from trilogue.durable.catalogue.entries import CATALOGUE, Catalogue
 from trilogue.durable.replay.inline_form import journal_of
@@ -225,7 +224,7 @@ class _Search:
             if actor not in self._large_journals:
                 entries = await self._entries(actor, commit)
                 decode = partial(open_requests, commit, entries, self._now_us)
-                is_slow = len(entries) > record_io.INDEXED_IN_LOOP_RECORDS_MAX
+                is_slow = len(entries) > chunk_io.INDEXED_IN_LOOP_RECORDS_MAX
                 self._large_journals[actor] = await asyncio.to_thread(decode) if is_slow else decode()
         return self._large_journals[actor]
 
@@ -233,7 +232,7 @@ class _Search:
         access = self._access_to(actor.session)
         async with self._reads:
             try:
-                return await record_io.journal_of(access, access.names_of(actor.group), actor.session, commit) or ()
+                return await chunk_io.journal_of(access, access.names_of(actor.group), actor.session, commit) or ()
             except Forbidden:
                 self._served.pop(actor.session, None)  # The journal may hide a deadlock.
                 return ()

@@ -1,6 +1,6 @@
 """Holds back the work of a stopped job, while the stops of its calls are still being stored. Rules:
 
-1. A *notice* (``commits.cancelling``) names an actor whose call has a stop. Each call that this actor awaits, directly or
+1. A *notice* (``commit_io.cancelling``) names an actor whose call has a stop. Each call that this actor awaits, directly or
    through others, is then *held*: it does not begin, and begins no step and no use of a limit, until it gets its own stop.
 2. A notice only points to the actor's commit, which decides: the hold ends once that no longer `holds_calls`. So a stale or
    repeated notice is harmless, and a hold outlasts a crash of the actor's worker.
@@ -18,11 +18,11 @@ from typing import Final
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.runtime.tasks import Tasks
-from trilogue.client.calls.call_messages import CALL, unpack_call
 from trilogue.client.client import Client, parts_of
-from trilogue.client.commits.cancelling import announce_stop, holds_calls
-from trilogue.client.commits.commits import unpack
-from trilogue.client.commits.partition_io import access_to, with_partition_for
+from trilogue.client.commit_io.cancelling import announce_stop, holds_calls
+from trilogue.client.commit_io.partition_io import access_to, with_partition_for
+from trilogue.commits.calls.call_messages import CALL, unpack_call
+from trilogue.commits.commit import unpack
 from trilogue.durable.bookkeeping.parked_list import each_commit
 from trilogue.durable.call_machine import RUNNING, CallMachine, CallPhase
 from trilogue.durable.catalogue.entries import CATALOGUE, Catalogue

@@ -13,12 +13,12 @@ from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.ids import is_imported_id, sender_of
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.calls import tracer
-from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.early_results import Listening
-from trilogue.client.calls.large_values import ValueRef
 from trilogue.client.calls.unfinished import Expressions
-from trilogue.client.commits.schedule_rules import PastRuns
 from trilogue.client.direct.value_store import ValueStore
+from trilogue.commits.calls.call_messages import OutgoingCall
+from trilogue.commits.calls.large_values import ValueRef
+from trilogue.commits.calls.schedules import PastRuns
 from trilogue.durable.call_machine import RUNNING, CallPhase
 from trilogue.durable.handlers.call_start import NO_START, CallStart
 from trilogue.durable.handlers.context import Context

@@ -5,8 +5,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from trilogue.actors.runtime.tasks import Tasks
-from trilogue.client.calls.call_messages import Arguments
-from trilogue.client.commits.forgetting import running_session
+from trilogue.client.commit_io.forgetting import running_session
+from trilogue.commits.calls.call_messages import Arguments
 from trilogue.durable.handlers.tracebacks import stack_of
 from trilogue.durable.replay.attempt_timeouts import AttemptTimeout
 from trilogue.durable.replay.loop_hooks import Scope

@@ -6,7 +6,7 @@ from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.ids import is_imported_id
 from trilogue.client.calls import tracer
-from trilogue.client.commits.state_log import INLINE_BYTES_MAX, commit_bytes_of
+from trilogue.commits.state_log import INLINE_BYTES_MAX, commit_bytes_of
 from trilogue.durable.handlers.context import SEND_OVERHEAD_BYTES
 from trilogue.durable.handlers.event import Event
 from trilogue.durable.handlers.running_call import MethodRunner

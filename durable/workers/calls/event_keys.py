@@ -4,10 +4,8 @@ from typing import TYPE_CHECKING
 
 from trilogue.actors.protocol.format.setbacks import NO_SETBACKS, Setbacks
 from trilogue.actors.protocol.ids import is_imported_id
-from trilogue.client.calls.call_messages import Arguments, CallMessage
-from trilogue.client.calls.causes import cause_of_call
-from trilogue.client.calls.continuations import Continuation
-from trilogue.client.calls.parties import setting_of_timer
+from trilogue.commits.calls.call_messages import Arguments, CallMessage, cause_of_call, setting_of_timer
+from trilogue.commits.calls.continuations import Continuation
 from trilogue.durable.handlers.call_start import CallStart
 from trilogue.durable.handlers.event import Event, EventWithHeaders
 from trilogue.durable.handlers.keys import SendCauses, call_key, position_of

@@ -13,9 +13,9 @@ from typing import Any, Protocol
 
 from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.actors.protocol.format.call_standing import OpenWaits
-from trilogue.client.calls.continuations import Continuation
-from trilogue.client.commits.commits import pack
-from trilogue.client.commits.signals import LISTED_NAMES_MAX
+from trilogue.commits.calls.continuations import Continuation
+from trilogue.commits.commit import pack
+from trilogue.commits.long_calls import LISTED_NAMES_MAX
 from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.handlers.call_start import NO_START, CallStart, start_of
 from trilogue.durable.handlers.event import Event, EventWithHeaders

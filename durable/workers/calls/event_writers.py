@@ -23,18 +23,10 @@ from trilogue.actors.protocol.errors import HistoryTrimmed, Unavailable
 from trilogue.actors.protocol.format.handler_sessions import plain_name
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.runtime.tasks import Tasks
-from trilogue.client.commits.commits import GroupSessionNames
-from trilogue.client.commits.event_log import (
-    CountingEvents,
-    EventGroup,
-    EventRecord,
-    events_of,
-    last_before,
-    pages,
-    record_at,
-    record_of,
-)
-from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commit_io.event_reader import last_before, pages, record_at
+from trilogue.client.commit_io.partition_io import PartitionAccess
+from trilogue.commits.commit import GroupSessionNames
+from trilogue.commits.event_log import CountingEvents, EventGroup, EventRecord, events_of, record_of
 from trilogue.durable.handlers.emitting import Emitter, EmitterHost, event_bytes_max
 from trilogue.durable.handlers.event_ledger import Action, Ended, EventLedger
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, Claiming, HandledSession

@@ -43,11 +43,10 @@ from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
 from trilogue.actors.protocol.invariants import InvariantBroken, require
 from trilogue.client.calls import tracer
-from trilogue.client.calls.call_messages import Arguments
-from trilogue.client.calls.outcomes import failure_behind
-from trilogue.client.calls.parties import StoredEvent
-from trilogue.client.commits.commits import MESSAGE_CHARACTERS_MAX, ParkCause, Parked
-from trilogue.client.commits.failures.notes import CallError
+from trilogue.commits.calls.call_messages import Arguments, StoredEvent
+from trilogue.commits.calls.outcomes import failure_behind
+from trilogue.commits.commit import MESSAGE_CHARACTERS_MAX, ParkCause, Parked
+from trilogue.commits.failures import CallError
 from trilogue.durable.call_machine import RUNNING, CallPhase
 from trilogue.durable.handlers.call_start import NO_START
 from trilogue.durable.handlers.context import Context

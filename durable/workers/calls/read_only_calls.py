@@ -12,14 +12,13 @@ from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.calls import tracer
-from trilogue.client.calls.call_messages import kind_and_method
-from trilogue.client.calls.outcomes import describe_error
-from trilogue.client.calls.parties import Party
 from trilogue.client.calls.transfers import BUSY, LOST, RUN, STEP, TOKEN_BYTES, unpack_step
-from trilogue.client.commits.chunked_log import is_manifest
-from trilogue.client.commits.commit_codec import commit_of
-from trilogue.client.commits.commits import GroupSessionNames
-from trilogue.client.commits.partition_io import PartitionAccess, retry_forever
+from trilogue.client.commit_io.partition_io import PartitionAccess, retry_forever
+from trilogue.commits.calls.call_messages import Party, kind_and_method
+from trilogue.commits.calls.outcomes import describe_error
+from trilogue.commits.chunked_log import is_manifest
+from trilogue.commits.commit import GroupSessionNames
+from trilogue.commits.commit_codec import commit_of
 from trilogue.durable.handlers.group import Group, Handler
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.workers.calls.call_variables import isolate

@@ -12,7 +12,7 @@ from trilogue.actors.protocol.ids import has_epochs, is_handler_id
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.sequencing.restricted_calls import has_only_key_use
 from trilogue.client.calls import tracer
-from trilogue.client.calls.call_messages import CALL, unpack_call
+from trilogue.commits.calls.call_messages import CALL, unpack_call
 from trilogue.durable.replay.call_values import ValueWrite
 from trilogue.durable.states import StateCodec
 from trilogue.durable.workers.calls.call_table import CallHost

@@ -8,8 +8,8 @@ from typing import Any, Protocol
 from trilogue.actors.protocol.format.setbacks import Setbacks
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
-from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.early_results import Listening
+from trilogue.commits.calls.call_messages import OutgoingCall
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.replay.children.host import CalledActors
 from trilogue.durable.replay.step_runs import StepRun

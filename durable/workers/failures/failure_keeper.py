@@ -7,13 +7,8 @@ from typing import Final
 from trilogue.actors.protocol.errors import TerminalError
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
 from trilogue.actors.runtime.clocks import wall_us
-from trilogue.client.calls.call_messages import unpack_call
-from trilogue.client.calls.choices import Choice
-from trilogue.client.calls.continuations import FailedChild, choice_in, without_continuation
-from trilogue.client.calls.large_values import ref_of_outcome
-from trilogue.client.commits.commits import GroupSessionNames, pack
-from trilogue.client.commits.failures.erasing import check_published, check_written, is_withdrawn, removals_of
-from trilogue.client.commits.failures.kept import (
+from trilogue.client.commit_io.erased_failures import check_published, check_written, is_withdrawn, removals_of
+from trilogue.client.commit_io.kept_failures import (
     NotesCache,
     append,
     keep_work,
@@ -22,12 +17,16 @@ from trilogue.client.commits.failures.kept import (
     read_published,
     read_work,
 )
-from trilogue.client.commits.failures.notes import GRACE_US, ActorFailures, FailureNote, NoteKind, note_in, state_digest_of
-from trilogue.client.commits.failures.resuming import was_resumed
-from trilogue.client.commits.partition_io import PartitionAccess, retry_forever, with_partition_for
-from trilogue.client.commits.signals import STOP
+from trilogue.client.commit_io.partition_io import PartitionAccess, retry_forever, with_partition_for
+from trilogue.client.commit_io.resuming import was_resumed
 from trilogue.client.direct.value_store import ValueNote, ValueUse
 from trilogue.client.parts import ClientParts
+from trilogue.commits.calls.call_messages import unpack_call
+from trilogue.commits.calls.continuations import Choice, FailedChild, choice_in, without_continuation
+from trilogue.commits.calls.large_values import ref_of_outcome
+from trilogue.commits.commit import GroupSessionNames, pack
+from trilogue.commits.failures import GRACE_US, ActorFailures, FailureNote, NoteKind, note_in, state_digest_of
+from trilogue.commits.long_calls import STOP
 from trilogue.durable.bookkeeping.failures.failure_eviction import FloodGuard, Warn
 from trilogue.durable.bookkeeping.kept_outcomes import KeptOutcome, find_kept, of_chain
 from trilogue.durable.replay.continued_journals import afresh, continued, may_start_afresh, stored_form

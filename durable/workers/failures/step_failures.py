@@ -16,8 +16,8 @@ from itertools import islice
 from typing import Final, NamedTuple, Protocol
 
 from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
-from trilogue.client.commits.commits import pack
-from trilogue.client.commits.failing_steps import REPORTS_APART_S, FailingStep, FailingSteps
+from trilogue.commits.commit import pack
+from trilogue.commits.long_calls import REPORTS_APART_S, FailingStep, FailingSteps
 from trilogue.durable.handlers.tracebacks import traceback_of_step
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.step_runs import FailedRun

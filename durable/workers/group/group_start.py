@@ -12,12 +12,12 @@ from trilogue.actors.protocol.pattern_relations import covers, may_overlap
 from trilogue.actors.protocol.retention_policy import policy_in
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.client import Client, parts_of
-from trilogue.client.commits.commits import REMOVED, SPAN_US, GroupSessionNames, pack
-from trilogue.client.commits.partition_io import PartitionAccess, with_all_partitions
+from trilogue.client.commit_io.partition_io import PartitionAccess, with_all_partitions
 from trilogue.client.connection.queries import check_since
 from trilogue.client.reading.cursors import START
 from trilogue.client.reading.pattern_search import first_match, from_time
 from trilogue.client.reading.pattern_source import LogSpan, PatternSource
+from trilogue.commits.commit import REMOVED, SPAN_US, GroupSessionNames, pack
 from trilogue.durable.bookkeeping.checkpoints import ALWAYS_LISTED, CHECKPOINT_BYTES_MAX, Checkpoint, checkpoint_of
 from trilogue.durable.bookkeeping.trimming import trim_all
 from trilogue.durable.handlers.group import Group

@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
-from trilogue.client.commits.commits import GroupSessionNames, pack, unpack
-from trilogue.client.commits.partition_io import PartitionAccess, retry_forever
+from trilogue.client.commit_io.partition_io import PartitionAccess, retry_forever
+from trilogue.commits.commit import GroupSessionNames, pack, unpack
 from trilogue.durable.handlers.group import Group
 
 logger = logging.getLogger(f"{HANDLER_LOGS}.notices")

@@ -20,10 +20,10 @@ from trilogue.actors.protocol.ids import HIDDEN, SESSION_BYTES_MAX
 from trilogue.actors.protocol.pattern_relations import covers
 from trilogue.actors.runtime.clocks import EPOCH, wall_us
 from trilogue.client.client import Client, parts_of
-from trilogue.client.commits.commit_codec import commit_of
-from trilogue.client.commits.commits import REMOVED, GroupSessionNames, HandlerCommit
-from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions
+from trilogue.client.commit_io.partition_io import Partition, PartitionAccess, with_all_partitions
 from trilogue.client.reading.bulk import SessionBounds
+from trilogue.commits.commit import REMOVED, GroupSessionNames, HandlerCommit
+from trilogue.commits.commit_codec import commit_of
 from trilogue.durable.bookkeeping.checkpoints import checkpoint_of
 from trilogue.durable.catalogue.entries import dropped_classes, read_catalogue
 from trilogue.durable.handlers.group import Group, Handler

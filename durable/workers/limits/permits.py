@@ -21,9 +21,9 @@ from trilogue.actors.protocol.delivery.permits import HOST_PARTITION
 from trilogue.actors.protocol.errors import ClientClosed, Unavailable, UsageError
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.runtime.tasks import Tasks
-from trilogue.client.calls.call_messages import unpack_call
 from trilogue.client.connection.links import Links, PartitionLink
 from trilogue.client.connection.routes import Divided
+from trilogue.commits.calls.call_messages import unpack_call
 from trilogue.durable.handlers.group import Group, Handler
 from trilogue.durable.workers.limits.limit_uses import LimitUses
 from trilogue.durable.workers.limits.places import AwaitedPool

@@ -16,9 +16,9 @@ from typing import Final
 
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, pack_shares, unpack_shares
 from trilogue.actors.protocol.errors import TrilogueError
-from trilogue.client.commits.commits import GroupSessionNames, pack, unpack
-from trilogue.client.commits.partition_io import PartitionAccess, retry_forever
-from trilogue.client.commits.timers import first_due_us
+from trilogue.client.commit_io.partition_io import PartitionAccess, retry_forever
+from trilogue.commits.commit import GroupSessionNames, pack, unpack
+from trilogue.commits.timers import first_due_us
 from trilogue.durable.workers.rules.dispatcher import Dispatcher
 from trilogue.durable.workers.rules.effects import HandledSession
 

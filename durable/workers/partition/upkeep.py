@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
-from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.durable.bookkeeping import chunk_sweeper, value_collector
 from trilogue.durable.bookkeeping.event_expiry import expire_events
 from trilogue.durable.bookkeeping.failures import failure_review

@@ -16,7 +16,7 @@
 from typing import Final
 
 from trilogue.actors.protocol.limits import Limits
-from trilogue.client.commits.commits import (
+from trilogue.commits.commit import (
     HandlerCommit,
 )
 from trilogue.durable.workers.rules.effects import (

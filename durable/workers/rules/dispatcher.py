@@ -65,16 +65,15 @@ from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.provenance import original_times_us
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID, RunOutcome
-from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
-from trilogue.client.calls.continuations import CONTINUED_MARK, continuation_of
-from trilogue.client.commits.chunked_log import MANIFEST
-from trilogue.client.commits.commit_codec import commit_of, pack_commit
-from trilogue.client.commits.commits import AT_ONCE, SIGNALLED, SPAN_US, Claim, GroupSessionNames, HandlerCommit, Parked, pack
-from trilogue.client.commits.failures.notes import FailureNote
-from trilogue.client.commits.record_logs import LogsWrite, unread_log, without_records
-from trilogue.client.commits.signals import Timeouts, remaining, unreceived_among
-from trilogue.client.commits.state_log import INLINE_BYTES_MAX, StoredState
-from trilogue.client.commits.timers import first_due_us, without
+from trilogue.commits.calls.continuations import CONTINUED_MARK, continuation_of
+from trilogue.commits.calls.outcomes import Cancellation, cancelled_outcome
+from trilogue.commits.chunked_log import MANIFEST, LogsWrite, unread_log, without_records
+from trilogue.commits.commit import AT_ONCE, SIGNALLED, SPAN_US, Claim, GroupSessionNames, HandlerCommit, Parked, pack
+from trilogue.commits.commit_codec import commit_of, pack_commit
+from trilogue.commits.failures import FailureNote
+from trilogue.commits.long_calls import Timeouts, remaining, unreceived_among
+from trilogue.commits.state_log import INLINE_BYTES_MAX, StoredState
+from trilogue.commits.timers import first_due_us, without
 from trilogue.durable.call_machine import CallMachine
 from trilogue.durable.workers.rules.claims import DEATHS_MAX, deaths_of, guarded, watch_claim
 from trilogue.durable.workers.rules.echoes import count_echo

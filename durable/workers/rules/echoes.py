@@ -5,10 +5,10 @@ from typing import Final
 
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.ids import sender_of
-from trilogue.client.commits.commits import (
+from trilogue.commits.commit import (
     HandlerCommit,
 )
-from trilogue.client.commits.timers import first_due_us
+from trilogue.commits.timers import first_due_us
 from trilogue.durable.workers.rules.effects import (
     HandledSession,
     WarnEffect,

@@ -11,14 +11,14 @@ from trilogue.actors.protocol.format.handler_sessions import LogKind, Results, S
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.invariants import violated
-from trilogue.client.calls.continuations import Continuation, FailedChild
-from trilogue.client.calls.parties import StoredEvent
-from trilogue.client.commits.commits import Claim, HandlerCommit, Parked, Send
-from trilogue.client.commits.failures.notes import CallError, EndedCall
-from trilogue.client.commits.record_logs import LogsWrite
-from trilogue.client.commits.signals import Timeouts
-from trilogue.client.commits.state_log import StateWrite, StoredState
-from trilogue.client.commits.timers import Timers
+from trilogue.commits.calls.call_messages import StoredEvent
+from trilogue.commits.calls.continuations import Continuation, FailedChild
+from trilogue.commits.chunked_log import LogsWrite
+from trilogue.commits.commit import Claim, HandlerCommit, Parked, Send
+from trilogue.commits.failures import CallError, EndedCall
+from trilogue.commits.long_calls import Timeouts
+from trilogue.commits.state_log import StateWrite, StoredState
+from trilogue.commits.timers import Timers
 from trilogue.durable.call_machine import CallMachine, WaitReport
 from trilogue.durable.replay.call_values import ValueWrite
 from trilogue.durable.workers.rules.endings import RunningContinuation

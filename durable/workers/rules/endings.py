@@ -7,7 +7,8 @@
     If the chain is settled, it gets that outcome instead, and does not run. A signal that is stored while the failure is being
     committed joins its note. The failures of children on which a call has acted are closed before that call's next commit.
 40. If nothing is kept of its chain, a continuation fails, because steps or the whole call may have taken effect. Only a recent
-    failure without a journal is known to have had none, unless it was imported. A withdrawn chain (``erasing``) is lost too.
+    failure without a journal is known to have had none, unless it was imported. A withdrawn chain
+    (``commit_io.erased_failures``) is lost too.
 41. The commit that ends a continuation in any other way than by an error settles its chain. But if the continuation was
     cancelled before it began, it continues nothing. Neither does a parent's continuation of a call that was called off.
 """
@@ -17,13 +18,12 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import TerminalError
 from trilogue.actors.protocol.ids import is_imported_id
-from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
-from trilogue.client.calls.continuations import NOT_CONTINUABLE, Continuation, continuable, continuation_of
-from trilogue.client.calls.outcomes import describe_error
-from trilogue.client.calls.parties import StoredEvent
-from trilogue.client.commits.commits import NO_LOGS, HandlerCommit, pack
-from trilogue.client.commits.failures.notes import FailureNote, NoteKind, Shelf, unpack_note
-from trilogue.client.commits.signals import STOP, CallSignal, stop_of
+from trilogue.commits.calls.call_messages import StoredEvent
+from trilogue.commits.calls.continuations import NOT_CONTINUABLE, Continuation, continuable, continuation_of
+from trilogue.commits.calls.outcomes import Cancellation, cancelled_outcome, describe_error
+from trilogue.commits.commit import NO_LOGS, HandlerCommit, pack
+from trilogue.commits.failures import FailureNote, NoteKind, Shelf, unpack_note
+from trilogue.commits.long_calls import STOP, CallSignal, stop_of
 
 REFUSAL_INTERVAL_US: Final = 1_000_000  # After a burst, one refusal of its kind is kept in this time.
 REFUSAL_KINDS_MAX: Final = 1_024

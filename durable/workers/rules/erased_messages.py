@@ -7,7 +7,7 @@
 from collections.abc import Sequence
 from itertools import takewhile
 
-from trilogue.client.commits.commits import HandlerCommit
+from trilogue.commits.commit import HandlerCommit
 from trilogue.durable.workers.rules.effects import PendingRun
 from trilogue.durable.workers.rules.long_calls import kept_message
 

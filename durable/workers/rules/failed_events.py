@@ -13,15 +13,15 @@ from trilogue.actors.protocol.ids import is_handler_id, sender_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
 from trilogue.actors.protocol.timing.backoff import retry_after_s
-from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
-from trilogue.client.calls.continuations import continuable
-from trilogue.client.calls.parties import StoredEvent
-from trilogue.client.commits.commits import (
+from trilogue.commits.calls.call_messages import StoredEvent
+from trilogue.commits.calls.continuations import continuable
+from trilogue.commits.calls.outcomes import Cancellation, cancelled_outcome
+from trilogue.commits.commit import (
     HandlerCommit,
     Parked,
     pack,
 )
-from trilogue.client.commits.failures.notes import CallError, EndedCall, ended_call, error_of
+from trilogue.commits.failures import CallError, EndedCall, ended_call, error_of
 from trilogue.durable.replay.half_done import has_done_work
 from trilogue.durable.replay.inline_form import journal_of
 from trilogue.durable.retries import DEFAULT_RETRY, DeadLetter

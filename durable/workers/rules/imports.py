@@ -4,7 +4,7 @@
    whether they run again. ``old_imports`` has an exception.
 2. An imported call that runs again sends nothing, because its sends were imported with their own sessions. If it would
    await a call, which cannot be left out, it is parked instead.
-3. Neither of these applies to the messages that were still waiting for a state that has moved (``commits.moves``).
+3. Neither of these applies to the messages that were still waiting for a state that has moved (``commits.origins``).
 """
 
 from bisect import bisect_left
@@ -19,9 +19,9 @@ from trilogue.actors.protocol.ids import (
     sender_of,
 )
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
-from trilogue.client.calls.call_messages import OutgoingCall
-from trilogue.client.commits.commits import HandlerCommit, ParkCause, Parked
-from trilogue.client.commits.moves import Arrivals, SenderKind
+from trilogue.commits.calls.call_messages import OutgoingCall
+from trilogue.commits.commit import HandlerCommit, ParkCause, Parked
+from trilogue.commits.origins import Arrivals, SenderKind
 from trilogue.durable.workers.rules.effects import PendingRun
 
 IMPORTED: Final = "its calls were imported"

@@ -1,4 +1,4 @@
-"""The dispatcher's part in record logs (``commits.record_logs``). Pure. This continues the dispatcher's rules:
+"""The dispatcher's part in record logs (``commits.chunked_log``). Pure. This continues the dispatcher's rules:
 
 *Journals and timers*
 30. A commit's record logs are read before its next event is chosen. If that commit proves outdated, the newest is loaded. If
@@ -7,9 +7,9 @@
 32. A session stays busy until its spent chunks are trimmed. So the next worker trims them if this one crashes.
 """
 
-from trilogue.client.commits.commits import HandlerCommit, Parked
-from trilogue.client.commits.record_logs import MISSING_JOURNAL, MISSING_TIMERS, with_index
-from trilogue.client.commits.timers import UnreadTimers
+from trilogue.commits.chunked_log import MISSING_JOURNAL, MISSING_TIMERS, with_index
+from trilogue.commits.commit import HandlerCommit, Parked
+from trilogue.commits.timers import UnreadTimers
 from trilogue.durable.workers.rules.state_cache import StateCache
 
 

@@ -1,4 +1,4 @@
-"""The dispatcher's part in sleeps, signals and stops (``commits.signals``). Pure. This continues the dispatcher's rules:
+"""The dispatcher's part in sleeps, signals and stops (``commits.long_calls``). Pure. This continues the dispatcher's rules:
 
 *Long calls*
 34. A call whose branches all wait may end with a commit that *suspends* its event. The session is then idle, with an alarm for
@@ -12,8 +12,8 @@
 
 from collections.abc import Sequence
 
-from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, HandlerCommit, Parked, pack
-from trilogue.client.commits.signals import STOP, CallSignal, Timeouts, Unreceived, remaining, with_taken
+from trilogue.commits.commit import NO_LOGS, GroupSessionNames, HandlerCommit, Parked, pack
+from trilogue.commits.long_calls import STOP, CallSignal, Timeouts, Unreceived, remaining, with_taken
 from trilogue.durable.call_machine import WaitReport
 from trilogue.durable.replay.inline_form import CALLS, journal_of
 from trilogue.durable.replay.journal import KeptMessage, Kind, entry_of

@@ -8,9 +8,9 @@ from typing import Final
 from trilogue.actors.protocol.format.call_standing import waits_of_suspension
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
 from trilogue.actors.protocol.limits import Limits
-from trilogue.client.calls.parties import cause_of_timer
-from trilogue.client.commits.commit_codec import COMMON_FIELDS, RARE_DEFAULTS
-from trilogue.client.commits.commits import (
+from trilogue.commits.calls.call_messages import cause_of_timer
+from trilogue.commits.calls.schedules import with_run
+from trilogue.commits.commit import (
     NO_LOGS,
     Claim,
     HandlerCommit,
@@ -18,10 +18,10 @@ from trilogue.client.commits.commits import (
     listed_seqs,
     pack,
 )
-from trilogue.client.commits.schedule_rules import with_run
-from trilogue.client.commits.signals import remaining
-from trilogue.client.commits.state_log import INLINE_BYTES_MAX
-from trilogue.client.commits.trails import with_timer
+from trilogue.commits.commit_codec import COMMON_FIELDS, RARE_DEFAULTS
+from trilogue.commits.long_calls import remaining
+from trilogue.commits.origins import with_timer
+from trilogue.commits.state_log import INLINE_BYTES_MAX
 from trilogue.durable.workers.rules.effects import (
     CallResult,
     HandledSession,

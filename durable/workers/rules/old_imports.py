@@ -6,7 +6,7 @@
 """
 
 from trilogue.actors.protocol.ids import FORMER_IMPORTED_ID, OUTBOX_ID_HEX_DIGITS, sender_id_of, sender_of
-from trilogue.client.commits.commits import DISPLACED_IDENTITIES, HandlerCommit
+from trilogue.commits.commit import DISPLACED_IDENTITIES, HandlerCommit
 from trilogue.durable.workers.rules.effects import SendEffect
 
 

@@ -37,7 +37,7 @@ from trilogue.actors.protocol.delivery.shares import ALL_SHARES, SHARES
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.ids import sender_of
 from trilogue.actors.protocol.limits import Limits
-from trilogue.client.commits.commits import SPAN_US, GroupSessionNames, pack, unpack
+from trilogue.commits.commit import SPAN_US, GroupSessionNames, pack, unpack
 from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER, CHECKPOINT_BYTES_MAX, Checkpoint, checkpoint_of
 from trilogue.durable.workers.rules.effects import (
     Effect,

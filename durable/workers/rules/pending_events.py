@@ -7,8 +7,8 @@ from typing import Any, Final
 from trilogue.actors.protocol.format.records import headers_of
 from trilogue.actors.protocol.ids import sender_id_of
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
-from trilogue.client.calls.parties import StoredEvent
-from trilogue.client.commits.commits import HandlerCommit, Parked
+from trilogue.commits.calls.call_messages import StoredEvent
+from trilogue.commits.commit import HandlerCommit, Parked
 from trilogue.durable.retries import RetryPolicy
 from trilogue.durable.workers.rules.effects import HandledSession, PendingRun, named_run
 

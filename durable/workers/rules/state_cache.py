@@ -4,9 +4,9 @@ from collections import OrderedDict
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.format.handler_sessions import LogKind
-from trilogue.client.commits.commits import RecordLogs
-from trilogue.client.commits.state_log import StoredState
-from trilogue.client.commits.timers import TimerIndex
+from trilogue.commits.commit import RecordLogs
+from trilogue.commits.state_log import StoredState
+from trilogue.commits.timers import TimerIndex
 from trilogue.values.collections.references import root_of
 
 STATE_OVERHEAD_BYTES: Final = 2_048

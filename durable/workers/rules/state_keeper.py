@@ -6,9 +6,9 @@
 """
 
 from trilogue.actors.protocol.limits import Limits
-from trilogue.client.commits.chunked_log import is_manifest, manifest_of, states_of, trimmed_before
-from trilogue.client.commits.commits import GroupSessionNames
-from trilogue.client.commits.state_log import StoredState, inline, next_write, snapshot
+from trilogue.commits.chunked_log import is_manifest, manifest_of, states_of, trimmed_before
+from trilogue.commits.commit import GroupSessionNames
+from trilogue.commits.state_log import StoredState, inline, next_write, snapshot
 from trilogue.durable.workers.rules.effects import Effect, HandledSession, TrimSessionEffect, WriteChunksEffect
 from trilogue.durable.workers.rules.state_cache import StateCache
 from trilogue.values.collections.references import SplitState, State

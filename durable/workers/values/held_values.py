@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final
 
-from trilogue.client.calls.outcomes import VALUE
 from trilogue.client.calls.transfers import BUSY, DROP, GET, LOST, PIECE_BYTES_MAX, PUT, TransferStep, held_outcome
+from trilogue.commits.calls.outcomes import VALUE
 from trilogue.values.value_format import VALUE_BYTES_MAX
 
 IDLE_TICKS_MAX: Final = 10

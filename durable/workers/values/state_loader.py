@@ -7,15 +7,13 @@ from typing import Final
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.actors.runtime.tasks import Tasks, shielded
-from trilogue.client.commits.chunked_log import is_manifest, manifest_of, states_of
-from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
-from trilogue.client.commits.partition_io import PartitionAccess, retry_forever
-from trilogue.client.commits.record_io import load_log
-from trilogue.client.commits.record_logs import unread_log
-from trilogue.client.commits.state_io import read_state
-from trilogue.client.commits.state_log import StoredState
+from trilogue.client.commit_io.chunk_io import load_log, read_state
+from trilogue.client.commit_io.partition_io import PartitionAccess, retry_forever
 from trilogue.client.connection.routes import Divided
 from trilogue.client.reading.bulk import SeqRange
+from trilogue.commits.chunked_log import is_manifest, manifest_of, states_of, unread_log
+from trilogue.commits.commit import GroupSessionNames, HandlerCommit
+from trilogue.commits.state_log import StoredState
 from trilogue.durable.states import views_in
 from trilogue.durable.workers.rules.effects import LoadLogEffect
 from trilogue.durable.workers.rules.state_cache import StateCache

@@ -16,11 +16,11 @@ from typing import Any, Final, NamedTuple
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.restricted_calls import is_restricted
 from trilogue.actors.runtime.tasks import Tasks
-from trilogue.client.calls.call_messages import SCHEDULE, SEND, Arguments, unpack_call
-from trilogue.client.calls.continuations import CONTINUED
-from trilogue.client.calls.large_values import ValueRef, ref_of_call
-from trilogue.client.commits.partition_io import retry_forever
+from trilogue.client.commit_io.partition_io import retry_forever
 from trilogue.client.direct.value_store import LEASE_S, ValueStore
+from trilogue.commits.calls.call_messages import SCHEDULE, SEND, Arguments, unpack_call
+from trilogue.commits.calls.continuations import CONTINUED
+from trilogue.commits.calls.large_values import ValueRef, ref_of_call
 from trilogue.durable.replay.call_values import REFERENCE_MARK, ValueWrite
 from trilogue.durable.workers.rules.effects import CallHandlerEffect
 

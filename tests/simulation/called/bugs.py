@@ -4,7 +4,7 @@ from handled.bugs import Bug
 
 from trilogue.actors.protocol.delivery.result_waiters import ResultWaiters
 from trilogue.actors.session.call_results import CallResults
-from trilogue.client.commits.commits import HandlerCommit
+from trilogue.commits.commit import HandlerCommit
 from trilogue.durable.handlers.method_runner import ActorRunner
 from trilogue.durable.workers.calls.handler_call import HandlerCall
 from trilogue.durable.workers.rules import dispatcher, failed_events

@@ -12,11 +12,11 @@ from called.callers import GROUP, CallsPartition, Request
 from called.checker import ActorLog, Stored, anomalies_between
 from called.ledger import BEATS, Ledger, app
 from trilogue.actors.protocol.limits import tuned
-from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, pack_call
 from trilogue.client.calls.interface import interface_of
-from trilogue.client.calls.schedules import new_schedule
-from trilogue.client.commits import commits
-from trilogue.client.commits.commit_codec import commit_of
+from trilogue.commits import commit as commits
+from trilogue.commits.calls.call_messages import CALL, SCHEDULE, SEND, pack_call
+from trilogue.commits.calls.schedules import new_schedule
+from trilogue.commits.commit_codec import commit_of
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.management import operator_commands
 

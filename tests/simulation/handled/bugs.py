@@ -9,10 +9,10 @@ from handled.seeded_run import play
 from source_patches import patched
 from trilogue.actors.protocol.delivery import feeds
 from trilogue.actors.protocol.delivery.feeds import Feeds
-from trilogue.client.commits import commit_codec
-from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
-from trilogue.client.commits.partition_io import PartitionAccess
-from trilogue.client.commits.record_logs import LogsWrite
+from trilogue.client.commit_io.partition_io import PartitionAccess
+from trilogue.commits import commit_codec
+from trilogue.commits.chunked_log import LogsWrite
+from trilogue.commits.commit import GroupSessionNames, HandlerCommit
 from trilogue.durable.bookkeeping.checkpoints import Checkpoint
 from trilogue.durable.workers.calls.handler_call import HandlerCall
 from trilogue.durable.workers.rules import dispatcher

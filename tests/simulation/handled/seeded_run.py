@@ -15,10 +15,10 @@ from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, RUN, Expiry, 
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.session.retention import expiry_rules
-from trilogue.client.commits.commit_codec import commit_of, pack_commit
-from trilogue.client.commits.commits import AT_ONCE, SPAN_US, WRITER, GroupSessionNames, pack, unpack
-from trilogue.client.commits.record_logs import LogsWrite
-from trilogue.client.commits.state_io import write_chunks
+from trilogue.client.commit_io.chunk_io import write_chunks
+from trilogue.commits.chunked_log import LogsWrite
+from trilogue.commits.commit import AT_ONCE, SPAN_US, WRITER, GroupSessionNames, pack, unpack
+from trilogue.commits.commit_codec import commit_of, pack_commit
 from trilogue.durable.bookkeeping.checkpoints import Checkpoint
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.retries import RetryPolicy

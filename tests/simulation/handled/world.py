@@ -33,11 +33,10 @@ from trilogue.actors.protocol.limits import MIB, Limits
 from trilogue.actors.protocol.sequencing import sequencer_events as submissions
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite, RunOutcome
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
-from trilogue.client.commits.commits import WRITER, GroupSessionNames
-from trilogue.client.commits.partition_io import PartitionAccess
-from trilogue.client.commits.record_io import load_log, trim_spent
-from trilogue.client.commits.state_io import write_chunks
+from trilogue.client.commit_io.chunk_io import load_log, trim_spent, write_chunks
+from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.client.reading.bulk import SeqRange
+from trilogue.commits.commit import WRITER, GroupSessionNames
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.workers.calls.handler_call import HandlerCall
 from trilogue.durable.workers.rules import effects as rules

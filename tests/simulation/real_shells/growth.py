@@ -20,8 +20,8 @@ from real_shells.world import BEGIN_S, Process
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, tuned
 from trilogue.client import Client
-from trilogue.client.commits import commits
 from trilogue.cluster.files import SUPERVISOR
+from trilogue.commits import commit
 from trilogue.durable.bookkeeping import checkpoints
 from trilogue.durable.workers import worker
 from trilogue.durable.workers.group import group_start
@@ -43,7 +43,7 @@ TINY = tuned(
     log_record_bytes=500,
     log_tail_bytes_max=600,
 )
-SPAN_MODULES = (checkpoints, commits, dispatcher, group_start, partition_progress)
+SPAN_MODULES = (checkpoints, commit, dispatcher, group_start, partition_progress)
 
 
 def growth_plan(seed: int) -> Plan:

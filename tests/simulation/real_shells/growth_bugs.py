@@ -6,8 +6,8 @@ from planting import Patch, first_detection
 
 from real_shells.growth import play_growth
 from trilogue.actors.protocol.format.handler_sessions import LogKind
-from trilogue.client.commits import chunked_log, state_log
-from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commit_io.partition_io import PartitionAccess
+from trilogue.commits import chunked_log, state_log
 from trilogue.durable.bookkeeping.checkpoints import Checkpoint
 from trilogue.durable.workers.rules import state_keeper
 from trilogue.durable.workers.rules.partition_progress import PartitionProgress

@@ -4,7 +4,7 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
-from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.durable.workers.rules.dispatcher import Dispatcher
 from trilogue.durable.workers.rules.effects import HandledSession
 from trilogue.durable.workers.worker import HandlerWorker, _PartitionWorker

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 from weakref import WeakSet
 
-from trilogue.client.commits import state_log
+from trilogue.commits import state_log
 from trilogue.durable.workers import worker
 
 

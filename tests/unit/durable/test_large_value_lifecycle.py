@@ -10,16 +10,16 @@ from in_process_system import TOKEN, in_system
 from trilogue import wire
 from trilogue.actors.protocol.format.handler_sessions import VALUES
 from trilogue.client import Unavailable
-from trilogue.client.calls.call_messages import CALL, CallMessage, unpack_call
-from trilogue.client.calls.large_values import detach_call, detach_outcome, large_value
-from trilogue.client.calls.readable import call_text
 from trilogue.client.client import parts_of
-from trilogue.client.commits import value_review
-from trilogue.client.commits.commits import HandlerCommit, pack
-from trilogue.client.commits.partition_io import PartitionAccess, all_partitions, partition_for
-from trilogue.client.commits.value_review import ValueReview, value_pages
+from trilogue.client.commit_io import value_review
+from trilogue.client.commit_io.partition_io import PartitionAccess, all_partitions, partition_for
+from trilogue.client.commit_io.value_review import ValueReview, value_pages
 from trilogue.cluster import App, Context
 from trilogue.cluster.running.locate import ask
+from trilogue.commits.calls.call_messages import CALL, CallMessage, unpack_call
+from trilogue.commits.calls.large_values import detach_call, detach_outcome, large_value
+from trilogue.commits.calls.readable import call_text
+from trilogue.commits.commit import HandlerCommit, pack
 from trilogue.durable.bookkeeping import value_collector
 from trilogue.durable.management import operator_commands
 from trilogue.durable.management.timeline.values import arguments_of, result_of

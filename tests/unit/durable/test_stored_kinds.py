@@ -13,8 +13,8 @@ from trilogue.actors.protocol.format.move_states import MoveStage, MoveState
 from trilogue.actors.protocol.format.stored_kinds import STORED_KINDS, Eraser, Reach, stored_kind_of
 from trilogue.client import CallFailed, Rights
 from trilogue.client.client import parts_of
-from trilogue.client.commits.failures.drops import record_drop
-from trilogue.client.commits.partition_io import all_partitions, partition_for
+from trilogue.client.commit_io.kept_failures import record_drop
+from trilogue.client.commit_io.partition_io import all_partitions, partition_for
 from trilogue.data_tools.export.closing import move_states, set_move
 from trilogue.durable.management import operator_commands
 

@@ -18,9 +18,9 @@ from pydantic_core import core_schema
 
 from in_process_system import in_system
 from trilogue.client import InvalidArguments, UsageError
-from trilogue.client.calls.call_messages import CALL, CallMessage
-from trilogue.client.calls.readable import readable
 from trilogue.cluster import App, Context, read_only
+from trilogue.commits.calls.call_messages import CALL, CallMessage
+from trilogue.commits.calls.readable import readable
 from trilogue.durable.states import StateCodec, has_changed
 from trilogue.values.codec import ValueCodec
 from value_routes import ROUTES, TYPED_ROUTES, as_argument, from_http, holder_of, in_state, method_of

@@ -17,7 +17,7 @@ import msgpack
 
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.limits import Limits
-from trilogue.client.commits.commits import pack
+from trilogue.commits.commit import pack
 from trilogue.durable.workers.rules.scheduling.parties import PartyLoad, SourceLoad
 
 SHORT_QUEUE_RUNS_MAX: Final = 64

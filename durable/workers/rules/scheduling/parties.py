@@ -10,8 +10,8 @@ from collections.abc import Hashable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS
-from trilogue.client.calls.call_messages import CALL, kind_and_method
-from trilogue.client.commits.commits import pack
+from trilogue.commits.calls.call_messages import CALL, kind_and_method
+from trilogue.commits.commit import pack
 
 if TYPE_CHECKING:
     from trilogue.durable.handlers.group import Handler

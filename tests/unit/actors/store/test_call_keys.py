@@ -8,8 +8,8 @@ from trilogue.actors.index.fold_search import FoldSearch
 from trilogue.actors.protocol.format.handler_sessions import CLASS_NAMES, COMMITS
 from trilogue.actors.protocol.format.records import KEYED, RUN, TRIM
 from trilogue.actors.store.reader import StoreReader
-from trilogue.client.commits.commit_codec import pack_commit
-from trilogue.client.commits.commits import HandlerCommit
+from trilogue.commits.commit import HandlerCommit
+from trilogue.commits.commit_codec import pack_commit
 from trimmed_store import ANN, FOR_EVER, SMALL, Store
 
 DAY_US = SMALL.key_honoured_ms * 1000

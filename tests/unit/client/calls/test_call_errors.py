@@ -15,8 +15,8 @@ import pytest
 from trilogue import client
 from trilogue.client import CallFailed, CallTimeout, InvalidArguments, UsageError
 from trilogue.client.calls.interface import interface_of
-from trilogue.client.calls.outcomes import Failure, describe_error, error_of_failure, failure_in
 from trilogue.cluster import App, TerminalError
+from trilogue.commits.calls.outcomes import Failure, describe_error, error_of_failure, failure_in
 from trilogue.durable.replay.step_errors import describe, restore
 from trilogue.values.exceptions import lineage_of
 

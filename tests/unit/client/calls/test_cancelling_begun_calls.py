@@ -9,7 +9,7 @@ import pytest
 from in_process_system import in_system
 from trilogue.client import CallTimeout, UsageError
 from trilogue.client.client import parts_of
-from trilogue.client.commits.cancelling import cancel_timer
+from trilogue.client.commit_io.cancelling import cancel_timer
 from trilogue.cluster import App, Context, RetryPolicy, retried
 
 app = App("press")

@@ -10,8 +10,8 @@ from in_process_system import in_system
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import tuned
 from trilogue.client import InvalidRange, UsageError
-from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.cluster import App, RetryPolicy, read_only, retried
+from trilogue.commits.commit import GroupSessionNames
 from trilogue.durable.workers.limits.permits import Permits
 
 

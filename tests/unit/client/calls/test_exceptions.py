@@ -29,7 +29,7 @@ import pytest
 import requests
 
 from trilogue import App, CallFailed, Context, RetryPolicy
-from trilogue.client.calls.outcomes import describe_error
+from trilogue.commits.calls.outcomes import describe_error
 from trilogue.durable.replay.step_errors import describe
 from trilogue.testing import TestSystem
 

@@ -10,7 +10,7 @@ from trilogue.actors.protocol.format.records import EXPIRY, Expiry, ExpiryRule
 from trilogue.actors.session.retention import expiry_rules
 from trilogue.client import CallFailed, NoResult
 from trilogue.client.client import parts_of
-from trilogue.client.commits.partition_io import partition_for
+from trilogue.client.commit_io.partition_io import partition_for
 from trilogue.cluster import App, Context
 from trilogue.durable.bookkeeping.kept_outcomes import release_kept
 from trilogue.durable.management import operator_commands

@@ -31,14 +31,14 @@ from trilogue.client import (
     Unsent,
 )
 from trilogue.client.calls import large_calls, transfers
-from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, pack_call, unpack_call
-from trilogue.client.calls.large_values import ref_of_body, ref_of_outcome
-from trilogue.client.calls.outcomes import failure_in
-from trilogue.client.calls.schedules import new_schedule
 from trilogue.client.client import parts_of
 from trilogue.client.direct.value_store import LEASE_S, ValueStore
 from trilogue.cluster import App, exposed, read_only
 from trilogue.cluster.gateway import Gateway
+from trilogue.commits.calls.call_messages import CALL, SCHEDULE, SEND, pack_call, unpack_call
+from trilogue.commits.calls.large_values import ref_of_body, ref_of_outcome
+from trilogue.commits.calls.outcomes import failure_in
+from trilogue.commits.calls.schedules import new_schedule
 from trilogue.durable.workers.values import held_values
 from trilogue.values.value_format import VALUE_BYTES_MAX
 

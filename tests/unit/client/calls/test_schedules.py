@@ -6,7 +6,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from trilogue.client import UsageError
-from trilogue.client.calls.schedules import new_schedule, schedule_of
+from trilogue.commits.calls.schedules import new_schedule, schedule_of
 
 PARIS = ZoneInfo("Europe/Paris")
 

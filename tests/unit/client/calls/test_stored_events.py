@@ -14,7 +14,7 @@ from source_patches import fails_without
 from trilogue.actors.protocol.retention_policy import RetentionRule
 from trilogue.client import CallHandle, Client, Forbidden, Prefix, Rights, new_token
 from trilogue.client.client import parts_of
-from trilogue.client.commits.partition_io import all_partitions
+from trilogue.client.commit_io.partition_io import all_partitions
 from trilogue.client.connection import queries
 from trilogue.cluster import App, Context, exposed
 from trilogue.durable.bookkeeping.event_expiry import expire_events

@@ -12,12 +12,12 @@ import pytest
 from in_process_system import in_system
 from trilogue.actors.protocol.format.handler_sessions import value_name
 from trilogue.actors.protocol.sequencing.mutations import APPEND, DELETE, Mutation
-from trilogue.client.calls import large_values
-from trilogue.client.calls.arriving_arguments import ArrivingArguments
-from trilogue.client.calls.call_messages import CALL, CallMessage, unpack_call
-from trilogue.client.calls.outcomes import VALUE, failure_in
 from trilogue.client.client import parts_of
 from trilogue.client.reading.bulk import PartitionStores
+from trilogue.commits.calls import large_values
+from trilogue.commits.calls.call_messages import CALL, CallMessage, unpack_call
+from trilogue.commits.calls.large_values import ArrivingArguments
+from trilogue.commits.calls.outcomes import VALUE, failure_in
 
 DATA = random.Random(1).randbytes(3_000_000)
 LARGE = large_values.large_value(DATA[:5], DATA[5:700_000], b"", DATA[700_000:])

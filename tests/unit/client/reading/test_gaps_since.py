@@ -11,7 +11,7 @@ from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND
 from trilogue.cli.operations.messages import PatternTail, tail
 from trilogue.client import SessionParked
 from trilogue.client.client import parts_of
-from trilogue.client.commits.partition_io import access_to
+from trilogue.client.commit_io.partition_io import access_to
 from trilogue.cluster.running.locate import ask
 
 

@@ -10,7 +10,7 @@ import pytest
 from in_process_system import in_system
 from trilogue import App
 from trilogue.client import UsageError
-from trilogue.client.calls.call_messages import CALL, pack_call
+from trilogue.commits.calls.call_messages import CALL, pack_call
 
 app = App("shop")
 

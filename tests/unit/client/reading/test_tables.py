@@ -22,10 +22,10 @@ from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.messages import Message
 from trilogue.client import Client, InvalidRange, InvalidSession, Limits, SyncClient, Unavailable
 from trilogue.client.client import parts_of
-from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, pack
 from trilogue.client.reading.bulk import ReadPlanner, RecordsPage, SeqRange, Window, page_problem, parse_records_page
 from trilogue.client.reading.tables import INT64_MAX, SCHEMA, RowCollector
 from trilogue.cluster import App
+from trilogue.commits.commit import GroupSessionNames, HandlerCommit, pack
 from trilogue.wire import HistoryRange
 
 

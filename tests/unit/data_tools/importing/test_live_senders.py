@@ -13,8 +13,8 @@ import pytest
 
 from trilogue.actors.protocol.rights import Rights
 from trilogue.client import Client, ImportConflict, SessionParked, UsageError
-from trilogue.client.commits import commits
 from trilogue.cluster import App, Context, import_messages, read_only
+from trilogue.commits import commit
 from trilogue.durable.management import operator_commands
 from trilogue.durable.workers.rules import dispatcher
 from trilogue.testing import TestSystem
@@ -62,8 +62,8 @@ def earlier_release() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("trilogue.data_tools.importing.rows.IMPORTED_ID", EARLIER_ID)
         patch.setattr("trilogue.data_tools.importing.rows.imported_id_of", lambda *_: EARLIER_ID)
-        patch.setattr(commits, "FIRST_IDENTITY", 1, raising=False)
-        patch.setattr(commits, "FORMER_IDENTITY", -1, raising=False)
+        patch.setattr(commit, "FIRST_IDENTITY", 1, raising=False)
+        patch.setattr(commit, "FORMER_IDENTITY", -1, raising=False)
         patch.setattr(dispatcher, "displaced_writes", lambda *_: [], raising=False)
         yield
 

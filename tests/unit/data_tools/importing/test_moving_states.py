@@ -21,7 +21,7 @@ from moving import abandon, closed, export_to, load, located
 from trilogue import App, Context, DurableList, RetryPolicy, retried
 from trilogue.client import CallFailed, InvalidImport, SessionParked
 from trilogue.client.client import parts_of
-from trilogue.client.commits.partition_io import access_to
+from trilogue.client.commit_io.partition_io import access_to
 from trilogue.client.direct.write_requests import Writes
 from trilogue.client.sync import with_client
 from trilogue.cluster import ImportReport

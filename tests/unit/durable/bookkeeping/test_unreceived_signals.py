@@ -9,7 +9,7 @@ import pytest
 from trilogue import App, Context, RetryPolicy, TerminalError, retried, signal_queue
 from trilogue.client import InvalidArguments
 from trilogue.client.client import parts_of
-from trilogue.client.commits.partition_io import partition_for
+from trilogue.client.commit_io.partition_io import partition_for
 from trilogue.client.sync import with_client
 from trilogue.durable.bookkeeping import unreceived_signals
 from trilogue.durable.management import group_status

@@ -11,8 +11,8 @@ import pytest
 
 from trilogue.client import CallFailed, InvalidArguments, UsageError
 from trilogue.client.calls.interface import interface_of
-from trilogue.client.calls.outcomes import describe_error, error_of_failure, failure_in
 from trilogue.cluster import App, RetryPolicy, read_only, retried
+from trilogue.commits.calls.outcomes import describe_error, error_of_failure, failure_in
 
 
 def actor(**members):

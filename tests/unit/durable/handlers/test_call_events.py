@@ -11,7 +11,7 @@ from decimal import Decimal
 import pytest
 
 from trilogue.client import CallEvent, CallFailed, InvalidRange, UsageError
-from trilogue.client.commits import unfinished_work
+from trilogue.client.commit_io import forgetting
 from trilogue.cluster import App, Context, RetryPolicy, read_only, retried
 from trilogue.testing import TestSystem
 
@@ -333,7 +333,7 @@ def test_the_unwinding_of_a_suspended_call_emits_nothing(system):
 
 
 def test_a_reader_ends_with_a_call_that_is_cancelled_or_forgotten(system, monkeypatch):
-    monkeypatch.setattr(unfinished_work, "_check_work", lambda *_: asyncio.sleep(0))  # As for a call without a claim.
+    monkeypatch.setattr(forgetting, "_check_work", lambda *_: asyncio.sleep(0))  # As for a call without a claim.
     show = system.client.actor(Show, "s")
     running, waiting = show.held.start(), show.held.start()
     events = running.events()

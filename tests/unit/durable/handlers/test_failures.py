@@ -18,9 +18,9 @@ from in_process_system import PARTITIONS, System, in_system
 from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.protocol.pattern_relations import covers
 from trilogue.client import SessionParked, TerminalError, UsageError
-from trilogue.client.commits.commit_codec import commit_of
-from trilogue.client.commits.commits import HandlerCommit
 from trilogue.cluster import App, Context, DeadLetter, Event, RetryPolicy
+from trilogue.commits.commit import HandlerCommit
+from trilogue.commits.commit_codec import commit_of
 from trilogue.durable.management import group_status, operator_commands
 
 SESSIONS = [f"s{k}" for k in range(8)]

@@ -15,10 +15,10 @@ from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import Limits, tuned
 from trilogue.client import InvalidRange, SessionParked, Unavailable, UsageError
 from trilogue.client.client import parts_of
-from trilogue.client.commits.commits import GroupSessionNames
-from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.cluster import App, Context, Event
 from trilogue.cluster.running.locate import stop_workers
+from trilogue.commits.commit import GroupSessionNames
 from trilogue.durable.management import group_status, operator_commands
 from trilogue.durable.states import StateCodec
 from trilogue.durable.workers.group.group_start import begin_group

@@ -10,8 +10,8 @@ from members import holder, keyed_gateway
 from trilogue import App, Context, exposed
 from trilogue.actors.protocol.format.headers import pack_headers, unpack_headers
 from trilogue.actors.protocol.sequencing.restricted_calls import marked
-from trilogue.client.calls.call_messages import CALL, pack_call
 from trilogue.client.client import parts_of
+from trilogue.commits.calls.call_messages import CALL, pack_call
 from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.real_clock

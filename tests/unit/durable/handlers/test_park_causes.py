@@ -5,8 +5,8 @@ from dataclasses import dataclass
 import pytest
 
 from trilogue import App, Context, TerminalError
-from trilogue.client.commits.commit_codec import commit_of, pack_commit
-from trilogue.client.commits.commits import HandlerCommit, ParkCause, Parked, pack
+from trilogue.commits.commit import HandlerCommit, ParkCause, Parked, pack
+from trilogue.commits.commit_codec import commit_of, pack_commit
 from trilogue.testing import TestSystem
 
 AWAITS = "A fix or a rollback continues the call, because each worker that starts tries it again."

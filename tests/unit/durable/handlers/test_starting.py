@@ -7,7 +7,7 @@ import pytest
 from in_process_system import System, in_system
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.client import Unavailable
-from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.cluster import App
 from trilogue.durable.workers.worker import HandlerWorker
 

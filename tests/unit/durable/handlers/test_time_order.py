@@ -7,8 +7,8 @@ from uuid import UUID
 import pytest
 
 from trilogue.client import InvalidRange, UsageError
-from trilogue.client.commits import timers
 from trilogue.cluster import App, Context, RetryPolicy, read_only, retried
+from trilogue.commits import timers
 from trilogue.durable.handlers import timer_table
 from trilogue.testing import NotSettled, TestSystem
 

@@ -10,11 +10,11 @@ import pytest
 from in_process_system import in_system
 from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.runtime import clocks
-from trilogue.client.commits.commits import pack
-from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.cluster import App, Context, RetryPolicy, retried
 from trilogue.cluster.health import groups
 from trilogue.cluster.metrics.definitions import OF_GROUPS
+from trilogue.commits.commit import pack
 from trilogue.durable.management import group_status, operator_commands
 from trilogue.durable.workers.rules import partition_progress
 from virtual_time import monotonic_ns

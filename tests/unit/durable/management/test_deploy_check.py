@@ -11,7 +11,7 @@ from trilogue import App, Context, RetryPolicy, SyncClient
 from trilogue.actors.protocol.limits import tuned
 from trilogue.client import UsageError
 from trilogue.client.client import parts_of
-from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.client.sync import with_client
 from trilogue.testing import TestSystem
 

@@ -11,13 +11,13 @@ from in_process_system import in_system
 from trilogue.cli.commands.handlers_text import print_groups
 from trilogue.cli.commands.timeline_text import timeline_lines
 from trilogue.client.client import parts_of
-from trilogue.client.commits.commit_codec import commit_of, pack_commit
-from trilogue.client.commits.commits import Claim, HandlerCommit, pack, unpack
-from trilogue.client.commits.failing_steps import FailingStep, FailingSteps, failing_steps_of
-from trilogue.client.commits.partition_io import partition_for
+from trilogue.client.commit_io.partition_io import partition_for
 from trilogue.cluster import App, Context, RetryPolicy
 from trilogue.cluster.health.groups import stuck_sessions
 from trilogue.cluster.metrics.definitions import OF_GROUPS
+from trilogue.commits.commit import Claim, HandlerCommit, pack, unpack
+from trilogue.commits.commit_codec import commit_of, pack_commit
+from trilogue.commits.long_calls import FailingStep, FailingSteps, failing_steps_of
 from trilogue.durable.management import group_status, operator_commands
 from trilogue.durable.management.timeline.building import timeline_of
 from trilogue.durable.management.timeline.reading import read_past

@@ -13,12 +13,12 @@ import pydantic
 import pytest
 
 from bounded_system import system_with
-from trilogue.client.calls.call_messages import CALL, pack_call
 from trilogue.client.client import parts_of
-from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.direct.write_requests import Writes
 from trilogue.client.sync import with_client
 from trilogue.cluster import App, Context, TerminalError, read_only
+from trilogue.commits.calls.call_messages import CALL, pack_call
+from trilogue.commits.commit import GroupSessionNames
 
 pytestmark = pytest.mark.real_clock
 

@@ -4,10 +4,10 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from trilogue.client.commits.commit_codec import commit_of
-from trilogue.client.commits.commits import HandlerCommit, pack, unpack
-from trilogue.client.commits.trails import TIMERS_MAX, trail_of, with_skipped, with_timer
 from trilogue.cluster import App, RetryPolicy, TerminalError
+from trilogue.commits.commit import HandlerCommit, pack, unpack
+from trilogue.commits.commit_codec import commit_of
+from trilogue.commits.origins import TIMERS_MAX, trail_of, with_skipped, with_timer
 
 pytestmark = pytest.mark.real_clock
 

@@ -8,7 +8,7 @@ import pytest
 from in_process_system import System, in_system
 from trilogue.client import NoResult
 from trilogue.client.client import parts_of
-from trilogue.client.commits.partition_io import PartitionAccess, partition_for
+from trilogue.client.commit_io.partition_io import PartitionAccess, partition_for
 from trilogue.cluster import App
 from trilogue.durable.management import operator_commands
 from trilogue.durable.workers.group.group_start import begin_group

@@ -8,10 +8,10 @@ import pytest
 
 from in_process_system import in_system
 from trilogue.client import CallFailed, NoResult, UsageError
-from trilogue.client.calls.choices import Choice
 from trilogue.client.client import parts_of
-from trilogue.client.commits.cancelling import cancel_timer
+from trilogue.client.commit_io.cancelling import cancel_timer
 from trilogue.cluster import App, Context, RetryPolicy, retried
+from trilogue.commits.calls.continuations import Choice
 from trilogue.durable.management import group_status, listing, operator_commands, rebuilding
 from trilogue.durable.management.timeline.building import timeline_of
 from trilogue.durable.management.timeline.reading import read_past

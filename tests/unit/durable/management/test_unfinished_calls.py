@@ -9,10 +9,10 @@ import pytest
 from in_process_system import in_system
 from trilogue.client import UsageError
 from trilogue.client.client import parts_of
-from trilogue.client.commits.commits import Claim, HandlerCommit, pack, unpack
-from trilogue.client.commits.partition_io import PartitionAccess, all_partitions
-from trilogue.client.commits.signals import stop_of
+from trilogue.client.commit_io.partition_io import PartitionAccess, all_partitions
 from trilogue.cluster import App, Context, TerminalError
+from trilogue.commits.commit import Claim, HandlerCommit, pack, unpack
+from trilogue.commits.long_calls import stop_of
 from trilogue.durable.management import group_status, operator_commands
 from trilogue.durable.management.timeline.building import timeline_of
 from trilogue.durable.management.timeline.reading import read_past

@@ -15,7 +15,7 @@ from bounded_system import system_with
 from source_patches import fails_without
 from trilogue import RetryPolicy, retried
 from trilogue.client import InvalidArguments, Overloaded
-from trilogue.client.commits import signalling
+from trilogue.client.commit_io import cancelling
 from trilogue.cluster import App, Context, read_only
 from trilogue.durable.handlers.method_runner import ActorRunner
 from trilogue.durable.replay.waits import WaitRunner
@@ -387,7 +387,7 @@ def check_validation(system, hint):
     assert (handle.result(), "=90," in seen[0].replace(")", ",")) == (None, True)
 
 
-@fails_without(signalling, "_check_room", "signal.seq == commit.cursor + 1 and", "False and")
+@fails_without(cancelling, "_check_room", "signal.seq == commit.cursor + 1 and", "False and")
 @pytest.mark.parametrize("method", ["idle", "busy"])
 def test_other_signals_cannot_block_one_that_the_call_needs(system, method):
     desk = system.client.actor(Desk, "1")

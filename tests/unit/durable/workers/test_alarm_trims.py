@@ -3,7 +3,7 @@
 import pytest
 
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.client.commits.commits import SPAN_US, GroupSessionNames, pack
+from trilogue.commits.commit import SPAN_US, GroupSessionNames, pack
 from trilogue.durable.bookkeeping.checkpoints import Checkpoint
 from trilogue.durable.workers.rules.dispatcher import Dispatcher
 

@@ -9,7 +9,7 @@ from in_process_system import in_system
 from trilogue import App
 from trilogue.client import UsageError
 from trilogue.client.client import parts_of
-from trilogue.client.commits.partition_io import all_partitions
+from trilogue.client.commit_io.partition_io import all_partitions
 from trilogue.durable.management import group_status, operator_commands
 from trilogue.testing import TestSystem
 

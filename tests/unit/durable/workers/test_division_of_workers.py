@@ -13,8 +13,8 @@ from trilogue.actors.protocol.delivery.shares import ALL_SHARES
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client import DurableList
-from trilogue.client.commits.commits import GroupSessionNames, pack
 from trilogue.cluster import App, Context, RetryPolicy, read_only
+from trilogue.commits.commit import GroupSessionNames, pack
 from trilogue.durable.bookkeeping.checkpoints import Checkpoint
 from trilogue.durable.management import group_status, operator_commands
 from trilogue.durable.workers.rules.dispatcher import Dispatcher

@@ -9,7 +9,7 @@ import pytest
 
 from in_process_system import System, in_system
 from trilogue.client.client import parts_of
-from trilogue.client.commits.partition_io import all_partitions
+from trilogue.client.commit_io.partition_io import all_partitions
 from trilogue.cluster import App
 from trilogue.durable.bookkeeping.checkpoints import checkpoint_of
 from trilogue.durable.workers.rules.dispatcher import Dispatcher

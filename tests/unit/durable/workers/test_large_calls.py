@@ -8,9 +8,9 @@ import pytest
 from bounded_system import system_with
 from trilogue import App, Context, RetryPolicy
 from trilogue.client import CallFailed, Limits
-from trilogue.client.calls.call_messages import SEND, pack_call
-from trilogue.client.calls.large_values import detach_arguments
 from trilogue.client.direct.value_store import ValueStore
+from trilogue.commits.calls.call_messages import SEND, pack_call
+from trilogue.commits.calls.large_values import detach_arguments
 from trilogue.durable.retries import DeadLetter
 from trilogue.durable.workers.rules import dispatcher
 from trilogue.testing import at_every_crash_point

@@ -5,8 +5,8 @@ from dataclasses import fields, replace
 import pytest
 
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.client.commits.commit_codec import commit_of, pack_commit
-from trilogue.client.commits.commits import HandlerCommit
+from trilogue.commits.commit import HandlerCommit
+from trilogue.commits.commit_codec import commit_of, pack_commit
 from trilogue.durable.workers.rules.effects import CallResult, HandledSession, PendingRun
 from trilogue.durable.workers.rules.next_commits import plain_commit_after
 

@@ -14,9 +14,9 @@ from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
-from trilogue.client.calls.cancellations import Cancellation
-from trilogue.client.commits.commits import AT_ONCE, Claim, GroupSessionNames, HandlerCommit, Parked, pack
 from trilogue.cluster import App
+from trilogue.commits.calls.outcomes import Cancellation
+from trilogue.commits.commit import AT_ONCE, Claim, GroupSessionNames, HandlerCommit, Parked, pack
 from trilogue.durable.workers.rules.dispatcher import Dispatcher
 from trilogue.durable.workers.rules.effects import CallResult, CancelCallEffect, ResumeCallEffect
 from trilogue.durable.workers.rules.phases import TRANSITIONS, Phase

@@ -6,7 +6,7 @@ import pytest
 
 from trilogue.actors.protocol.delivery.shares import divide
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.client.commits.commits import GroupSessionNames, pack
+from trilogue.commits.commit import GroupSessionNames, pack
 from trilogue.durable.bookkeeping.checkpoints import Checkpoint
 from trilogue.durable.workers.rules.dispatcher import Dispatcher
 from trilogue.durable.workers.rules.effects import LoadAlarmsEffect, LoadCheckpointEffect

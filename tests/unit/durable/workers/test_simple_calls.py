@@ -17,9 +17,9 @@ import pytest
 from in_process_system import PARTITIONS, in_system
 from trilogue import App, CallFailed, Context, DurableList
 from trilogue.actors.protocol.ids import partition_of
-from trilogue.client.calls import causes
-from trilogue.client.commits.commit_codec import commit_of
-from trilogue.client.commits.commits import GroupSessionNames
+from trilogue.commits.calls import call_messages
+from trilogue.commits.commit import GroupSessionNames
+from trilogue.commits.commit_codec import commit_of
 from trilogue.durable.workers import worker
 from trilogue.durable.workers.rules import dispatcher
 
@@ -118,7 +118,7 @@ async def commits_of_random_calls(system, seed, prefix):
 @pytest.fixture
 def equal_causes(monkeypatch):
     """A cause derives from an actor's name and a time, which differ between twins."""
-    monkeypatch.setattr(causes, "_pack", lambda _: b"")
+    monkeypatch.setattr(call_messages, "_pack", lambda _: b"")
 
 
 @pytest.mark.part("programs")

@@ -13,9 +13,9 @@ from in_process_system import System, in_system
 from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.session.router import MessageRouter
 from trilogue.client.client import parts_of
-from trilogue.client.commits.commits import SPAN_US
-from trilogue.client.commits.partition_io import all_partitions
+from trilogue.client.commit_io.partition_io import all_partitions
 from trilogue.cluster import App, Context, RetryPolicy, retried
+from trilogue.commits.commit import SPAN_US
 from trilogue.durable.management import group_status
 from trilogue.durable.workers import worker as worker_module
 

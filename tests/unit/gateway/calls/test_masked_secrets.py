@@ -11,8 +11,8 @@ from asgi import AsgiRequest
 from in_process_system import in_system
 from trilogue import App, Context
 from trilogue.cli.operations import actor_calls
-from trilogue.client.calls.readable import call_json, call_text
 from trilogue.cluster.gateway import Gateway
+from trilogue.commits.calls.readable import call_json, call_text
 
 app = App("vault")
 MASK = "**********"

@@ -21,7 +21,7 @@ from trilogue import App, Client, Context, TerminalError, caller_may_signal, exp
 from trilogue.client import Forbidden, NoResult, Prefix, Rights, new_token
 from trilogue.client.calls.own_calls import OwnEvents, standing_of
 from trilogue.client.client import parts_of
-from trilogue.client.commits.partition_io import access_to
+from trilogue.client.commit_io.partition_io import access_to
 from trilogue.cluster.gateway import Gateway
 from trilogue.durable.catalogue.entries import Catalogue
 

@@ -16,11 +16,11 @@ from local_system.gateway import KEY_FILE, token_of
 from trilogue.cli.commands.sessions import _text_of
 from trilogue.cli.commands.timeline_text import timeline_lines
 from trilogue.client import Client, Forbidden, Prefix, Rights, new_token
-from trilogue.client.calls.call_messages import SEND, pack_call
-from trilogue.client.calls.continuations import CONTINUED, Continuation
 from trilogue.client.client import parts_of
 from trilogue.cluster import App, Context, RetryPolicy, TerminalError, exposed, retried
 from trilogue.cluster.gateway import Gateway
+from trilogue.commits.calls.call_messages import SEND, pack_call
+from trilogue.commits.calls.continuations import CONTINUED, Continuation
 from trilogue.durable.management.operator_commands import order as give_order
 from trilogue.durable.management.timeline.building import timeline_of
 from trilogue.durable.management.timeline.reading import read_past

@@ -14,7 +14,7 @@ from trilogue.actors.net.tokens import token_with_patterns
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.session.open_partition import OpenPartition
 from trilogue.client import Client, Forbidden, InvalidSender, InvalidSession, Rights, UsageError
-from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.cluster import App, Context, TerminalError
 from trilogue.cluster.gateway import Gateway
 from unread import numbers_of

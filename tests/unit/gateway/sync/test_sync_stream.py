@@ -23,9 +23,9 @@ from trilogue.actors.protocol.ids import CATALOGUE
 from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation
 from trilogue.client import DEFAULT_LIMITS, Prefix
 from trilogue.client.client import parts_of
-from trilogue.client.commits.commits import pack
 from trilogue.cluster.gateway import Gateway
 from trilogue.cluster.running import locate
+from trilogue.commits.commit import pack
 from unread import numbers_of
 
 

@@ -15,10 +15,10 @@ import msgpack
 import pytest
 
 from trilogue.client import ConflictingKey, DurableList, Forbidden, UsageError
-from trilogue.client.calls.call_messages import CALL, CallMessage, pack_call
-from trilogue.client.calls.outcomes import describe_error, error_of_failure
-from trilogue.client.calls.readable import readable
 from trilogue.client.calls.repeats import original_body
+from trilogue.commits.calls.call_messages import CALL, CallMessage, pack_call
+from trilogue.commits.calls.outcomes import describe_error, error_of_failure
+from trilogue.commits.calls.readable import readable
 from trilogue.durable.states import StateCodec
 from trilogue.values.class_changes.names import without_names
 from trilogue.values.codec import ValueCodec

@@ -11,9 +11,9 @@ from typing_extensions import TypedDict
 
 from in_process_system import in_system
 from trilogue.client import InvalidArguments
-from trilogue.client.calls.call_messages import CALL, pack_call
 from trilogue.client.client import parts_of
 from trilogue.cluster import App
+from trilogue.commits.calls.call_messages import CALL, pack_call
 from trilogue.durable.catalogue.arguments import encode_json
 from trilogue.durable.catalogue.entries import read_catalogue
 from value_routes import described, from_http, from_python, method_of

@@ -11,10 +11,10 @@ from bounded_system import system_with
 from sizes import examples
 from trilogue.actors.protocol.limits import tuned
 from trilogue.client import CallFailed, DurableDict, DurableList, TerminalError
-from trilogue.client.commits import state_log
-from trilogue.client.commits.byte_delta import delta_bytes, patched
-from trilogue.client.commits.table_delta import delta_with_tables
 from trilogue.cluster import App, Context, read_only
+from trilogue.commits import state_log
+from trilogue.commits.byte_delta import delta_bytes, patched
+from trilogue.commits.large_delta import delta_with_tables
 from trilogue.durable.states import StateCodec
 from trilogue.testing import at_every_crash_point
 from trilogue.values.collections import paged, stored

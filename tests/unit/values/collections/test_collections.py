@@ -14,7 +14,7 @@ import pydantic
 import pytest
 
 from trilogue.client import DurableDict, DurableList, UsageError
-from trilogue.client.calls.readable import readable
+from trilogue.commits.calls.readable import readable
 from trilogue.durable.states import StateCodec, has_changed
 from trilogue.values.methods.typed_value import TypedValue
 

@@ -14,8 +14,8 @@ from pydantic import AfterValidator, BeforeValidator, Field, PlainValidator, Wra
 
 from in_process_system import in_system
 from trilogue.client import InvalidArguments
-from trilogue.client.calls.call_messages import CALL, CallMessage
 from trilogue.cluster import App, Context, TerminalError, read_only
+from trilogue.commits.calls.call_messages import CALL, CallMessage
 from value_routes import as_reply, described, from_http, from_python, method_of
 
 BOTH = pytest.mark.parametrize("call", [from_python, from_http])

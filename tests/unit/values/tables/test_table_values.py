@@ -21,8 +21,8 @@ from generated_tables import arrow_value, assert_same, pandas_value, polars_valu
 from in_process_system import in_system
 from trilogue import DurableList
 from trilogue.client import ConflictingKey, InvalidArguments, UsageError
-from trilogue.client.calls.readable import readable
 from trilogue.cluster import App, Context, read_only
+from trilogue.commits.calls.readable import readable
 from trilogue.durable.management import equality as rebuilds
 from trilogue.durable.management.timeline.values import value_of
 from trilogue.values.codec import ValueCodec
@@ -320,7 +320,7 @@ def test_a_process_without_pandas_shows_a_frame_but_cannot_load_it():
     code = """if True:
         import sys
         from trilogue.values.methods.parameters import ValueCodec
-        from trilogue.client.calls.readable import readable
+        from trilogue.commits.calls.readable import readable
         assert not {"numpy", "pyarrow", "pandas", "polars"} & sys.modules.keys()
         sys.modules["pandas"] = None
         print(readable(packed := sys.stdin.buffer.read()))

@@ -11,7 +11,7 @@ from trilogue.actors.protocol.format.inherited_frames import ChildFilter, counte
 from trilogue.actors.protocol.format.records import Run, unpack_records
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.layout import Layout, Layouts
-from trilogue.client.commits.commits import GroupSessionNames
+from trilogue.commits.commit import GroupSessionNames
 
 pytestmark = pytest.mark.quick
 

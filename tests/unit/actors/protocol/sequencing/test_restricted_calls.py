@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trilogue.actors.protocol.sequencing.restricted_calls import is_call
-from trilogue.client.calls.call_messages import unpack_call
+from trilogue.commits.calls.call_messages import unpack_call
 
 pytestmark = pytest.mark.quick
 

@@ -9,9 +9,9 @@ import pytest
 from in_process_system import in_system
 from trilogue import App, NoResult, TerminalError
 from trilogue.client.client import parts_of
-from trilogue.client.commits.failures import notes
-from trilogue.client.commits.failures.notes import all_kept
-from trilogue.client.commits.partition_io import all_partitions
+from trilogue.client.commit_io.partition_io import all_partitions
+from trilogue.commits import failures
+from trilogue.commits.failures import all_kept
 from trilogue.durable.bookkeeping.failures.failure_budget import even_share
 from trilogue.durable.management.failures.discarding import discard
 from trilogue.durable.management.failures.failed_calls import open_failures
@@ -157,8 +157,8 @@ async def test_a_count_reads_no_notes_from_before_its_sample(system):
     async with system.working(app):
         for _ in range(8):
             await fail(system.client.actor(Inbox, "1").store, 1, b"")
-    read, unpack_note = [], notes.unpack_note
+    read, unpack_note = [], failures.unpack_note
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(notes, "unpack_note", lambda body: read.append(body) or unpack_note(body))
+        patch.setattr(failures, "unpack_note", lambda body: read.append(body) or unpack_note(body))
         counts = await failure_counts(system.client, "bytes")
     assert (counts["errors"], counts["exact"], len(read)) == (2, False, 2)

@@ -17,15 +17,16 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.session.retention import expiry_rules
 from trilogue.client import Client, Forbidden, InvalidRange, Prefix, Rights, UsageError, new_token
 from trilogue.client.client import parts_of
-from trilogue.client.commits import forgetting, unfinished_work
-from trilogue.client.commits.failures import kept as keeping
-from trilogue.client.commits.failures import notes
-from trilogue.client.commits.failures.notes import all_kept, all_lists
-from trilogue.client.commits.partition_io import all_partitions, partition_for
-from trilogue.client.commits.value_review import ValueReview, value_pages
+from trilogue.client.commit_io import forgetting
+from trilogue.client.commit_io import forgetting as unfinished_work
+from trilogue.client.commit_io import kept_failures as keeping
+from trilogue.client.commit_io.partition_io import all_partitions, partition_for
+from trilogue.client.commit_io.value_review import ValueReview, value_pages
 from trilogue.client.reading.bulk import BulkReader
 from trilogue.cluster.gateway import Gateway
 from trilogue.cluster.running.locate import ask
+from trilogue.commits import failures
+from trilogue.commits.failures import all_kept, all_lists
 from trilogue.durable.bookkeeping.failures import failure_review
 from trilogue.durable.bookkeeping.kept_outcomes import release_kept
 from trilogue.durable.management import operator_commands
@@ -585,7 +586,7 @@ async def values_after_retention(system) -> int:
 async def values_after_expiry(system) -> int:
     await asyncio.sleep(1)
     for partition in await all_partitions(parts_of(system.client), "kept"):
-        await failure_review.review_failures(*partition, ages=dict.fromkeys(notes.Shelf, timedelta(0)))
+        await failure_review.review_failures(*partition, ages=dict.fromkeys(failures.Shelf, timedelta(0)))
     return await values_after_retention(system)
 
 
@@ -665,7 +666,7 @@ async def test_the_large_outcome_of_a_settled_chain_stays_for_a_parent_that_cont
         with pytest.raises(KeyError):
             await second.result()
         access, names = await partition_for(parts_of(system.client), "kept", "Order/1")
-        for name, head in (await access.heads(notes.kept_sessions(names, "Order/1"))).items():  # The child's expire first.
+        for name, head in (await access.heads(failures.kept_sessions(names, "Order/1"))).items():  # The child's expire first.
             await access.history.trim(name, head + 1)
         assert await values_after_retention(system) == 1
         world.broken.clear()

@@ -7,10 +7,10 @@ import pytest
 
 from trilogue import App, Context, NoResult, RetryPolicy, TerminalError, retried
 from trilogue.client.client import parts_of
-from trilogue.client.commits.failures.kept import keep_work
-from trilogue.client.commits.failures.notes import all_kept, all_lists
-from trilogue.client.commits.partition_io import all_partitions
+from trilogue.client.commit_io.kept_failures import keep_work
+from trilogue.client.commit_io.partition_io import all_partitions
 from trilogue.client.sync import with_client
+from trilogue.commits.failures import all_kept, all_lists
 from trilogue.durable.workers.failures import failure_keeper
 
 pytestmark = pytest.mark.real_clock

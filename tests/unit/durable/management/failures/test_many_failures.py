@@ -7,7 +7,7 @@ import pytest
 from bounded_system import system_with
 from trilogue import App, TerminalError
 from trilogue.client import NoResult
-from trilogue.client.commits.failures.notes import ActorFailures
+from trilogue.commits.failures import ActorFailures
 
 pytestmark = [pytest.mark.real_clock, pytest.mark.bounds(many_notes_min=5)]
 

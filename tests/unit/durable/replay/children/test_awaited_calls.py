@@ -7,12 +7,12 @@ import pytest
 
 from local_system.waiting import eventually
 from trilogue.client import CallFailed, CallTimeout
-from trilogue.client.calls.cancellations import Cancellation
 from trilogue.client.client import parts_of
-from trilogue.client.commits.cancelling import Verdict, cancel_calls
-from trilogue.client.commits.partition_io import partition_for
+from trilogue.client.commit_io.cancelling import Verdict, cancel_calls
+from trilogue.client.commit_io.partition_io import partition_for
 from trilogue.client.sync import with_client
 from trilogue.cluster import App, Context, RetryPolicy, TerminalError, read_only, retried
+from trilogue.commits.calls.outcomes import Cancellation
 from trilogue.testing import TestSystem, at_every_crash_point
 
 pytestmark = pytest.mark.real_clock

@@ -73,7 +73,7 @@ class Kind(IntEnum):
     GIVEN_UP = 40  # The subjects and the places of the failures that have made the handler give up the call (``giving_up``).
     LATE = 41  # Its task's earlier cancellations. The step's thread has returned its result after the step was cancelled.
     ALTERED = 50  # What the step has changed (``step_changes``). None stands for the state.
-    DIGESTS = 51  # A step's name, a label and a `RoughDigest` for each value that was in doubt at a suspension.
+    DIGESTS = 51  # Of the values that steps may have changed (``step_changes``).
     ADDED = 60  # The general names of new operations that may run within the past, until the next choice or its end.
     PATCHED = 70  # A patch's answer, or None if that is forgotten. For "": the stamp of the code (``patches``).
     RENAMED = RENAMED_KIND  # The kind of an operation, a later name, and its recorded name (``former_names``).

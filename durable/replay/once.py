@@ -185,6 +185,8 @@ class Steps:
                 attempt.check()
             else:
                 await attempt.deliver(request, entry)
+            if self.changes is not None:
+                self.changes.step_delivered(name)
             if result is _NOT_LOADED:
                 result = self._loaded(name, StepResult(*entry.value))
             use.has_returned = True
@@ -324,6 +326,8 @@ class Steps:
             attempt.mistake(_changed_text(name, changed))  # The handler gets it in place of the result.
         stored, loaded = self._stored(name, result)
         entry = attempt.arrive(request, RETURNED, stored)
+        if self.changes is not None and not (request.is_nested or attempt.is_closed):
+            self.changes.step_ended(name, returned)
         if is_cut:
             attempt.commit_soon(0)
             raise asyncio.CancelledError

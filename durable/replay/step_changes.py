@@ -7,15 +7,19 @@
 3. That comparison cannot decide if another branch has run meanwhile, or if the step returns what may replace the value. It is
    also left out where repeating it would slow the steps down. Such a value is *in doubt*: the journal gets its digest when the
    call is suspended, and a replay that arrives there with another one is parked.
+4. A crash or a retry may come first, so the digest is also committed with a step's result, as often as a credit allows. A
+   replay compares the newest just before the method gets the result that was then next, if the branches have come equally far.
 """
 
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from types import BuiltinMethodType, CellType, FunctionType, MethodType
 from typing import Any, Final, NamedTuple, Protocol
 
-from trilogue.durable.replay.asyncio_internals import Waiting, awaited_by, own_variables, waiting_of
+from zlib_ng.zlib_ng import crc32
+
+from trilogue.durable.replay.asyncio_internals import Waiting, awaited_by, ended_joins, is_blocked, own_variables, waiting_of
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.branches import Branch
 from trilogue.durable.replay.journal import CallTooLong, JournalEntry, Kind
@@ -30,7 +34,10 @@ from trilogue.values.value_format import PRIMITIVES
 
 FIRST_CREDIT_ITEMS: Final = 50_000
 STEP_CREDIT_ITEMS: Final = 1_000
-"""An attempt may copy this many items for each step, on average. That decides when a change is noticed, and not whether."""
+"""An attempt may copy this many items for each step, on average. It may spend as much again on digests (rule 4)."""
+SECOND_CREDIT_ITEMS: Final = 100_000  # What each second adds for digests. That is about a tenth of its time.
+DIGEST_ITEMS: Final = 10  # A digest of one item takes as long as copying this many.
+DIGEST_FIXED_ITEMS: Final = 100
 BRANCH_ITEMS: Final = 4  # Noting where a branch is takes as long as copying this many items.
 FUNCTIONS_DEPTH_MAX: Final = 4  # A function may capture itself.
 _STATE: Final = "the state"
@@ -43,6 +50,10 @@ class ChangesHost(Protocol):
     @property
     def context(self) -> Any:
         """The handler's `Context`."""
+
+    @property
+    def is_rebuilt(self) -> bool:
+        """See `RunningCall`."""
 
     def changed_fields(self) -> Collection[str]:
         """Return the names of the state's fields that the event has changed so far."""
@@ -66,6 +77,14 @@ class Before(NamedTuple):
     name: str
     copies: list[tuple[WatchedValue, Copies]]
     places: dict[Branch, object]
+
+
+class _Digests(NamedTuple):
+    """A journal's newest digests. `step` is "" for those of a suspension."""
+
+    found: list[Any]
+    step: str
+    position: int
 
 
 def _inputs_of(value: Any, label: str = "its function", *, is_argument: bool = False, depth: int = 0) -> Iterator[WatchedValue]:
@@ -120,7 +139,13 @@ class StepChanges:
         self._outside: set[int] = set()
         self._in_doubt: dict[int, tuple[str, WatchedValue]] = {}  # With the name of a step, by the ids of their holders.
         self._recorded = attempt.journal.get(Kind.DIGESTS, "")  # None once it is compared.
-        self._wanted = {name for name, *_ in self._recorded.value} if self._recorded else set()
+        self._wanted = {name for name, *_ in _Digests(*self._recorded.value).found} if self._recorded else set()
+        self._outside_once = cache(self._surroundings.reachable)  # If it is outdated, the digests are not compared.
+        self._last_found: list[tuple[Any, ...]] = []
+        self._items: dict[str, int] = {}  # The size of each label's last copy.
+        self._paid_items = 0  # For digests, less what the steps have earned.
+        self._began_us = attempt.host.now_us()
+        self._undelivered: dict[str, set[type]] = {}  # The types in the results that the method has yet to get.
         self._replayed: dict[tuple[str, str], WatchedValue] = {}
 
     # ------------------------------------------------------------------ around a step
@@ -138,6 +163,7 @@ class StepChanges:
                 self._compared.add(key)
                 with suppress(Exception):  # Another step's thread may be changing it.
                     copies.append((one, copy := Copies(one.read())))
+                    self._items[one.label] = copy.items
                     self._credit -= 0 if one.is_argument else copy.items
                     continue
             self._in_doubt.setdefault(id(one.holder), (name, one))
@@ -199,44 +225,105 @@ class StepChanges:
         """Return what each branch waits for. That is None if it is about to run."""
         return {one: one.outcomes if one.is_inside else awaited_by(one) for one in self._attempt.branches.by_task.values()}
 
-    # ------------------------------------------------------------------ at a suspension
+    # ------------------------------------------------------------------ digests
+
+    def step_ended(self, name: str, result: Any) -> None:
+        """Apply rule 4 to a step whose result has just been recorded."""
+        attempt, branches = self._attempt, self._attempt.branches
+        self._undelivered[name] = {*map(type, result if type(result) is tuple else [result])}
+        self._paid_items -= STEP_CREDIT_ITEMS
+        if not self._in_doubt or attempt.is_replaying or attempt.ending is not None:
+            return
+        items = sum(self._items.get(one.label, 0) for _, one in self._in_doubt.values()) + len(branches.by_task)
+        paid_items = self._paid_items + DIGEST_FIXED_ITEMS + DIGEST_ITEMS * items
+        if paid_items > FIRST_CREDIT_ITEMS + SECOND_CREDIT_ITEMS * (attempt.host.now_us() - self._began_us) / 1e6:
+            return
+        self._paid_items = paid_items
+        first = attempt.journal.get(Kind.RETURNED, name) if attempt.is_straight else next(iter(attempt.order.line), None)
+        if first is not None and first.kind == Kind.RETURNED and first.subject in self._undelivered and self._is_quiet():
+            replaced = set[type]().union(*self._undelivered.values())  # The method may yet assign such a result.
+            in_doubt = [
+                (step, one)
+                for step, one in self._in_doubt.values()
+                if one is self._state or not (step in attempt.working or type(one.read()) in replaced)
+            ]
+            with suppress(Exception):  # Another step's thread may be changing a value.
+                if (found := self._digests(in_doubt, self._outside_once)) != self._last_found:
+                    self._add(found, first.subject, self._position())
+
+    def _is_quiet(self) -> bool:
+        """Return whether the other branches do nothing until the next outcome is given to one of them."""
+        branches = self._attempt.branches
+        others = (one for one in branches.by_task.values() if one is not branches.current())
+        return not any(
+            (one.is_held and not is_blocked(one))
+            if one.is_inside
+            else ended_joins(one.task) or (waiting_of(one, branches) is Waiting.OTHER)
+            for one in others
+        )
+
+    def _position(self) -> int:
+        """Return a checksum of how far the branches have come."""
+        return sum(crc32(one.id, one.outcomes) for one in self._attempt.branches.by_task.values())
 
     def record(self) -> None:
-        """Add the digests of the values in doubt to the journal."""
+        """Add the digests of the values in doubt to the journal, because the call is suspended."""
+        earlier = self._attempt.journal.get(Kind.DIGESTS, "")
+        if (found := self._digests([*self._in_doubt.values()], self._surroundings.reachable)) or (
+            earlier and _Digests(*earlier.value).step
+        ):
+            self._add(found)
+
+    def _digests(self, in_doubt: list[tuple[str, WatchedValue]], find_outside: Callable[[], set[int]]) -> list[tuple[Any, ...]]:
         found: list[tuple[Any, ...]] = []
-        if self._in_doubt.pop(id(None), None) is not None:
+        if len(others := [(name, one) for name, one in in_doubt if one is not self._state]) < len(in_doubt):
             fields = fields_in(self._state.read())
             found += [("", name, *rough_digest(fields[name])) for name in self._host.changed_fields()]
-        if self._in_doubt:
-            visible, outside = self._visible(), self._surroundings.reachable()
-            for name, one in self._in_doubt.values():
+        if others:
+            visible, outside = self._visible(), find_outside()
+            for name, one in others:
                 is_kept = type(one.holder) is CellType or one.label == _CONTEXT or id(one.holder) in visible
                 if is_kept and id(one.holder) not in outside:
                     found.append((name, one.label, *rough_digest(one.read(), outside)))
-        if found:
-            with suppress(CallTooLong):  # The next request fails for the same reason.
-                self._attempt.journal.check_room(len((entry := JournalEntry(Kind.DIGESTS, "", 0, found)).packed()))
-                self._attempt.recorder.add(entry)
+        return found
+
+    def _add(self, found: list[tuple[Any, ...]], step: str = "", position: int = 0) -> None:
+        with suppress(CallTooLong):  # The next request fails for the same reason.
+            entry = JournalEntry(Kind.DIGESTS, "", 0, (found, step, position))
+            self._attempt.journal.check_room(len(entry.packed()))
+            self._attempt.recorder.add(entry)
+            self._last_found = found
 
     def skipped(self, name: str, work: partial[Any], program: tuple[Any, Any] | None) -> None:
         """Note a step that the replay skips."""
         for one in _watched_in(work, program) if name in self._wanted else ():
             self._replayed.setdefault((name, one.label), one)
 
+    def step_delivered(self, name: str) -> None:
+        """Raise `Difference` if the digests were recorded just before the method got this step's result, and differ."""
+        self._undelivered.pop(name, None)
+        entry = None if self._host.is_rebuilt else self._recorded  # A rebuild is meant to compute other values.
+        if entry and (digests := _Digests(*entry.value)).step == name and digests.position == self._position():
+            self._compare(entry, f"when step {name!r} returns")
+
     def compare(self) -> None:
         """Raise `Difference` if the replay has arrived at its suspension, with other digests."""
-        attempt, branches = self._attempt, self._attempt.branches
-        if (entry := self._recorded) is None:
+        branches = self._attempt.branches
+        if self._recorded is None or _Digests(*self._recorded.value).step:
             return
         for one in branches.by_task.values():
             is_waiting = type(one.subject) is bytes if one.is_inside else waiting_of(one, branches) is Waiting.BRANCHES
             if one.timers or not is_waiting:
                 return
+        self._compare(self._recorded, "where the call was suspended")
+
+    def _compare(self, entry: JournalEntry, where: str) -> None:
+        attempt, digests = self._attempt, _Digests(*entry.value)
         self._recorded, later = None, attempt.journal.entries[attempt.journal.entries.index(entry) :]
-        if any(one.place or one.kind in (Kind.CHOSEN, Kind.CHANGED) for one in later):
+        if any((one.place and not digests.step) or one.kind in (Kind.CHOSEN, Kind.CHANGED) for one in later):
             return
         fields, outside = fields_in(self._state.read()), self._surroundings.reachable() if self._replayed else ()
-        for name, label, *stored in entry.value:
+        for name, label, *stored in digests.found:
             if watched := self._replayed.get((name, label)):
                 present = rough_digest(watched.read(), outside)
             elif not name and label in fields:
@@ -245,6 +332,6 @@ class StepChanges:
                 continue
             if present.differs_from(RoughDigest(*stored)):
                 now = f"other contents. A replay loses what a step changes, so {RETURN_A_VALUE}"
-                difference = Difference(f"{label} differs where the call was suspended", "a digest of its contents", now)
+                difference = Difference(f"{label} differs {where}", "a digest of its contents", now)
                 attempt.obstacle = attempt.obstacle or difference
                 raise attempt.cannot_continue("")

@@ -50,6 +50,10 @@ class RequestsHost(AttemptHost, AwaitingHost, FailuresHost, Protocol):
     def context(self) -> Any:
         """See `ChangesHost`."""
 
+    @property
+    def is_rebuilt(self) -> bool:
+        """See `ChangesHost`."""
+
     async def keep(self, deaths: int = 0) -> None:
         """See `FailuresHost`."""
 

@@ -12,7 +12,7 @@ import polars as pl
 import pydantic
 import pytest
 
-from trilogue import App, Context, DurableDict, DurableList
+from trilogue import App, Context, DurableDict, DurableList, RetryPolicy
 from trilogue.client.agents.openai import run_agent, with_context
 from trilogue.testing import TestSystem
 
@@ -226,6 +226,66 @@ def test_a_change_that_no_step_can_be_blamed_for_parks_the_replay_until_an_opera
     assert "differs where the call was suspended" in system.failures[0].error
     system.retry("Depot/1", anyway=True)
     assert handle.result() == "done"
+
+
+def work_of(kind, depot, ctx, changes):
+    """Return work of which one step may change a value, without being blamed."""
+    notes, numbers, refusals = [], [0] * 20_000, iter([True])
+
+    async def pay_late(k):
+        await asyncio.sleep(k)
+        depot.orders[k].is_paid = changes and k == 6
+
+    async def pay(k):
+        await ctx.once(f"pay {k}", pay_late, k)
+        depot.orders[k].tags.add("asked")
+
+    async def note_late(k):
+        await asyncio.sleep(k)
+        notes.extend(["step"] * (changes and k == 6))
+
+    async def note(k):
+        await ctx.once(f"note {k}", note_late, k)
+        notes.append(k)
+
+    async def count(k):
+        if k == 6 and next(refusals, False):  # The time until its retry pays for a digest.
+            raise ConnectionError
+        numbers[k] = 2 * (changes and k == 6)
+
+    async def in_turn():
+        for k in range(7):
+            await ctx.once(f"count {k}", count, k, retry=RetryPolicy(first_delay_s=10))
+
+    return in_turn() if kind == "large" else asyncio.gather(*map(pay if kind == "state" else note, range(7)))
+
+
+@pytest.mark.parametrize("changes", [True, False])
+@pytest.mark.parametrize("ends_by", ["crash", "error"])
+@pytest.mark.parametrize("kind", ["state", "variable", "large"])
+def test_such_a_change_is_noticed_if_the_attempt_ends_before_any_suspension(system, kind, ends_by, changes):
+    async def body(depot, ctx):
+        await work_of(kind, depot, ctx, changes)
+        await ctx.once("last", lambda: errors and 1 / errors.pop())
+
+    errors = [0] * (ends_by == "error")
+    if ends_by == "crash":
+        system.crash("after_step", name="last")
+    found = outcome(system, body, 8)
+    assert ("differs when step" if changes else "done") in found
+
+
+def test_a_rebuild_may_compute_another_value_than_the_one_that_was_in_doubt(system):
+    def version(tag):
+        async def body(depot, ctx):
+            depot.orders[0].tags.add(tag)
+            await work_of("state", depot, ctx, False)
+
+        return body
+
+    assert outcome(system, version("old"), 8) == "done"
+    bodies.append(version("new"))
+    assert app.rebuild(system.client, Depot).refused == {}
 
 
 def test_one_change_among_many_steps_on_a_large_value_is_noticed(system):

@@ -279,6 +279,13 @@ class Old(LogRead[int], tag=52):
     rule: Sequence[Sequence[Any]]  # `Watermarks.upto_of`
 
 
+class Spared(LogRead[tuple[list[tuple[str, int, int]], int]], tag=57):
+    """Returns the `ExpiryRule`s that must precede these to spare waiting calls, and the next `above` or 0."""
+
+    rules: Sequence[tuple[str, Ordinal, Ordinal]]
+    above: Ordinal
+
+
 class HistoryRange(NamedTuple):
     """Selects the session's runs whose first seq is in (`after`, `last`].
 

@@ -130,6 +130,16 @@ class CallKeys:
         # A call may wait for the first deploy of its class.
         return is_call_body(_AvailableMessages(self._index, self._read, session).newest.body)
 
+    @property
+    def has_classes(self) -> bool:
+        """Whether the system has any actor class."""
+        return bool(self._classes)
+
+    def newest_commit(self, session: str) -> bytes:
+        """Return the body of an actor's newest commit. It is empty if there is none, or if the session is no actor's."""
+        commits = self._commits(session) if may_be_actor(session) else None
+        return commits.newest.body if commits else b""
+
     def _commits(self, session: str) -> _AvailableMessages | None:
         """Return the actor's commits. Handlers of other groups may read its session too."""
         if (group := self._groups.get(class_of(session))) is not None:

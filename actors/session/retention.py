@@ -14,6 +14,8 @@ Rules:
 5. A *round* applies the settings to the frames that were committed when it began. If no store can respond, the round is soon
    repeated for the same frames. A store whose index lags behind a growing log therefore still gets there.
 6. Retention is *behind* by the time since the last finished round began, less the interval between rounds.
+7. Limits of age and size spare the actors with expired calls that have yet to run (``store.spared_actors``). If those are too
+   many for one record, the round waits.
 """
 
 import asyncio
@@ -34,6 +36,7 @@ from trilogue.actors.protocol.retention_policy import RetentionPolicy, Retention
 from trilogue.actors.session.open_partition import OpenPartition
 
 RETRY_S_MAX: Final = 1.0
+SPARED_ACTORS_MAX: Final = 64  # Each read of a session passes their rules.
 KEEP_ALL_BYTES: Final = 1 << 62
 ANY_AGE_US: Final = 1 << 62
 SUPERSEDED: Final = [f"{kind.prefix}*" for kind in STORED_KINDS if kind.lifetime is Lifetime.UNTIL_SUPERSEDED]
@@ -62,6 +65,7 @@ class Retention:
     def __init__(self, partition: OpenPartition, config: SessionConfig) -> None:
         self._policy = RetentionPolicy()
         self._logged: Sequence[int] = ()  # the watermarks that were last logged; cleared when the policy changes
+        self._spared: Sequence[ExpiryRule] = ()  # the rules for single actors that were last logged
         self.change(config)
         self._interval_s = config.limits.retention_look_ms / 1000
         self._results_us = config.limits.key_honoured_ms * 1000
@@ -112,12 +116,29 @@ class Retention:
         own, rules = await self._watermarks(policy, committed)
         uptos = [one.upto for one in rules]
         has_risen = any(now > before for now, before in zip_longest(uptos, self._logged, fillvalue=0))
-        if has_risen and policy == self._policy:
+        if not (has_risen or self._spared):
+            return
+        spared = await self._spared_by(policy, rules, committed)
+        if (has_risen or spared != self._spared) and policy == self._policy:
             if awaited := self._log.why_waiting():
                 raise Unavailable(f"the partition waits for {awaited}")
-            self._logged = uptos
-            await self._partition.append(Expiry(EXPIRY, rules, self._time.now_us()))
-            self.floor = max(self.floor, min(0 if one.kept else one.upto for one in (*own, rules[-1])))
+            self._logged, self._spared = uptos, spared
+            await self._partition.append(Expiry(EXPIRY, (*spared, *rules), self._time.now_us()))
+            self.floor = max(self.floor, min(0 if one.kept else one.upto for one in (*spared, *own, rules[-1])))
+
+    async def _spared_by(self, policy: RetentionPolicy, rules: Sequence[ExpiryRule], committed: int) -> tuple[ExpiryRule, ...]:
+        """Apply rule 7."""
+        counting = {one.pattern for one in policy.rules if not one.keep_s}
+        asked = [one._replace(upto=0) if one.pattern in counting else one for one in rules]
+        spared, above = set[ExpiryRule](), 0
+        while True:
+            found, above = await self._log.ask(wire.Spared(asked, above), committed)
+            spared.update(map(ExpiryRule._make, found))
+            if len(spared) > SPARED_ACTORS_MAX:
+                text = f"more than {SPARED_ACTORS_MAX} actors, such as {min(spared).pattern!r}, have expired calls that wait"
+                raise Unavailable(f"{text}: let those run, or give their class a longer rule with `trilogue up --keep`")
+            if not above:
+                return tuple(sorted(spared))
 
     async def _watermarks(self, policy: RetentionPolicy, committed: int) -> tuple[list[ExpiryRule], tuple[ExpiryRule, ...]]:
         """Return the user's rules with their current watermarks, and the full list of rules for the next `Expiry` record."""

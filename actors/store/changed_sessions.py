@@ -20,6 +20,11 @@ class _RecordHead(msgspec.Struct, array_like=True, gc=False):
 _decode_heads: Final = msgspec.msgpack.Decoder(list[_RecordHead]).decode
 
 
+def sessions_in(frame: bytes) -> set[str]:
+    """Return the sessions that have records in this frame."""
+    return {head.session for head in _decode_heads(payload_of_records(frame)) if head.kind in _OF_ONE_SESSION}
+
+
 def changed_sessions(above: int, upto: int, read_frame: Callable[[int], bytes], may_continue: Callable[[int], bool]) -> Any:
     """Build the CHANGED_SESSIONS response. `may_continue` gets the number of sessions so far."""
     names: set[str] = set()

@@ -52,7 +52,7 @@ from trilogue.actors.protocol.delivery.pattern_pages import PageBuilder, PageQue
 from trilogue.actors.protocol.delivery.slotted_runs import SlottedCache
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import find_record
-from trilogue.actors.protocol.format.records import NO_BODIES, Numbered, Run
+from trilogue.actors.protocol.format.records import NO_BODIES, ExpiryRule, Numbered, Run
 from trilogue.actors.protocol.format.spans import Link, last_index_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.name_filter import NameFilter
@@ -67,6 +67,7 @@ from trilogue.actors.store.frame_positions import FramePositions
 from trilogue.actors.store.pacing import Pacing, Slice
 from trilogue.actors.store.pattern_scan import PatternScan, origin_of
 from trilogue.actors.store.retention_search import RetentionSearch
+from trilogue.actors.store.spared_actors import SparedActors
 from trilogue.wire import SessionStateQuery
 
 logger = logging.getLogger(__name__)
@@ -189,6 +190,9 @@ class StoreReader:
                 return self._recall_many(recalled, index, read)
             case wire.Old(before_us, size, rule):
                 return self._old(index, request.upto, before_us, size, [*rule])
+            case wire.Spared(rules, above):
+                spared = SparedActors(index, read, [*map(ExpiryRule._make, rules)])
+                return spared.page(above, partial(self._frames_among, index.partition), _size_and_time_limit(most))
             case wire.Sessions(above):
                 return index.sessions(above, most, _size_and_time_limit(most))
             case wire.Edits(session, revision, frame):
@@ -473,6 +477,9 @@ class StoreReader:
         may_continue = _size_and_time_limit(self._limits.records_sessions_max)
         return changed_sessions(above, upto, self._frames_in_order(partition, upto), may_continue)
 
+    def _frames_among(self, partition: int, frames: range) -> Iterator[tuple[int, bytes]]:
+        return ((at, self._frame(partition, at)) for at, _ in self._places[partition].among(frames))
+
     def _frames_in_order(self, partition: int, last: int) -> Callable[[int], bytes]:
         ahead = ReadAhead(self._journal, self._places[partition], last)
         return lambda number: ahead.take(number) or self._frame(partition, number)
@@ -531,7 +538,7 @@ class StoreReader:
     def _old(self, index: PartitionIndex, upto: int, before_us: int, bytes_max: int, shape: list[Any]) -> int:
         """Build the OLD response: the last frame that the retention rule identified by `shape` may remove."""
         partition = index.partition
-        floor = index.watermarks.upto_of(shape)
+        floor = index.watermarks.without_spared().upto_of(shape)
         if upto <= floor:  # This includes a partition that has no frames yet.
             return floor
         expired = self._expired.get((partition, len(shape)))

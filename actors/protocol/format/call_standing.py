@@ -83,5 +83,12 @@ def standing_in(body: bytes, seq: int, workers: Container[str], now_us: int) -> 
     return Standing(status, [*dict.fromkeys(name for name, _ in left)], due_us)
 
 
+def last_begun_in(body: bytes) -> int:
+    """Return the last seq whose message the actor with this commit no longer needs."""
+    commit = msgpack.unpackb(body, strict_map_key=False)
+    is_other_event = _field(commit, PARKED_FIELD, None) or _field(commit, _STEPS_TIMER_FIELD, "")
+    return int(commit[CURSOR_FIELD]) + bool(_field(commit, _STEPS_FIELD, None) and not is_other_event)
+
+
 def _field(fields: Sequence[Any] | None, index: int, default: Any) -> Any:
     return fields[index] if fields is not None and index < len(fields) else default

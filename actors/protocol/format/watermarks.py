@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.format.records import ExpiryRule
 from trilogue.actors.protocol.globs import matches
+from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.pattern_relations import covers, may_overlap
 
 type Rules = tuple[ExpiryRule, ...]
@@ -40,6 +41,10 @@ class Watermarks(NamedTuple):
         before = known.get(_shape(rules), rules)
         known[_shape(rules)] = now = tuple(map(max, before, rules))
         return Watermarks(self.floor, tuple(one for one in known.values() if one is now or not _supersedes(now, one)))
+
+    def without_spared(self) -> Watermarks:
+        """Return the watermarks of all sessions but the spared actors."""
+        return Watermarks(self.floor, tuple(rules[len(sparing_rules(rules)) :] for rules in self.expiries))
 
     def rules_of(self, session: str) -> list[ExpiryRule]:
         """Return the EXPIRY rules that remove messages of this session."""
@@ -85,6 +90,11 @@ class Watermarks(NamedTuple):
 
 
 NO_WATERMARKS: Final = Watermarks()
+
+
+def sparing_rules(rules: Rules) -> Rules:
+    """Return the rules that spare single actors (``store.spared_actors``). Only those precede the internal sessions' rules."""
+    return rules[: next((at for at, rule in enumerate(rules) if rule.pattern.startswith(RESERVED)), 0)]
 
 
 def _shape(rules: Sequence[ExpiryRule]) -> tuple[tuple[str, int], ...]:

@@ -1,6 +1,7 @@
 """Retention by session name, with a real store, real SessionActors and a real client in one process."""
 
 import asyncio
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -8,6 +9,7 @@ import pytest
 from in_process_system import TOKEN, System, in_system
 from retention_model import RetentionModel, first_available
 from trilogue import wire
+from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.client import Client, Forbidden, Prefix, Rights, Unavailable, new_token
 from trilogue.cluster import App, Context, Event
@@ -155,3 +157,55 @@ async def test_reading_the_rules_needs_the_watch_right(system: System) -> None:
         assert (policy, policy.rule_for("log-1"), policy.rule_for("x")) == (((("log-*", 60, 5),), 7, 0), ("log-*", 60, 5), None)
         with pytest.raises(Forbidden, match="watch"):
             await reader.retention()
+
+
+def gate() -> tuple[App, type]:
+    app = App("gates")
+
+    @app.actor
+    @dataclass
+    class Gate:
+        async def wait(self, ctx: Context, name: str) -> str:
+            return await ctx.receive(name)
+
+    return app, Gate
+
+
+@pytest.mark.guarantee("G18")
+@in_system
+async def test_retention_spares_queued_calls_until_they_have_run_and_deletes_the_rest(system: System) -> None:
+    app, cls = gate()
+    async with system.working(app):
+        alone = await system.client.actor(cls, "alone").wait.start("a")
+        calls = [await system.client.actor(cls, "[1]").wait.start(name) for name in "abc"]
+        await asyncio.sleep(0.5)
+        for call, name in zip(calls, "abc", strict=True):
+            await plan(system, [], keep_bytes=1)
+            for k in range(4):
+                await until_first(system.client, f"other-{k}", (await system.client.send(f"other-{k}", b"")).seq + 1)
+            await until_first(system.client, "Gate/alone", 2)
+            await call.signal(name, name.upper())
+            assert await call.result() == name.upper()
+            await asyncio.sleep(0.5)
+            await system.take_over()
+        await plan(system, [], keep_bytes=1)
+        await until_first(system.client, "Gate/[1]", 4)
+        await alone.signal("a", "A")
+        assert await alone.result() == "A"
+
+
+@in_system
+async def test_retention_waits_and_says_why_while_too_many_actors_have_queued_calls(system: System) -> None:
+    app, cls = gate()
+    names = [name for name in map(str, range(200)) if partition_of(f"Gate/{name}", 2) == 0][:65]
+    async with system.working(app):
+        for _ in range(2):
+            await asyncio.gather(*(system.client.actor(cls, name).wait.start("a") for name in names))
+        await asyncio.sleep(0.5)
+        await plan(system, [], keep_bytes=1)
+        await asyncio.sleep(3 * LOOK_S)
+        assert "more than 64 actors" in (await system.session_actors[0].status())["retention_problem"]
+        await plan(system, [["Gate/*", 0, 0]], keep_bytes=1)
+        await asyncio.sleep(3 * LOOK_S)
+        assert (await system.session_actors[0].status())["retention_problem"] == ""
+        assert await first_available(system.client, f"Gate/{names[0]}") == 1

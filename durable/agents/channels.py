@@ -5,9 +5,8 @@ A checkpoint can instead *share* a value, which means that it refers to its pare
 1. Small values are always stored in the checkpoint.
 2. A large value is shared if its bytes are unchanged. Channel versions do not show this reliably: a node may return an equal
    value, or change a value in place. So versions are compared only if the serializer is not deterministic, as with encryption.
-3. A shared value is older than the checkpoints that refer to it, and retention deletes it first. So a value is stored again
-   when its age reaches a small fraction of the retention period, and whenever it is found to be trimmed. Under a retention rule
-   that keeps only the last messages, nothing is shared.
+3. A shared value is older than the checkpoints that refer to it, and retention deletes it first. So nothing is shared
+   in a thread that retention applies to, and a value is stored again whenever it is found to be trimmed.
 """
 
 import hashlib
@@ -26,8 +25,6 @@ from trilogue.durable.agents.threads import Thread
 INLINE_BYTES_MAX = 1024
 CACHED_CHECKPOINTS_MAX = 4096
 SHARE_S_MAX = 24 * 3600.0  # Older values are stored again even without retention, because an operator may enable it later.
-SHARE_OF_RETENTION_PERIOD = 0.1
-SHARE_UNDER_SIZE_RETENTION_S_MAX = 10.0  # Short, because size-based retention may delete a message at any age.
 RETENTION_REFRESH_S = 60.0
 VERSION_DIGITS = 32
 
@@ -83,27 +80,20 @@ class SharedValues:
             same_version = name in unchanged and name in parent and parent[name].version == one.version
             if match := parent[name] if same_version else by_digest.get(one.digest):
                 shared[name] = match._replace(version=one.version)
-        if shared:
-            age_s_max = await self._age_limit_s(client, thread.session)
-            shared = {name: one for name, one in shared.items() if abs(time() - one.stored_at_s) < age_s_max}
-        if not shared or not await thread.has(min(one.span.first for one in shared.values() if one.span)):
+        shared = {name: one for name, one in shared.items() if abs(time() - one.stored_at_s) < SHARE_S_MAX}
+        if not shared or await self._expires(client, thread.session):
+            return entry
+        if not await thread.has(min(one.span.first for one in shared.values() if one.span)):
             return entry
         values = {one.digest: entry.values[one.digest] for name, one in entry.references.items() if name not in shared}
         return entry._replace(references={**entry.references, **shared}, values=values)
 
-    async def _age_limit_s(self, client: Client, session: str) -> float:
+    async def _expires(self, client: Client, session: str) -> bool:
         if monotonic() - self._refreshed_at > RETENTION_REFRESH_S:
             self._policy = await client.retention()
             self._refreshed_at = monotonic()
-        keep_s = self._policy.keep_s
-        keep_bytes = self._policy.keep_bytes
-        if (rule := self._policy.rule_for(session)) is not None:
-            if rule.last:
-                return 0.0
-            keep_s = rule.keep_s
-            keep_bytes = 0
-        limit_s = SHARE_UNDER_SIZE_RETENTION_S_MAX if keep_bytes else SHARE_S_MAX
-        return min(limit_s, keep_s * SHARE_OF_RETENTION_PERIOD or math.inf)
+        rule = self._policy.rule_for(session)
+        return bool(self._policy.keep_s or self._policy.keep_bytes) if rule is None else not rule.is_forever
 
 
 def next_text_version(current: str) -> str:

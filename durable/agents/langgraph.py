@@ -70,8 +70,8 @@ class TrilogueSaver(BaseCheckpointSaver[int]):
     `prune` and `delete_thread` remove checkpoints from the stores. `copy_thread` needs an empty target, so delete the target if
     it fails halfway. `delete_for_runs`, `list` without a thread, and transcripts are not supported.
 
-    A large channel value is stored only when it changes. With `whole_checkpoints=True` each checkpoint stores all its values.
-    Such a checkpoint survives any `Client.trim` of earlier messages, and trilogue 0.1 can read it.
+    A large channel value is stored only when it changes, unless retention applies to the thread. With `whole_checkpoints=True`
+    each checkpoint always stores all its values, so it survives any `Client.trim` of earlier messages.
     """
 
     def __init__(

@@ -11,7 +11,6 @@ import os
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -434,9 +433,7 @@ def state_after_the_first_turn_is_trimmed(client, thread, saver):
     session = f"langgraph/{thread['configurable']['thread_id']}"
     counter_on(saver).invoke({"image": IMAGE, "count": 0}, thread)
     head = client.heads([session])[session]
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("trilogue.durable.agents.channels.time", lambda: time.time() + 2 * 3600)
-        counter_on(saver).invoke({"count": 3}, thread)
+    counter_on(saver).invoke({"count": 3}, thread)
     client.trim(session, before=head + 1)
     return counter_on(saver).get_state(thread).values
 
@@ -458,7 +455,7 @@ def test_a_self_contained_checkpoint_stays_readable_after_earlier_checkpoints_ar
 
 
 @pytest.mark.parametrize("retention", [{"keep_s": 10 * 3600}, {"keep_bytes": 2**40}])
-def test_value_shared_by_checkpoints_is_stored_again_before_it_expires(client, thread, monkeypatch, retention):
+def test_a_checkpoint_outlasts_the_earlier_ones_that_retention_deletes(client, thread, monkeypatch, retention):
     async def policy(_):
         return RetentionPolicy(**retention)
 

@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from trilogue.actors.protocol.errors import MessageTooLarge
+from trilogue.actors.protocol.format.handler_sessions import may_be_actor
 from trilogue.actors.protocol.format.records import Properties
 from trilogue.actors.protocol.ids import POSITIONS, check_writable
 from trilogue.actors.protocol.limits import Limits
@@ -58,7 +59,9 @@ class Writer:
     async def write(self, call: AdmittedRequest, sent: Mutation, producer: str, restore: int) -> HttpResponse:
         """Apply the mutation, and return the response. Raises `BadRequest` or `TrilogueError`."""
         member = call.rights.name
-        await call.access.check(sent._replace(closes=False))
+        # Closing is final, and would refuse the calls of a class that is deployed later.
+        is_named_like_actor = may_be_actor(sent.session) and sent.session[0].isupper()
+        await call.access.check(sent if is_named_like_actor else sent._replace(closes=False))
         if sent.if_head != ANY:
             streams.check_condition(call.request, restore)
         if sent.headers:

@@ -369,6 +369,11 @@ async def test_only_the_creator_or_a_member_with_the_trim_right_can_close_a_stre
         assert (await close("stream/a", **ann)).status == 403
         assert (await close("stream/a", 2, **producer(0), **bob)).status == 200
         assert (await http("PUT", "stream/whole", 1, stream_closed="true", **ann)).status == 201
+        # A class of this name may yet be deployed.
+        assert (await http("PUT", "stream/Account/bob", stream_closed="true", **ann)).status == 403
+        assert (await http("PUT", "stream/Account/bob", **ann)).status == 201
+        assert [(await close("stream/Account/bob", **who)).status for who in (ann, admin)] == [403, 204]
+        assert (await http("PUT", "stream/chat/1", stream_closed="true", **ann)).status == 201
         # Setting the content type of a session that already has messages needs the right to trim.
         assert (await http("PUT", "stream/python", stream_closed="true", **ann)).status == 409
         assert (await http("PUT", "stream/python", **admin)).status == 201

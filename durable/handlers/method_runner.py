@@ -326,7 +326,7 @@ class ActorRunner:
             return self.interface.methods[method].has_equal_arguments(old, new)
 
         return scheduled_calls.Scheduling(
-            running.session, running.timers, running.past_runs, have_same_arguments, running.event.timer
+            running.session, running.timers, running.past_runs, have_same_arguments, running.event.timer, running.warn
         )
 
     # ------------------------------------------------------------------ failures, for the dispatcher

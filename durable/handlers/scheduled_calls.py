@@ -17,10 +17,12 @@ A time (`at`, `cron`) is compared with the time of the event that sets it, so it
 delay (`after`, `every`) counts from the moment at which it is set. Otherwise a late actor would not wait at all.
 """
 
+from collections.abc import Callable
 from itertools import count
 from typing import NamedTuple
 
 from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.commits.calls.call_messages import (
     OWN,
     SCHEDULE,
@@ -67,6 +69,7 @@ class Scheduling(NamedTuple):
     past_runs: PastRuns
     have_same_arguments: SameArguments
     running_timer: str = ""
+    warn: Callable[[str, str], None] | None = None
     has_happened: bool = False  # True in a rebuild, which repeats only messages that have taken effect.
 
 
@@ -169,6 +172,13 @@ def _set_repeating(
     if (replaced := timers.get(name)) is not None:
         replaced_us, replaced_body = replaced
         if (old := unpack_call(replaced_body)) is not None and is_same_schedule(old, call, actor.have_same_arguments):
+            if actor.warn is not None and schedule.catches_up and not schedule_of(old.detail).catches_up:
+                text = (
+                    f"a schedule of {call.method} in {actor.session!r} has merged overdue times, and now makes a call for each"
+                )
+                actor.warn(
+                    f"unmerged {class_of(actor.session)}.{call.method}", f"{text}: if one call is enough, pass merge=True"
+                )
             # Setting the same schedule again must not postpone it, or change its keys.
             if replaced_body != (body := pack_timer(call, party, setting_of_timer(replaced_body))):
                 timers.set(name, replaced_us, body, keeps_place=True)

@@ -94,12 +94,14 @@ def test_the_times_before_a_schedule_was_set_yield_only_its_first_call(system, a
     assert paid == [(31, 1), (1, 1)]
 
 
-def test_setting_a_schedule_again_changes_only_whether_it_merges(system, ann):
+@pytest.mark.filterwarnings("ignore:.*has merged")
+def test_setting_a_schedule_again_changes_only_whether_it_merges_and_warns_if_that_ends(system, ann, caplog):
     ann.pay.schedule(every=DAY, merge=True)(1)
     [before] = ann.pay.schedules()
     system.advance(hours=5)
     ann.pay.schedule(every=DAY)(1)
     assert [(one.due, one.merge) for one in ann.pay.schedules()] == [(before.due, False)]
+    assert "now makes a call for each: if one call is enough, pass merge=True" in caplog.text
 
 
 @pytest.mark.parametrize("periods", [11, full_size(1_100)])

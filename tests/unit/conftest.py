@@ -4,11 +4,12 @@ A `TestSystem` brings its own clock, and its threads wait for each other in real
 `real_clock`. Its fixtures import their modules late, because most runs do not need them.
 """
 
+import time
 from collections.abc import Iterator
 
 import pytest
 
-from virtual_time import Clock, virtual_time
+from virtual_time import Clock, monotonic_ns, virtual_time
 
 
 @pytest.fixture(autouse=True)
@@ -34,3 +35,13 @@ def shop(system, monkeypatch):
     from deployed import Shop
 
     return Shop(system, monkeypatch)
+
+
+@pytest.fixture
+def one_clock(monkeypatch):
+    """Give the log the virtual time too. A client's schedule counts from its stored time, which a busy machine would delay."""
+    from trilogue.actors.runtime import clocks
+
+    ahead_us = (time.time_ns() - monotonic_ns()) // 1000
+    monkeypatch.setattr(clocks._thread, "now_us", None)
+    clocks.use_clock(lambda: monotonic_ns() // 1000 + ahead_us)

@@ -1,7 +1,6 @@
 """Overdue work counts as backlog, and work that waits on purpose does not. Real workers on a virtual clock."""
 
 import asyncio
-import time
 from contextvars import ContextVar
 from dataclasses import dataclass
 
@@ -9,7 +8,6 @@ import pytest
 
 from in_process_system import in_system
 from trilogue.actors.protocol.limits import tuned
-from trilogue.actors.runtime import clocks
 from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.cluster import App, Context, RetryPolicy, retried
 from trilogue.cluster.health import groups
@@ -17,8 +15,8 @@ from trilogue.cluster.metrics.definitions import OF_GROUPS
 from trilogue.commits.commit import pack
 from trilogue.durable.management import group_status, operator_commands
 from trilogue.durable.workers.rules import partition_progress
-from virtual_time import monotonic_ns
 
+pytestmark = pytest.mark.usefixtures("one_clock")
 app = App("g")
 DUE_S = 30
 NOTHING = {"sessions": 0, "messages": 0, "oldest_s": 0, "oldest": "", "exact": True}
@@ -44,14 +42,6 @@ class Order:
 
     async def approve(self, ctx: Context, timeout: float | None = None) -> None:
         await ctx.receive("approval", timeout=timeout)
-
-
-@pytest.fixture(autouse=True)
-def one_clock(monkeypatch):
-    """Give the log the virtual time too."""
-    ahead_us = (time.time_ns() - monotonic_ns()) // 1000
-    monkeypatch.setattr(clocks._thread, "now_us", None)
-    clocks.use_clock(lambda: monotonic_ns() // 1000 + ahead_us)
 
 
 @pytest.fixture

@@ -32,6 +32,7 @@ from trilogue.cluster import App, Context, DeadLetter, RetryPolicy, TerminalErro
 from trilogue.cluster.gateway import Gateway
 from trilogue.durable.management import operator_commands
 
+pytestmark = pytest.mark.usefixtures("one_clock")
 app = App("club")
 attempts: list[str] = []
 CALL, SEND, SCHEDULE, UNSCHEDULE = 1, 2, 3, 4

@@ -41,6 +41,7 @@ therefore passes positional arguments to ``super().__init__``.
     ├── HistoryTrimmed            the requested messages no longer exist; `first_available` is the next readable seq
     ├── SessionClosed             the session was closed and accepts no more messages
     ├── SessionParked             a handler has failed on this session, or the session was paused
+    │   └── SessionRetrying       … and its retries continue without an operator
     ├── CallFailed                an actor's method has raised; the error is also an instance of the original class
     ├── NoResult                  a call has no result: it was one-way, skipped or forgotten, or its result has expired
     ├── TerminalError             raised by a handler or a step: the event must not be retried
@@ -329,6 +330,10 @@ class SessionClosed(TrilogueError):
 
 class SessionParked(TrilogueError):
     """A handler has failed repeatedly on this session, or the session was paused. See `trilogue handlers status`."""
+
+
+class SessionRetrying(SessionParked):
+    """A handler has failed on this session, and will be retried without an operator. Read the state again later."""
 
 
 class CallFailed(TrilogueError):

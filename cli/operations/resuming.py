@@ -129,7 +129,8 @@ async def retry_parked(
         await groups_named(client, group)
         for session, seq in seqs.items():
             try:
-                changed[session] = await operator_commands.order(client, group, session, "retry", seq, choice)
+                is_same = choice is None or await operator_commands.outlast_attempt(client, group, session)
+                changed[session] = is_same and await operator_commands.order(client, group, session, "retry", seq, choice)
             except UsageError as error:
                 refused.append({"session": session, "seq": seq or None, "reason": str(error)})
         await operator_commands.forget_unparked(client, group)

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, Final, Literal
 
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.errors import HistoryTrimmed, SessionParked, Unavailable, UsageError
+from trilogue.actors.protocol.errors import HistoryTrimmed, SessionParked, SessionRetrying, Unavailable, UsageError
 from trilogue.actors.protocol.format.handler_sessions import values_of_class
 from trilogue.actors.protocol.format.stored_kinds import COMMIT_KIND, Eraser, kinds_of_groups
 from trilogue.actors.protocol.ids import check_session
@@ -45,6 +45,8 @@ from trilogue.durable.states import StateCodec
 type Order = Literal["retry", "skip", "pause", "resume"]
 PATIENCE_US: Final = 4_000_000
 """`App.state` waits for the retries of a failing event only if they are due within this time of the event's first failure."""
+ATTEMPT_WAIT_S: Final = 10
+ATTEMPT_LOOK_S: Final = 0.1
 HUNG_US: Final = 1_000_000
 """After a handler call has run this long, the `skip` command treats it as hung and may skip its event."""
 
@@ -112,8 +114,8 @@ async def state(client: Client, group: Group, session: str, after: int, timeout_
     if commit.cursor < after and commit.parked is not None:
         parked = commit.parked
         *traceback, why = parked.reason.splitlines() or [""]
-        what = "is retrying" if parked.retry_us else "has parked"
-        error = SessionParked(f"{group.name} {what} session {session!r} ({why}): see `trilogue handlers status`")
+        kind, what = (SessionRetrying, "is retrying") if parked.retry_us else (SessionParked, "has parked")
+        error = kind(f"{group.name} {what} session {session!r} ({why}): see `trilogue handlers status`")
         if traceback:
             error.add_note(parked.reason)
         raise error
@@ -184,6 +186,25 @@ async def order(
     if what == "pause":
         await with_partition_for(parts, group, session, lambda access, names: access.note(names.parked, session.encode()))
     return has_changed
+
+
+async def outlast_attempt(client: Client, group: str, session: str) -> bool:
+    """Wait until the session's call runs no attempt, which might park it. Return False if the call has ended meanwhile.
+
+    Raises `UsageError` after `ATTEMPT_WAIT_S`.
+    """
+    newest = partial(with_partition_for, parts_of(client), group, session, lambda at, names: at.newest_commit(names, session))
+    _, first = await newest()
+    commit, clock = first, asyncio.get_running_loop().time
+    end_s = clock() + ATTEMPT_WAIT_S
+    while commit.claim is not None or (commit.steps and commit.parked is None and commit.suspension is None):
+        if clock() >= end_s:
+            raise UsageError(f"the call of {session!r} is running, or waits for a worker: choose once it is parked")
+        await asyncio.sleep(ATTEMPT_LOOK_S)
+        _, commit = await newest()
+        if (commit.cursor, commit.unfinished_timer) != (first.cursor, first.unfinished_timer):
+            return False
+    return True
 
 
 async def stop_call(client: Client, group: str, session: str) -> bool:

@@ -17,7 +17,7 @@ import pytest
 from in_process_system import PARTITIONS, System, in_system
 from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.protocol.pattern_relations import covers
-from trilogue.client import SessionParked, TerminalError, UsageError
+from trilogue.client import SessionParked, SessionRetrying, TerminalError, UsageError
 from trilogue.cluster import App, Context, DeadLetter, Event, RetryPolicy
 from trilogue.commits.commit import HandlerCommit
 from trilogue.commits.commit_codec import commit_of
@@ -128,7 +128,7 @@ async def test_handler_retries_continue_through_an_outage_and_a_worker_restart(s
 
     attempts, began = [], now()
     async with system.working(app := app_of(ask)):
-        with pytest.raises(SessionParked, match="ConnectionError: 503") as raised:
+        with pytest.raises(SessionRetrying, match="ConnectionError: 503") as raised:
             await handled(system, app, b"", b"")
         assert now() - began < 4
         assert "in ask\n" in raised.value.__notes__[0]

@@ -51,25 +51,29 @@ class App:
         name: The app's name. Several apps may handle the same sessions, each with its own states.
         begin: Where the app begins at its first start. "first" handles all existing messages, and "now" skips them. A
             `datetime` with a time zone skips those that were stored before it. Without `begin`, the app handles all, but its
-            workers refuse to start if that might repeat the past: if a new app finds messages that another one has handled, or
-            if a new pattern finds any.
+            workers refuse to start if another app has handled any of them.
+        backfill: The patterns that were added after the first start, and that shall handle their stored messages all the
+            same. The pattern of a class is "Account/*".
         retired: The names of actor classes that the app no longer has. A worker refuses to start if it lacks any other class
             of the app that has actors, unless it is a rollback. The states of a retired class are kept.
     """
 
     def __init__(
-        self, name: str, *, begin: Literal["first", "now"] | datetime | None = None, retired: Iterable[str] = ()
+        self,
+        name: str,
+        *,
+        begin: Literal["first", "now"] | datetime | None = None,
+        backfill: Iterable[str] = (),
+        retired: Iterable[str] = (),
     ) -> None:
         if isinstance(begin, datetime):
             if begin.utcoffset() is None:
                 raise UsageError(f"begin={begin} has no time zone: pass tzinfo=UTC, or call .astimezone() for local time")
         elif begin not in ("first", "now", None):
             raise UsageError(f'begin={begin!r:.100}: give "first", "now" or a datetime with a time zone')
-        names = tuple(retired) if isinstance(retired, Iterable) and not isinstance(retired, str) else (None,)
-        if not all(isinstance(one, str) for one in names):
-            raise UsageError(f'retired={retired!r:.100}: give a list of the names of former classes, such as ["Account"]')
         group = Group(name)
-        group.begin, group.retired = begin, tuple(plain_text(one) for one in names if one is not None)
+        group.begin, group.backfill = begin, _texts("backfill", backfill, 'patterns, such as ["order-*"]')
+        group.retired = _texts("retired", retired, 'the names of former classes, such as ["Account"]')
         self.group = lasting_group(group, sys._getframe(1))
 
     @overload
@@ -219,7 +223,8 @@ class App:
         """Return the session's latest committed state, or a default state if nothing was handled. With a `Client`, await it.
 
         If `after` is an ack or a seq, the call waits until the state includes that message. Raises `SessionParked` if the
-        session is parked before that message, and `Unavailable` after `timeout_s` seconds.
+        session is parked before that message, its subclass `SessionRetrying` if retries will take more than 4 seconds, and
+        `Unavailable` after `timeout_s` seconds.
         """
         if isinstance(after, Ack) and after.session != session:
             raise InvalidRange(f"after= is an ack of session {after.session!r}: give an ack of {session!r}")
@@ -525,3 +530,10 @@ def start_workers(
         raise
     thread_started(group, thread)
     return Workers([thread])
+
+
+def _texts(option: str, given: object, what: str) -> tuple[str, ...]:
+    items = [*given] if isinstance(given, Iterable) and not isinstance(given, str) else None
+    if items is None or not all(isinstance(one, str) for one in items):
+        raise UsageError(f"{option}={given!r:.100}: give a list of {what}")
+    return tuple(map(plain_text, items))

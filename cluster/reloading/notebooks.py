@@ -41,7 +41,7 @@ def lasting_group(new: Group, creator: FrameType) -> Group:
         group = new
     group.handlers = [one for one in group.handlers if getattr(_definition_of(one), "__module__", None) != module]
     group.resources = tuple(one for one in group.resources if getattr(one, "__module__", None) != module)
-    group.begin, group.retired = new.begin, new.retired
+    group.begin, group.backfill, group.retired = new.begin, new.backfill, new.retired
     _groups_of_modules[module, new.name] = spec, group
     after_each_cell(_ask_for_whole_reloads)
     return group

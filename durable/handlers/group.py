@@ -54,6 +54,7 @@ class Group:
     """Handlers that run on the same workers."""
 
     begin: Literal["first", "now"] | datetime | None = None  # As in `App`.
+    backfill: tuple[str, ...] = ()  # As in `App`.
     retired: tuple[str, ...] = ()  # The names of its former actor classes.
     resources: tuple[SetUp, ...] = ()
 

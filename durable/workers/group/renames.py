@@ -2,8 +2,8 @@
 
 1. A worker must not lack a class of its group that has actors, unless it names that class as retired, or is a rollback.
 2. Unless its `begin` is given, a new group must not find messages that another group, or a removed one, has handled. The same
-   holds for a new class of a group, unless that begins with the first message.
-3. A new handler of a group must not find any messages, unless that group begins with the first message.
+   holds for a new class of a group, unless `backfill` names it.
+3. A new handler of a group must not find any messages, unless `backfill` names it.
 """
 
 import asyncio
@@ -43,8 +43,7 @@ async def check_renames(client: Client, group: Group) -> None:
         for name in dropped:
             for session in filter(None, await asyncio.gather(*(_first_actor(*one, name) for one in partitions))):
                 raise _dropped(group, name, session)
-        if group.begin != "first":
-            await asyncio.gather(*starmap(partial(_check_past, group, partitions[0]), partitions))
+        await asyncio.gather(*starmap(partial(_check_past, group, partitions[0]), partitions))
 
     await with_all_partitions(parts_of(client), group.name, check)
 
@@ -82,6 +81,7 @@ async def _check_past(group: Group, first: Partition, access: PartitionAccess, n
         new = [one for one in group.handlers if not any(covers(pattern, one.pattern) for pattern in known)]
     else:
         return  # Retention has removed the checkpoint, so nothing says which patterns are new.
+    new = [one for one in new if one.pattern not in group.backfill]
     others = [name for name, exists in (await access.groups()).items() if name != group.name or not exists] if new else []
     for handler in new:
         if not is_new and handler.runner is None:
@@ -91,11 +91,11 @@ async def _check_past(group: Group, first: Partition, access: PartitionAccess, n
         elif others:
             async with aclosing(_found_by(access, names, group, handler, known)) as pages:
                 async for sessions in pages:
-                    await _check_unhandled(access, group, sessions, others, is_new=is_new)
+                    await _check_unhandled(access, group, handler, sessions, others, is_new=is_new)
 
 
 async def _check_unhandled(
-    access: PartitionAccess, group: Group, sessions: Sequence[str], others: Sequence[str], *, is_new: bool
+    access: PartitionAccess, group: Group, handler: Handler, sessions: Sequence[str], others: Sequence[str], *, is_new: bool
 ) -> None:
     """Look for sessions that any group has handled. The name of their commits outlives the removal of that group."""
     for other in others:
@@ -103,7 +103,8 @@ async def _check_unhandled(
         for session in (commits[name] for name, head in (await access.heads(commits)).items() if head):
             who = "it has handled before it was removed" if other == group.name else f"the app {other} has handled"
             text = f"{group.name} cannot start, because it would run messages again, with their steps, that {who}"
-            advice = f'To handle them again, say App("{group.name}", begin="first")'
+            option = 'begin="first"' if is_new else _backfill(group, handler)
+            advice = f'To handle them again, say App("{group.name}", {option})'
             if is_new:
                 advice += f'. To skip all messages that exist now, say App("{group.name}", begin="now")'
             if is_new and other != group.name:
@@ -111,11 +112,15 @@ async def _check_unhandled(
             raise UsageError(f"{text}, such as those of {session!r}. {advice}")
 
 
+def _backfill(group: Group, handler: Handler) -> str:
+    return f"backfill={[*group.backfill, handler.pattern]}"
+
+
 def _new_pattern(group: Group, handler: Handler, session: str) -> UsageError:
     return UsageError(
         f"{group.name} cannot start, because its new pattern {handler.pattern!r} would handle the past messages of sessions "
-        f'such as {session!r}. To handle them, say App("{group.name}", begin="first"). To skip them, give the handler to a new '
-        'app with begin="now"'
+        f'such as {session!r}. To handle them, say App("{group.name}", {_backfill(group, handler)}). To skip them, give the '
+        'handler to a new app with begin="now"'
     )
 
 

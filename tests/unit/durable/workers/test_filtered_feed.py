@@ -18,8 +18,8 @@ ORDERS = [f"order/{k}" for k in range(8)]
 KEEP_BYTES = 64 * 1024
 
 
-def app_of(handled: list[tuple[str, int]], *patterns: str, begin=None) -> App:
-    app = App("shop", begin=begin)
+def app_of(handled: list[tuple[str, int]], *patterns: str, **options) -> App:
+    app = App("shop", **options)
     for pattern in patterns:
         app.on(pattern)(lambda message, ctx: handled.append((message.session, message.seq)))
     return app
@@ -77,7 +77,7 @@ async def test_a_deploy_with_a_new_handler_gets_the_messages_that_the_old_worker
         for k in range(8):
             await system.client.send(f"chat/{k}", b"")
         await asyncio.sleep(10)
-        async with system.working(app_of(new := [], "order/*", "chat/*", begin="first"), 1, 2):
+        async with system.working(app_of(new := [], "order/*", "chat/*", backfill=["chat/*"]), 1, 2):
             for k in range(8):
                 await system.client.send(f"chat/{k}", b"")
             old_worker.cancel()

@@ -201,7 +201,7 @@ def test_a_class_of_a_removed_app_does_not_repeat_its_calls_in_another_app(syste
     add(system, old := shop("Account"), "Account")
     system.start(shop(app_name="bank", begin="now"))
     remove(system, old)
-    assert 'begin="first"' in refusal(system, shop("Account", app_name="bank", begin="now"))
+    assert "backfill=['Account/*']" in refusal(system, shop("Account", app_name="bank", begin="first"))
 
 
 def test_a_new_class_takes_the_calls_that_wait_for_it(system):
@@ -213,12 +213,13 @@ def test_a_new_class_takes_the_calls_that_wait_for_it(system):
 
 def test_a_new_pattern_must_ask_for_its_past_messages(system):
     handled = []
-    system.start(handlers("shop", handled, "order-*"))
-    send(system, "order-1", "user-1")
-    assert "'user-1'" in refusal(system, handlers("shop", handled, "order-*", "user-*"))
-    assert "'user-1'" in refusal(system, handlers("shop", handled, "*"))
-    system.start(handlers("shop", handled, "order-*", "user-*", begin="first"))
+    system.start(handlers("shop", handled, "order-*", begin="first"))
+    send(system, "order-1", "user-1", "cart-1")
+    assert "'user-1'" in refusal(system, handlers("shop", handled, "order-*", "user-*", begin="first"))
+    assert "backfill=['*']" in refusal(system, handlers("shop", handled, "*"))
+    system.start(handlers("shop", handled, "order-*", "user-*", backfill=["user-*"]))
     system.settle()
+    assert "'cart-1'" in refusal(system, handlers("shop", handled, "order-*", "user-*", "cart-*", backfill=["user-*"]))
     assert handled == [("shop", "order-1"), ("shop", "user-1")]
 
 

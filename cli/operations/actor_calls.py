@@ -28,6 +28,7 @@ from trilogue.commits.chunked_log import is_manifest
 from trilogue.commits.commit import HandlerCommit, check_group
 from trilogue.commits.commit_codec import commit_of
 from trilogue.durable.catalogue.entries import CATALOGUE, Catalogue, ClassDescription, NotInCatalogue, read_catalogue
+from trilogue.durable.catalogue.secret_paths import STATE, ClassSecrets, hidden, hide_in_call
 from trilogue.durable.management import operator_commands
 from trilogue.durable.management.failures.failed_calls import listing_report
 from trilogue.durable.management.timeline.building import Timeline, timeline_of
@@ -107,6 +108,7 @@ async def state(
             groups = await _group_of_actor(client, session) or await operator_commands.groups(client)
         parts = parts_of(client)
         states = await parts.links.across(lambda _: _states(access_to(parts, session), groups, session))
+        secrets = await _secrets_of(client, session)
     found = [one for one in states if one.stored]
     if not found:
         searched = f" in {' or '.join(groups)}" if groups else ""
@@ -119,8 +121,15 @@ async def state(
     [(group, commit, stored, wait)] = found
     if isinstance(stored, bytes) and is_manifest(stored):
         raise TrilogueError(MISSING_CHUNKS)
-    report = {"session": session, "group": group, "seq": commit.cursor, "state": readable(stored, shortens=shortens)}
+    shown = hidden(readable(stored, shortens=shortens), secrets.get(STATE))
+    report = {"session": session, "group": group, "seq": commit.cursor, "state": shown}
     return report if wait is None else {**report, "wait": wait}
+
+
+async def _secrets_of(client: Client, session: str) -> ClassSecrets:
+    with contextlib.suppress(Forbidden):
+        return (await read_catalogue(client)).secrets_of(session) if "/" in session else {}
+    return {}
 
 
 async def _group_of_actor(client: Client, session: str) -> list[str]:
@@ -171,9 +180,11 @@ async def timeline(
     session = session_of(class_name, actor_id)
     async with client_of(system) as client:
         group = _group_of(await _catalogue(client), class_name)
-        return timeline_of(
-            await read_past(parts_of(client), group, session, before, limit), sys.maxsize if shortens else math.inf
-        )
+        past, secrets = await read_past(parts_of(client), group, session, before, limit), await _secrets_of(client, session)
+    found = timeline_of(past, sys.maxsize if shortens else math.inf)
+    for call in (*found["entries"], *found["schedules"]):
+        hide_in_call(call, secrets)
+    return found
 
 
 async def calls(system: LocatedSystem, only: str | None, query: CallQuery, limit: int) -> dict[str, Any]:

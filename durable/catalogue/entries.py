@@ -3,8 +3,8 @@
 Its body is the msgpack map ``{class name: [group, description, generation]}``. A description is compressed JSON with the keys
 `doc`, `methods` and `definitions`. A stored one may have more methods under `internal`. If the group's newest code lacks the
 class, the description is empty, and the class name stays reserved. The generation orders a group's classes by the deploys that
-have added them, and is 0 for those of its first start. A retired class has neither. Later versions may append items and add
-keys.
+have added them, and is 0 for those of its first start. A retired class has neither. A class with secrets has its
+`ClassSecrets` as a fourth item. Later versions may append items and add keys.
 """
 
 import json
@@ -20,6 +20,7 @@ from trilogue.client.client import Client, parts_of
 from trilogue.client.commit_io.partition_io import PartitionAccess, access_to
 from trilogue.client.parts import ClientParts
 from trilogue.commits.commit import unpack
+from trilogue.durable.catalogue.secret_paths import ClassSecrets
 
 DEFINITIONS: Final = "#/$defs/"
 """The prefix of a `$ref` that points into `ClassDescription.definitions`."""
@@ -174,6 +175,11 @@ class Catalogue:
         if name not in self.entries:
             raise NotInCatalogue(f"there is no actor class {name!r:.100}: check the name, and start its app")
         return owner_of(self.entries[name])
+
+    def secrets_of(self, session: str) -> ClassSecrets:
+        """Return where an actor's values have secrets. That is nowhere for any other session."""
+        name, slash, _ = session.partition("/")
+        return next(iter(self.entries.get(name, [])[3:]), {}) if slash else {}
 
     def described(self, name: str) -> ClassDescription:
         """Return a deployed class. Raises `NotInCatalogue`."""

@@ -60,6 +60,7 @@ async def publish_classes(client: Client, group: Group, is_new: bool = False) ->
         from trilogue.durable.catalogue import schemas  # This module imports pydantic, which is slow to load.
 
         described = [(one.name, schemas.describe(one), schemas.without_schemas(one, _NO_ROOM)) for one in interfaces]
+        secrets = {one.name: [paths] for one in interfaces if (paths := schemas.secrets_of(one))}
 
     def changed(entries: Entries) -> Entries:
         _check_names(entries, group.name, (one.name for one in interfaces))
@@ -72,10 +73,10 @@ async def publish_classes(client: Client, group: Group, is_new: bool = False) ->
         for name, full, brief in described:
             earlier = published.described(name) if name in published.names else None
             own = generation_of(entries[name]) if name in entries else generation
-            entries[name] = [group.name, full.after(earlier).compressed(), own]
+            entries[name] = [group.name, full.after(earlier).compressed(), own, *secrets.get(name, ())]
             if len(pack(entries)) > parts_of(client).links.limits.descriptions_bytes_max:
                 logger.warning("%s cannot be called with JSON: %s", name, _NO_ROOM)
-                entries[name] = [group.name, brief.compressed(), own]
+                entries[name] = [group.name, brief.compressed(), own, *secrets.get(name, ())]
         if len(pack(entries)) > CATALOGUE_BYTES_MAX:
             advice = "remove apps with `trilogue handlers remove`, but only those that will never run again"
             raise UsageError(f"{group.name} cannot start, because the system has too many actor classes: {advice}")
@@ -104,8 +105,8 @@ def _check_names(entries: Entries, group: str, names: Iterable[str]) -> None:
                 f"{group} cannot start, because the actor class {name} belongs to the app {owner}, and both would run every "
                 f'call. If you have renamed the app, keep App("{owner}"), which keeps its states. Otherwise give this class '
                 f"another name with @app.actor(name=…). To move the name instead, run `trilogue handlers stop {owner}` and "
-                f"`trilogue handlers remove {owner}`, which deletes all states of {owner}. {group} then needs "
-                'begin="now" to skip the stored calls if it has never run, or begin="first" to run them again, with their steps'
+                f"`trilogue handlers remove {owner}`, which deletes all states of {owner}. If {group} has never run, it "
+                'then needs begin="now" to skip the stored calls, or begin="first" to run them again, with their steps'
             )
 
 

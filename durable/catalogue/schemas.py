@@ -4,6 +4,7 @@ import contextlib
 import inspect
 import json
 import warnings
+from collections.abc import Mapping
 from enum import Flag
 from functools import reduce
 from operator import or_
@@ -15,10 +16,13 @@ from pydantic_core import to_json
 
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
 from trilogue.durable.catalogue.entries import MEMBERS, SCALAR, ClassDescription, MethodDescription, Schema
+from trilogue.durable.catalogue.secret_paths import ITEMS, RESULT, STATE, ClassSecrets, Paths
 from trilogue.values.json.json_values import JsonSchemas
+from trilogue.values.secret_marks import is_secret_class
+from trilogue.values.type_hints.hints import Hint, hint_of, is_record, members_of
+from trilogue.values.type_hints.models import hints_within, record_of
 
 DOC_CHARACTERS_MAX: Final = 4_000
-_RESULT: Final = "return"  # No parameter can have this name.
 _CHECKED_TYPES: Final = frozenset(
     ("decimal", "float", "complex", "date", "time", "datetime", "timedelta", "uuid", "url", "multi-host-url")
 )
@@ -63,7 +67,7 @@ def describe(interface: ActorInterface) -> ClassDescription:
     with warnings.catch_warnings(action="ignore"):  # pydantic warns about each default that it leaves out.
         for name, method in interface.methods.items():
             try:
-                inputs += [_input_of(method, key) for key in (*method.signature.parameters, _RESULT)]
+                inputs += [_input_of(method, key) for key in (*method.signature.parameters, RESULT)]
             except ValueError as error:
                 problems[name] = str(error)
         found, shared = TypeAdapter.json_schemas(inputs, schema_generator=_Generator)
@@ -81,14 +85,40 @@ def without_schemas(interface: ActorInterface, problem: str) -> ClassDescription
     return ClassDescription(interface.name, interface.group, "", methods, {})
 
 
+def secrets_of(interface: ActorInterface) -> ClassSecrets:
+    """Return where the class's state and its methods' values have secrets."""
+    found = {STATE: _secret_paths(hint_of(interface.cls))}
+    for name, method in interface.methods.items():
+        found[name] = _with_secrets({key: one.hint for key, one in (*method.values.items(), (RESULT, method.result))})
+    return {name: paths for name, paths in found.items() if paths}
+
+
+def _secret_paths(hint: Hint, within: tuple[Any, ...] = ()) -> Paths:
+    paths: dict[str, Paths] = {}
+    if not any(is_secret_class(cls) for one in hints_within(hint, enters_records=True) for cls in one.by_class):
+        return paths
+    for option in (one for one in hint.options if one.source not in within):
+        if is_secret_class(option.cls) or (issubclass(option.cls, Mapping) and _secret_paths(option.part(0)) is True):
+            return True
+        members = record_of(option.cls, option.source, True).hints if is_record(option.cls) else members_of(option.source)
+        if option.is_fixed or (members and issubclass(option.cls, tuple)):
+            members = {str(at): one for at, one in enumerate(members.values() or option.parts)}
+        paths |= _with_secrets(members or {ITEMS: option.part(issubclass(option.cls, Mapping))}, (*within, option.source))
+    return paths
+
+
+def _with_secrets(hints: Mapping[str, Hint], within: tuple[Any, ...] = ()) -> dict[str, Paths]:
+    return {name: paths for name, hint in hints.items() if (paths := _secret_paths(hint, within))}
+
+
 def _input_of(method: MethodInterface, key: str) -> _Input:
     """Return the schema generator's input for a parameter or the result. Raises `ValueError` if the type has no JSON Schema."""
-    mode: JsonSchemaMode = "serialization" if key == _RESULT else "validation"
+    mode: JsonSchemaMode = "serialization" if key == RESULT else "validation"
     try:
-        adapter = (method.result if key == _RESULT else method.values[key]).json_adapter
+        adapter = (method.result if key == RESULT else method.values[key]).json_adapter
         _plain(adapter.json_schema(mode=mode, schema_generator=_Generator))
     except Exception as error:  # A type's own schema hook may raise anything.
-        what, why = "its result" if key == _RESULT else f"its parameter `{key}`", str(error).partition("\n")[0]
+        what, why = "its result" if key == RESULT else f"its parameter `{key}`", str(error).partition("\n")[0]
         raise ValueError(f"the type of {what} has no JSON Schema ({why:.200})") from None
     return (method.name, key), mode, adapter
 
@@ -102,7 +132,7 @@ def _described(method: MethodInterface, schemas: dict[tuple[str, str], Schema], 
         with contextlib.suppress(Exception):  # The default is only documentation.
             if (default := parameter.default_json()) is not None:
                 parameters[name]["default"] = _plain(json.loads(default))
-    result = schemas[method.name, _RESULT]
+    result = schemas[method.name, RESULT]
     return _undescribed(method, doc, "")._replace(
         parameters=parameters, required=method.required, result=result, has_new_fields=True
     )

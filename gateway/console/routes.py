@@ -18,6 +18,7 @@ from trilogue.commits.calls.call_messages import session_of
 from trilogue.commits.chunked_log import manifest_of
 from trilogue.commits.commit import GroupSessionNames
 from trilogue.durable.catalogue.entries import Catalogue
+from trilogue.durable.catalogue.secret_paths import STATE, ClassSecrets
 from trilogue.durable.management.failures.failed_calls import listing_report, open_failures
 from trilogue.durable.management.failures.resuming import resume_listed
 from trilogue.durable.management.statuses import HELD_UP
@@ -158,7 +159,8 @@ class ConsoleRoutes:
         group, session = await self._actor_of(call, query)
         before, limit, rights = _number_of(query, "before"), _limit_of(query), self._viewer(call).of_actor(group, session)
         past = await read_past(self._parts, group, session, before, limit, with_failures=rights.has_internals)
-        return await self._respond(call, views.timeline_report, past, limit, rights, whole=query.get(WHOLE), session=session)
+        report = views.timeline_report, past, limit, rights, await self._secrets_of(session)
+        return await self._respond(call, *report, whole=query.get(WHOLE), session=session)
 
     async def _events(self, call: AdmittedRequest, query: Query) -> HttpResponse:
         group, session = await self._actor_of(call, query)
@@ -176,6 +178,7 @@ class ConsoleRoutes:
         if not self._viewer(call).has_internals(group, session):
             advice = f"that needs the right to read the prefix $trilogue/commits/{group}/ too"
             raise BadRequest(403, f"the token of {call.rights.name} may not read states: {advice}")
+        secrets = await self._secrets_of(session)
         is_large = query.get("large") == "true" or WHOLE in query
         async with self._large_value if is_large else nullcontext():
             read = partial(_read_state, session, LARGE_STATE_BYTES_MAX if is_large else STATE_BYTES_MAX)
@@ -183,9 +186,9 @@ class ConsoleRoutes:
             if WHOLE in query:
                 if state is None:
                     raise BadRequest(413, "this state is too large for the console: use `trilogue state`")
-                return await self._work.run(call, _WHOLE_S, whole_response, state or "null")
+                return await self._work.run(call, _WHOLE_S, whole_response, state or "null", secrets.get(STATE))
         shown = (None, False) if state is None else views.abridged(state)
-        return await self._respond(call, views.state_report, views.version_of(field), _stored_bytes(field), *shown)
+        return await self._respond(call, views.state_report, views.version_of(field), _stored_bytes(field), *shown, secrets)
 
     async def _messages(self, call: AdmittedRequest, query: Query) -> HttpResponse:
         session, limit = query.get("session", ""), _limit_of(query)
@@ -194,7 +197,7 @@ class ConsoleRoutes:
         page = await read_page(self._parts.history, session, limit, before=before, after=after)
         class_name, _, actor_id = session.partition("/")
         is_actor = bool(actor_id) and class_name in await self._actors.class_names()
-        report = views.messages_report, page, limit, is_actor
+        report = views.messages_report, page, limit, is_actor, await self._secrets_of(session) if is_actor else {}
         return await self._respond(call, *report, whole=query.get(WHOLE), session=session, is_trivial=not page.messages)
 
     async def _act(self, call: AdmittedRequest, _: Query) -> HttpResponse:
@@ -225,6 +228,9 @@ class ConsoleRoutes:
         session = session_of(class_name, query.get("id", ""))
         await call.access.require("read", [session])
         return await self._actors.group_of(class_name), session
+
+    async def _secrets_of(self, session: str) -> ClassSecrets:
+        return (await self._actors.current_catalogue()).secrets_of(session)
 
     def _viewer(self, call: AdmittedRequest) -> Viewer:
         return Viewer(call.rights, partial(call.access.may, "read"), self._parts.links.known_layout.partitions)

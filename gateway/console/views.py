@@ -18,6 +18,7 @@ from trilogue.commits.calls.call_messages import unpack_call
 from trilogue.commits.calls.readable import continuation_text
 from trilogue.commits.commit import pack
 from trilogue.durable.catalogue.entries import Catalogue
+from trilogue.durable.catalogue.secret_paths import STATE, ClassSecrets, hide_in_call, hide_shown
 from trilogue.durable.management.timeline.building import timeline_of
 from trilogue.durable.management.timeline.reading import ActorPast, Page
 from trilogue.durable.management.timeline.values import ShownValue, summary_of, value_of
@@ -51,9 +52,11 @@ def version_of(state_field: bytes) -> str:
     return blake2b(state_field, digest_size=8).hexdigest()
 
 
-def timeline_report(past: ActorPast, limit: int, rights: ActorRights) -> dict[str, Any]:
+def timeline_report(past: ActorPast, limit: int, rights: ActorRights, secrets: ClassSecrets) -> dict[str, Any]:
     """Return what a member may see of a page of an actor's timeline."""
     timeline = rights.timeline(timeline_of(rights.past(past), VALUE_BYTES_MAX))
+    for call in (*timeline["entries"], *timeline["schedules"]):
+        hide_in_call(call, secrets)
     class_name, _, actor_id = past.page.session.partition("/")
     actor = {"class": class_name, "id": actor_id}
     link_values(timeline["schedules"], "timeline", {**actor, "limit": 1})
@@ -99,23 +102,29 @@ def _end_of(stored: Stored, bytes_max: int) -> tuple[Stored, int]:
     return EMPTY_DICT.edited([(PUT, [(serial, *entry) for serial, entry in enumerate(entries)])]), left
 
 
-def state_report(version: str, size_bytes: int, state: State | None, is_abridged: bool) -> dict[str, Any]:
+def state_report(
+    version: str, size_bytes: int, state: State | None, is_abridged: bool, secrets: ClassSecrets
+) -> dict[str, Any]:
     """Return an actor's state. `state` is None if it was too large to load, and empty if the actor has none."""
     value = ShownValue(omitted_bytes=size_bytes) if state is None else value_of(state, STATE_SHOWN_BYTES_MAX) if state else None
+    hide_shown(value, secrets.get(STATE))
     is_whole = value is None or (isinstance(state, bytes) and value.stored is None)  # Collections may hold large arrays.
     return {"version": version, "size_bytes": size_bytes, "state": value, "abridged": is_abridged, "is_whole": is_whole}
 
 
-def messages_report(page: Page, limit: int, is_actor: bool) -> dict[str, Any]:
+def messages_report(page: Page, limit: int, is_actor: bool, secrets: ClassSecrets) -> dict[str, Any]:
     """Return a page of a session's messages. One that is alone on its page is not cut."""
     class_name, _, actor_id = page.session.partition("/")
+    messages = [_message(one, len(one.body) if limit == 1 else VALUE_BYTES_MAX) for one in page.messages]
+    for call in (one["call"] for one in messages if "call" in one):
+        hide_in_call(call, secrets)
     return {
         "session": page.session,
         "first_seq": page.first_seq,
         "last_seq": page.last_seq,
         "class": class_name if is_actor else None,
         "id": actor_id if is_actor else None,
-        "messages": [_message(one, len(one.body) if limit == 1 else VALUE_BYTES_MAX) for one in page.messages],
+        "messages": messages,
     }
 
 

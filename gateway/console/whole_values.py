@@ -16,6 +16,7 @@ import msgpack
 
 from trilogue.actors.protocol.provenance import no_constant
 from trilogue.commits.calls.readable import readable
+from trilogue.durable.catalogue.secret_paths import Paths, hidden
 from trilogue.durable.management.timeline.values import Detached, ShownValue, returned_in
 from trilogue.gateway.responses import JSON, NO_STORE, BadRequest, HttpResponse, json_of, json_response
 from trilogue.values.collections.references import SplitState
@@ -47,9 +48,9 @@ def response_of(digest: str | None, view: Callable[..., object], *arguments: Any
     raise gone()
 
 
-def whole_response(stored: object) -> HttpResponse:
+def whole_response(stored: object, secrets: Paths | None = None) -> HttpResponse:
     """Respond with a stored value as JSON."""
-    return _text_response(_json_of(stored))
+    return _text_response(_json_of(stored, secrets))
 
 
 def detached_response(detached: Detached, content: bytes) -> HttpResponse:
@@ -64,14 +65,14 @@ def _text_response(text: bytes) -> HttpResponse:
     return HttpResponse(200, [(b"content-type", JSON.encode()), NO_STORE], text)
 
 
-def _json_of(stored: object) -> bytes:
+def _json_of(stored: object, secrets: Paths | None = None) -> bytes:
     """Stored JSON keeps its text. What cannot be decoded is shown as it is stored."""
     try:
         if isinstance(stored, str):
             json.loads(stored, parse_int=str, parse_constant=no_constant)
             return masked_json(stored).encode()
         if isinstance(stored, bytes | SplitState):
-            return json_of(readable(stored, names_members=True))
+            return json_of(hidden(readable(stored, names_members=True), secrets))
     except Exception:  # Anyone who may write to a session can store any bytes.
         if isinstance(stored, str | bytes):
             return json_of(masked_json(stored) if isinstance(stored, str) else {"base64": base64.b64encode(stored).decode()})

@@ -5,6 +5,7 @@ import json
 from dataclasses import dataclass, field
 
 import msgpack
+import pytest
 from pydantic import BaseModel, Secret, SecretBytes, SecretStr
 
 from asgi import AsgiRequest
@@ -80,6 +81,30 @@ async def test_every_view_masks_the_secrets_that_the_method_gets_whole(system):
         views += [(await AsgiRequest(gateway, "GET", path)).body.decode() for path in paths]
         await gateway.close()
     assert [view for view in views if "sesame" in view or "73914" in view or MASK not in view] == []
+
+
+@in_system
+async def test_the_state_and_the_calls_that_were_stored_without_marks_are_masked_by_the_class(system):
+    arguments = SecretStr("sesame-word"), SecretBytes(b"sesame-key"), Card.model_validate(CARD), Secret({"a": "sesame"}), "pad"
+    async with system.working(app):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("trilogue.values.encoder.marks_for", lambda _: {})
+            await system.client.actor(Vault, "a").put(*arguments)
+        assert "sesame" in call_text((await system.bodies("Vault/a"))[0])
+        assert (await actor_calls.state(system.known, "Vault/a", None, None))["state"] == {"cards": [SHOWN["card"]]}
+        [entry] = (await actor_calls.timeline(system.known, "Vault", "a", None, 5))["entries"]
+        assert {name: one["json"] for name, one in entry["arguments"].items()} == {**SHOWN, "pad": "pad"}
+        assert entry["result"] == {"json": MASK}
+        gateway = await opened(system)
+        paths = (
+            "state?class=Vault&id=a",
+            "state?class=Vault&id=a&whole=1",
+            "messages?session=Vault/a",
+            "timeline?class=Vault&id=a",
+        )
+        views = [(await AsgiRequest(gateway, "GET", f"/console/api/{path}")).body.decode() for path in paths]
+        await gateway.close()
+    assert [view for view in views if "sesame-cvc" in view or "73914" in view or MASK not in view] == []
 
 
 @in_system

@@ -5,6 +5,7 @@
 """
 # ruff: noqa: F403
 
+from trilogue.wire.batches import *
 from trilogue.wire.messages import *
 from trilogue.wire.to_clients import *
 from trilogue.wire.to_session_actors import *

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
-from trilogue.wire.messages import Message
+from trilogue.wire.messages import Count, Message
 
 REPEATED_KEY: Final = 2
 """The `duplicate` of an ack for a reused idempotency key. The other values are True (a retry) and False (a new run)."""
@@ -26,21 +26,47 @@ class Waiting(Message, tag=12):
     is_readable: bool
 
 
-class Acked(Message, tag=13):
-    """These runs are stored. Without runs, it only shows that the SessionActor is alive (``signs_of_life``)."""
+class RowNote(NamedTuple):
+    """The outcome of a submitted message that was not simply stored now.
 
+    With the `code` 0, the message has a seq, and `number` is `REPEATED_KEY`, or 1 if it was stored before under its own number.
+    With the code OUT_OF_ORDER, it can never be stored under its number, so it needs another stream. Any other code is a final
+    refusal. For CONFLICTING_KEY, `number` is the seq of the key's message.
+    """
+
+    row: Count
+    code: int
+    text: str
+    number: int
+
+
+class Acked(Message, tag=13):
+    """The outcome of each message of the SUBMIT `id`. With the id 0, it only shows that the SessionActor is alive.
+
+    `seqs` has 0 for a message that is not stored. Unless that has a note, its number was skipped: it was given up, or refused
+    for a reason that is no longer known.
+    """
+
+    id: int
     epoch: int
     copies: int
-    runs: list[Any]  # [session, sender_id, first_n, count, first_seq, duplicate]
     machines: int
+    seqs: list[int]
+    notes: Sequence[RowNote] = ()
     pace_us: int = 0  # The interval between the partition's frames, while syncs are slow (``slow_syncs``)
 
 
 class Refused(Message, tag=14):
-    """These runs were not stored. A number that is refused with CONFLICTING_KEY is skipped, and then acked with seq 0."""
+    """The SUBMIT `id` has no outcome yet, and must be repeated. Some of its messages may be stored.
 
+    With OUT_OF_ORDER, the log has not reached `Submit.after`, and `last_n` is the stream's last number in it.
+    """
+
+    id: int
     epoch: int
-    runs: list[Any]  # `RunRefusal`
+    code: int
+    text: str
+    last_n: int = 0
 
 
 class Deliver(Message, tag=15):

@@ -5,6 +5,7 @@ from typing import Annotated, Any, Final, NamedTuple
 
 from msgspec import Meta
 
+from trilogue.wire.batches import Batch
 from trilogue.wire.messages import Addresses, Count, Message, Ordinal, Positive, Request, Right
 from trilogue.wire.to_clients import Question
 
@@ -36,25 +37,27 @@ type PageQueryFields = tuple[
 
 
 class Submit(Message, tag=21):
-    """Store these runs. Each has its own check of rights, and is ACKED or REFUSED.
+    """Store the messages of a stream (``streams``). The response is ACKED or REFUSED, with the same `id`.
 
-    A run is [session, sender_id, first_n, [sent_at_us …], [body …]], or a mixed run (``mixed_runs``). Three items may follow:
-    [key or None …] or None, [packed headers …] or None, and a predecessor [sender_id, n] that the session must have already.
+    The batch's `ns` ascend. Its `origins`, `seqs` and `stored_at_us` are ignored. Each row has its own check of rights.
+    Without a `secret`, nothing is stored: the response only says which rows the log has, under their own `origins` and `ns`.
     """
 
     right = Right.NONE
-    runs: list[Any]
-
-
-class GiveUp(Message, tag=22):
-    """These (session, sender_id, n) were abandoned. Each is checked like a run, skipped, and ACKED with seq 0."""
-
-    right = Right.NONE
-    numbers: list[tuple[str, str, Positive]]
+    id: int
+    batch: Batch
+    secret: str  # The stream's id is its digest (`stream_id_of`), so a reader of that id cannot write to the stream.
+    after: Ordinal = 0  # A number of the stream that the log must have reached: that of the previous message for this log.
+    is_first: bool = False  # True only if nothing of the stream was ever submitted to this log, or to one that it continues.
+    given_up: Sequence[Count] = ()  # The rows that must not be stored any more. Their bodies may be empty.
 
 
 class Write(Request[tuple[int, int, int, list[Any]]], tag=91):
-    """Like SUBMIT, but returns the epoch, the copies, the machines and each `RunOutcome` (``conditional_writes``)."""
+    """Stores runs under numbers that the caller has chosen (``conditional_writes``).
+
+    Returns the epoch, the copies, the machines and each `RunOutcome`. A run is [session, sender_id, first_n, [sent_at_us …],
+    [body …]]. Two items may follow: [write id] or None, and [packed headers …].
+    """
 
     right = Right.WRITE_RUNS
     runs: list[Any]

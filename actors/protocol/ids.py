@@ -27,6 +27,10 @@ HIDDEN = RESERVED, POSITIONS
 RELAYED = "e90c00000000"
 """The outbox id prefix that marks a sender of mutations. Its message numbers encode a producer's epoch (``mutations``)."""
 EPOCH_NUMBERS = 1 << 32
+STREAMED = "57ea00000000"
+"""The prefix of a stream's id, which is the outbox id of its messages. Their numbers ascend, but have gaps (``streams``)."""
+STREAMS = ""
+"""In a lookup, this stands for a session whose senders are the ids of the log's streams. No session has that name."""
 IMPORTED_ID = "1a9047ed".ljust(OUTBOX_ID_HEX_DIGITS, "0")
 """Takes the place of the outbox id in imported messages. No live sender uses it."""
 IMPORTED_TEXT_ID = "1a9047ed7e87".ljust(OUTBOX_ID_HEX_DIGITS, "0")
@@ -136,6 +140,16 @@ def has_epochs(sender_id: str) -> bool:
     return sender_id.startswith(RELAYED, -OUTBOX_ID_HEX_DIGITS)
 
 
+def stream_id_of(secret: str) -> str:
+    """Return the id of the stream that has this secret. This mapping must never change."""
+    return STREAMED + hashlib.blake2b(secret.encode(), digest_size=(OUTBOX_ID_HEX_DIGITS - len(STREAMED)) // 2).hexdigest()
+
+
+def is_streamed(sender_id: str) -> bool:
+    """Return whether this sender id, or this origin of a batch, ends with the id of a stream."""
+    return sender_id.startswith(STREAMED, -OUTBOX_ID_HEX_DIGITS)
+
+
 def is_handler_id(sender_id: str) -> bool:
     """Return whether this is a handler's sender id, which ends with a commit number instead of a random outbox id."""
     outbox_id = sender_id[-OUTBOX_ID_HEX_DIGITS:]
@@ -149,7 +163,7 @@ def is_imported_id(sender_id: str) -> bool:
 
 def follows(sender_id: str, last_n: int, n: int) -> bool:
     """Return whether `n` is a valid next number for this sender after `last_n`."""
-    return n == last_n + 1 or (n > last_n and n % EPOCH_NUMBERS == 1 and has_epochs(sender_id))
+    return n == last_n + 1 or (n > last_n and (is_streamed(sender_id) or (n % EPOCH_NUMBERS == 1 and has_epochs(sender_id))))
 
 
 _HEX_DIGITS = frozenset("0123456789abcdef")

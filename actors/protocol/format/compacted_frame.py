@@ -2,7 +2,7 @@
 
 1. A compacted frame contains the original frame's header byte for byte, so the CRC chain that stores compare does not change.
    The compacted frame also has its own CRCs, which cover the remaining content.
-2. Unaffected records keep their bytes and order. A trimmed run loses its bodies, but keeps its seqs and sender numbers
+2. Unaffected records keep their content and order. A trimmed run loses its bodies, but keeps its seqs and sender numbers
    (`TrimmedRun`). The log therefore still has everything that is needed to order messages, detect duplicates and respond to
    retries.
 3. Only committed frames are compacted, and only if that saves space or erases a body. A frame can be compacted repeatedly.
@@ -16,13 +16,14 @@ number and offset), as the journal's control records do. Its payload is the orig
 """
 
 import math
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any, Final
 
 import msgpack
 from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.format.blocks import as_stored
 from trilogue.actors.protocol.format.frames import (
     ANY_FRAME_BYTES,
     HEADER_BYTES,
@@ -53,6 +54,7 @@ from trilogue.actors.protocol.format.records import (
     SESSION,
     STORED_AT_US,
     headers_of,
+    items_in,
     keys_of,
     pack_records,
     unpack_record,
@@ -107,7 +109,10 @@ def _unpacker_of(frame: bytes | memoryview) -> msgpack.Unpacker:
 
 
 def items_of(frame: bytes | memoryview) -> Iterator[tuple[list[Any], int, int]]:
-    """Yield (record as an array, byte offset in the frame, size in bytes) for each record of an intact frame."""
+    """Yield (record as an array, byte offset in the frame, size in bytes) for each record of an intact frame.
+
+    A block yields each of its runs, all with the block's offset and size.
+    """
     unpacker = _unpacker_of(frame)
     at = records_at(frame)
     try:
@@ -117,7 +122,8 @@ def items_of(frame: bytes | memoryview) -> Iterator[tuple[list[Any], int, int]]:
             item = unpacker.unpack()
             start = end
             end = unpacker.tell()
-            yield item, at + start, end - start
+            for one in items_in(item):
+                yield one, at + start, end - start
     except (ValueError, msgpack.exceptions.UnpackException) as error:
         raise ProtocolError(f"a frame's payload cannot be decoded as records: {error}") from None
 
@@ -129,7 +135,7 @@ def last_stored(frame: bytes | memoryview) -> int | None:
         return None
     for _ in range(count - 1):  # Skipping a record is much faster than decoding it.
         unpacker.skip()
-    return unpack_record(unpacker.unpack()).stored_at_us
+    return unpack_record(items_in(unpacker.unpack())[-1]).stored_at_us
 
 
 def holds_only_watermarks(frame: bytes | memoryview) -> bool:
@@ -158,11 +164,9 @@ def compact_frame(
             return keys if run[FIRST_SEQ] + len(keys) - 1 > released_upto(run[SESSION]) else []
         return keys
 
-    parts: list[bytes | memoryview] = []
-    view = memoryview(frame)
-    saved = 0
-    erases = False
-    for item, offset, size in items_of(frame):
+    records: list[list[Any]] = []
+    is_changed = erases = False
+    for item, _, _ in items_of(frame):
         left = item
         if item[KIND] in (RUN, KEYED):
             first_seq = item[FIRST_SEQ]
@@ -182,19 +186,19 @@ def compact_frame(
         elif item[KIND] == EDIT and type(Edit._make(item).body) is bytes and erased(item):
             left = [*item[:-1], ""]  # The body is an edit's last item.
             erases = True
-        parts.append(view[offset : offset + size] if left is item else pack_records(left))
-        saved += size - len(parts[-1])
-    if not saved and not erases:
+        records.append(left)
+        is_changed |= left is not item
+    if not is_changed:
         return frame
-    compacted = with_records(frame, parts)
+    compacted = with_records(frame, records)
     return compacted if len(compacted) < len(frame) or erases else frame
 
 
-def with_records(frame: bytes, parts: Sequence[bytes | memoryview]) -> bytes:
-    """Return a compacted frame with the frame's original header and these packed records."""
+def with_records(frame: bytes, records: Iterable[Sequence[Any]]) -> bytes:
+    """Return a compacted frame with the frame's original header and these records."""
     at = records_at(frame)
     header = frame[at - HEADER_BYTES : at]
-    return _encode(header, b"".join((header, msgpack.Packer().pack_array_header(len(parts)), *parts)), 0, 0)
+    return _encode(header, header + pack_records(as_stored(records)), 0, 0)
 
 
 def encode_at_location(frame: bytes, segment: int, offset: int) -> bytes:
@@ -270,8 +274,8 @@ def find_record(frame: bytes, session: str, sender_crc: int, first_n: int, crc_o
     If `sender_crc` is `NO_SENDER`, return the edit with revision `first_n` instead. If it is `A_FOLD`, return the fold whose
     `upto_frame` is `first_n`.
     """
-    for item, offset, size in items_of(frame):
+    for item, _, _ in items_of(frame):
         is_near = len(item) > FIRST_SEQ and item[SESSION] == session and item[FIRST_N] == first_n
         if is_near and sender_crc == (_WITHOUT_SENDER.get(item[KIND]) or crc_of_id(item[SENDER_ID])):
-            return frame[offset : offset + size]
+            return pack_records(item)
     return None

@@ -13,7 +13,7 @@
    keeps the positions of pattern readers, and says that the log is whole only with the frames up to `known_upto`.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
@@ -38,7 +38,6 @@ from trilogue.actors.protocol.format.records import (
     Omitted,
     Skip,
     TrimmedRun,
-    pack_records,
     stored_at_of,
 )
 from trilogue.actors.protocol.ids import HIDDEN
@@ -154,8 +153,8 @@ class _Omission:
     known_upto: int = 0
     stored_at_us: int = 0
 
-    def packed(self) -> bytes:
-        return pack_records([*Omitted(OMITTED, [self.messages], self.known_upto, self.stored_at_us)])
+    def record(self) -> Omitted:
+        return Omitted(OMITTED, [self.messages], self.known_upto, self.stored_at_us)
 
 
 def without_covered(frame: bytes, is_covered: Callable[[list[Any]], bool], known_upto: int) -> bytes:
@@ -164,8 +163,7 @@ def without_covered(frame: bytes, is_covered: Callable[[list[Any]], bool], known
     dropped = [is_covered(item) for item, _, _ in records]
     if not any(dropped):
         return frame
-    view = memoryview(frame)
-    parts: list[bytes | memoryview | _Omission] = []
+    parts: list[Sequence[Any] | _Omission] = []
 
     def omit(messages: int, stored_at_us: int, known: int = known_upto) -> None:
         if not parts or not isinstance(last := parts[-1], _Omission):
@@ -178,7 +176,7 @@ def without_covered(frame: bytes, is_covered: Callable[[list[Any]], bool], known
     # An inherited frame says before which runs messages have gone to other logs. Those counts become `Omitted` records too.
     elsewhere: dict[int, int] = {}
     runs = 0
-    for (item, offset, size), is_dropped in zip(records, dropped, strict=True):
+    for (item, _, _), is_dropped in zip(records, dropped, strict=True):
         is_counted = item[KIND] in (RUN, KEYED, GONE) and not item[SESSION].startswith(HIDDEN)
         if is_counted:
             if runs in elsewhere:
@@ -187,14 +185,14 @@ def without_covered(frame: bytes, is_covered: Callable[[list[Any]], bool], known
         if item[KIND] == INHERITED:
             inherited = Inherited._make(item)
             elsewhere = inherited.messages_before
-            parts.append(pack_records([*inherited._replace(elsewhere=[])]))
+            parts.append(inherited._replace(elsewhere=[]))
         elif item[KIND] == OMITTED:
             earlier = Omitted._make(item)
             omit(sum(earlier.messages), earlier.stored_at_us, earlier.known_upto)
         elif is_dropped:
             omit(messages_in(item) if is_counted else 0, stored_at_of(item))
         else:
-            parts.append(view[offset : offset + size])
+            parts.append(item)
     if elsewhere:
         omit(sum(elsewhere.values()), stored_at_of(item))
-    return with_records(frame, [part.packed() if isinstance(part, _Omission) else part for part in parts])
+    return with_records(frame, [part.record() if isinstance(part, _Omission) else part for part in parts])

@@ -13,8 +13,7 @@ from collections.abc import Iterable
 from functools import lru_cache
 from typing import Any, Final
 
-import msgpack
-
+from trilogue.actors.protocol.format.blocks import as_stored
 from trilogue.actors.protocol.format.compacted_frame import header_of, items_of, payload_of_records
 from trilogue.actors.protocol.format.frames import ANY_FRAME_BYTES
 from trilogue.actors.protocol.format.handler_sessions import (
@@ -113,15 +112,14 @@ class ChildFilter:
 
         For a frame that is expanded from a span, `crc` is the original's CRC, or 0 if that is unknown.
         """
-        view = memoryview(frame)
-        parts: list[bytes | memoryview] = []
+        parts: list[list[Any]] = []
         crcs = [header_of(frame, ANY_FRAME_BYTES).header_crc if crc is None else crc]
         earlier: dict[int, int] = {}  # The `elsewhere` of the parent, if it has inherited this frame itself.
         elsewhere: dict[int, int] = {}
         runs = kept_runs = 0
         is_last = False
         item: list[Any] = []
-        for item, offset, size in items_of(frame):
+        for item, _, _ in items_of(frame):
             kind = item[KIND]
             if kind == INHERITED:
                 inherited = Inherited._make(item)
@@ -132,13 +130,13 @@ class ChildFilter:
                 continue
             session = item[SESSION]
             if type(session) is not str:  # Retention and clock jumps concern all sessions.
-                parts.append(view[offset : offset + size])
+                parts.append(item)
                 continue
             if (name := self.name_of(session)) is session:
-                parts.append(view[offset : offset + size])
+                parts.append(item)
                 self.note((session,))
             elif name is not None:
-                parts.append(pack_records([kind, name, *item[SESSION + 1 :]]))
+                parts.append([kind, name, *item[SESSION + 1 :]])
             if kind in (RUN, KEYED, GONE) and not session.startswith(HIDDEN):
                 missing = earlier.pop(runs, 0) + (0 if name else messages_in(item))
                 if missing:
@@ -149,7 +147,8 @@ class ChildFilter:
             elsewhere[kept_runs] = elsewhere.get(kept_runs, 0) + sum(earlier.values())
         stored_at_us = unpack_record(item).stored_at_us if item else 0
         marker = Inherited(INHERITED, crcs, is_last, [number for pair in elsewhere.items() for number in pair], stored_at_us)
-        return b"".join([msgpack.Packer().pack_array_header(len(parts) + 1), pack_records([*marker]), *parts]), len(parts) + 1
+        records = as_stored([marker, *parts])
+        return pack_records(records), len(records)
 
 
 def messages_in(item: list[Any]) -> int:

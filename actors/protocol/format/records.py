@@ -1,8 +1,11 @@
 """The records in a frame's payload. The record `Edit` is public, so it is defined in ``protocol.messages``.
 
-A payload is a msgpack array of records, and a record is an array whose first item is its kind. Message k of a run has the
-numbers n = first_n + k and seq = first_seq + k. The kinds are:
+A payload is a msgpack array of records, and a record is an array whose first item is its kind. Messages are stored as batches
+(`wire.Batch`). Code that works on one session's messages sees a batch as *runs* (``blocks``). Message k of a run has the
+numbers n = first_n + k and seq = first_seq + k. A frame has a run as a record only if compaction has removed one of its bodies,
+or if an earlier release has written it. The kinds are:
 
+    BATCH [19, …]                                       the columns of `wire.Batch`
     RUN   [1, session, sender_id, first_n, first_seq, stored_at_us, [sent_at_us …], [body …]]
     SKIP  [2, session, sender_id, n, stored_at_us]      an abandoned number, which consumes its n but no seq
     ALIAS [3, session, sender_id, n, seq, stored_at_us, digest]   a number whose message repeats the key of the message at
@@ -33,7 +36,8 @@ has an unexpired key, and is empty in all other cases. A message's headers are r
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from itertools import count, repeat
+from itertools import chain, compress, count, repeat
+from operator import ne, or_, sub
 from typing import Any, Final, NamedTuple
 
 import msgpack
@@ -44,6 +48,7 @@ from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.format.headers import erased_headers
 from trilogue.actors.protocol.ids import sender_of
 from trilogue.actors.protocol.messages import Edit, Message, MessageWithHeaders, with_edit_form
+from trilogue.wire import BATCH, Batch
 
 RUN = 1
 SKIP = 2
@@ -307,14 +312,75 @@ def unpack_records(payload: bytes | memoryview) -> list[Record]:
 
 
 def unpack_items(payload: bytes | memoryview) -> list[Any]:
-    """Decode a payload into unvalidated arrays, for use with `unpack_record` and `keys_of`."""
+    """Decode a payload into unvalidated arrays, for use with `unpack_record` and `keys_of`. A batch becomes its runs."""
     try:
         raw = msgpack.unpackb(payload, use_list=True, raw=False, strict_map_key=True)
     except (ValueError, msgpack.exceptions.UnpackException) as error:
         raise ProtocolError(f"a frame's payload is not msgpack: {error}") from None
     if not isinstance(raw, list):
         raise ProtocolError("a frame's payload is not an array of records")
-    return raw
+    return [*chain.from_iterable(map(items_in, raw))]
+
+
+def items_in(record: Any) -> list[Any]:
+    """Return the arrays of the runs in a decoded record that is a batch, or else the record itself. Raises `ProtocolError`."""
+    if type(record) is not list or not record or record[KIND] != BATCH:
+        return [record]
+    try:
+        batch = msgspec.convert(record, Batch, builtin_types=(bytes,))
+        batch.check()
+    except ValueError as error:
+        raise ProtocolError(f"a batch in a frame is malformed: {error}") from None
+    return [*map(list, runs_of(batch, with_keys=True))]
+
+
+def run_starts(batch: Batch) -> list[int]:
+    """Return the row with which each of the batch's runs begins."""
+    sessions, rows = batch.sessions, len(batch.bodies)
+    is_new: Iterable[object] | None = None
+    if isinstance(sessions, list) and all(is_new := [*map(ne, sessions[1:], sessions)]):
+        return [*range(rows)]
+    for column in batch.senders, batch.origins, batch.stored_at_us:
+        if isinstance(column, list):
+            differs = map(ne, column[1:], column)
+            is_new = differs if is_new is None else map(or_, is_new, differs)
+    for numbers in batch.ns, batch.seqs:
+        if isinstance(numbers, list):
+            jumps = map(ne, map(sub, numbers[1:], numbers), repeat(1))
+            is_new = jumps if is_new is None else map(or_, is_new, jumps)
+    return [0] if is_new is None else [0, *compress(count(1), is_new)]
+
+
+def runs_of(batch: Batch, *, with_keys: bool = False) -> list[Any]:
+    """Return a batch's runs as tuples. They are those that readers get, unless `with_keys` asks for KEYED records."""
+    rows = len(bodies := batch.bodies)
+    starts = run_starts(batch) if rows > 1 else [0]
+    keys, headers = batch.keys if with_keys else None, batch.headers
+    if len(starts) == 1 and list not in map(type, firsts := (batch.sessions, batch.sender_ids, batch.ns, batch.seqs)):
+        stored_at_us = batch.stored_at_us
+        time_us = stored_at_us if isinstance(stored_at_us, int) else stored_at_us[0]
+        runs = [(RUN, *firsts, time_us, batch.listed(batch.sent_at_us), bodies)]
+        slices = [slice(rows)]
+    else:
+        columns: list[Iterable[Any]] = [
+            batch.listed(batch.sessions),
+            batch.listed(batch.sender_ids),
+            batch.numbers(batch.ns),
+            batch.numbers(batch.seqs),
+            batch.listed(batch.stored_at_us),
+        ]
+        if len(starts) < rows:
+            columns = [map(column.__getitem__, starts) for column in columns]  # type: ignore[attr-defined]
+        slices = [*map(slice, starts, [*starts[1:], rows])]
+        contents = (map(column.__getitem__, slices) for column in (batch.listed(batch.sent_at_us), bodies))
+        runs = [*zip(repeat(RUN), *columns, *contents, strict=False)]
+    if keys:
+        own_keys = map(keys.__getitem__, slices)
+        runs = [(KEYED, *run[SESSION:], own) if any(own) else run for run, own in zip(runs, own_keys, strict=True)]
+    if headers:
+        own_headers = map(headers.__getitem__, slices)
+        runs = [(*run, own) if any(own) else run for run, own in zip(runs, own_headers, strict=True)]
+    return runs
 
 
 def is_plain_run(item: Any) -> bool:

@@ -1,0 +1,141 @@
+"""Stores messages as *blocks*: batches (`wire.Batch`) of a few kilobytes, each of which is one record of a frame. Pure.
+
+An index entry points to a block and has its CRC, so one session's history reads and checks only the blocks that concern it.
+A client sorts each batch by session, so that a session's messages share few blocks.
+"""
+
+from bisect import bisect_left
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import accumulate, chain, compress, count, repeat
+from operator import add
+from typing import Any, Final
+
+from trilogue.actors.protocol.format.records import (
+    BODIES,
+    FIRST_N,
+    FIRST_SEQ,
+    KEYED,
+    KEYS,
+    KIND,
+    RUN,
+    RUN_FIELDS,
+    SENDER_ID,
+    SESSION,
+    STORED_AT_US,
+    Run,
+    headers_of,
+    runs_of,
+)
+from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS
+from trilogue.wire import ROW_OVERHEAD_BYTES, Batch
+
+BLOCK_BYTES: Final = 16 * 1024
+"""A block ends with the row that fills this size. A run that was written as one, such as an atomic batch, is never divided."""
+_ORIGIN: Final = -OUTBOX_ID_HEX_DIGITS - 1
+
+type Messages = Sequence[Batch | Sequence[Any]]
+"""Messages in the order of a log: batches, and the runs of numbered writes, which may be KEYED."""
+
+
+def blocks_of(batch: Batch) -> list[Batch]:
+    """Divide a batch into blocks."""
+    if len(batch) == 1:
+        return [batch]
+    sizes = map(len, batch.bodies)
+    if batch.headers:
+        sizes = map(add, sizes, map(len, batch.headers))
+    ends = [0, *accumulate(map(add, sizes, repeat(ROW_OVERHEAD_BYTES)))]
+    blocks: list[Batch] = []
+    start = 0
+    while start < len(batch):
+        stop = bisect_left(ends, ends[start] + BLOCK_BYTES, start + 1)
+        blocks.append(batch.part(start, stop).shortest())
+        start = stop
+    return blocks
+
+
+def batch_of(runs: Sequence[Sequence[Any]]) -> Batch:
+    """Return the messages of one or more runs, which may be KEYED, as a batch."""
+    if len(runs) == 1:
+        kind, session, sender_id, first_n, first_seq, stored_at_us, sent_at_us, bodies, *rest = runs[0]
+        keys = rest.pop(0) if kind == KEYED else None
+        times = sent_at_us[0] if sent_at_us.count(sent_at_us[0]) == len(sent_at_us) else [*sent_at_us]
+        names = session, sender_id[:_ORIGIN], sender_id[_ORIGIN:]
+        return Batch(*names, first_n, first_seq, stored_at_us, times, bodies, keys, *rest)
+    _, sessions, sender_ids, first_ns, first_seqs, stored, sent, bodies = zip(*(run[:RUN_FIELDS] for run in runs), strict=True)
+    sizes = [*map(len, bodies)]
+    are_single = sum(sizes) == len(runs)
+
+    def repeated(column: Iterable[Any]) -> list[Any]:
+        return [*column] if are_single else [*chain.from_iterable(map(repeat, column, sizes))]
+
+    def counted(firsts: Sequence[int]) -> list[int]:
+        return [*firsts] if are_single else [*chain.from_iterable(map(range, firsts, map(add, firsts, sizes)))]
+
+    batch = Batch(
+        repeated(sessions),
+        repeated([sender_id[:_ORIGIN] for sender_id in sender_ids]),
+        repeated([sender_id[_ORIGIN:] for sender_id in sender_ids]),
+        counted(first_ns),
+        counted(first_seqs),
+        repeated(stored),
+        [*chain.from_iterable(sent)],
+        [*chain.from_iterable(bodies)],
+    )
+    if max(map(len, runs)) > RUN_FIELDS:
+        batch.keys = [key for run in runs for key in (run[KEYS] if run[KIND] == KEYED else [None] * len(run[BODIES]))]
+        batch.headers = [packed for run in runs for packed in headers_of(run) or [b""] * len(run[BODIES])]
+    return batch.shortest()
+
+
+def as_stored(records: Iterable[Any]) -> list[Any]:
+    """Return the records of a frame, with blocks in place of batches and runs.
+
+    `unpack_items` gives each run back as it is, because indexes and the positions of readers depend on where runs begin. So a
+    run that continues the one before it begins a new block. A run that has lost a body stays a record of its own.
+    """
+    stored: list[Any] = []
+    runs: list[Sequence[Any]] = []
+    size = 0
+    for record in records:
+        is_run = type(record) is not Batch and record[KIND] in (RUN, KEYED) and str not in map(type, record[BODIES])
+        if runs and (not is_run or size >= BLOCK_BYTES or _continues(runs[-1], record)):
+            stored.append(batch_of(runs))
+            runs, size = [], 0
+        if is_run:
+            runs.append(record)
+            size += sum(map(len, record[BODIES])) + ROW_OVERHEAD_BYTES * len(record[BODIES])
+        elif type(record) is Batch:
+            stored += blocks_of(record)
+        else:
+            stored.append(record)
+    if runs:
+        stored.append(batch_of(runs))
+    return stored
+
+
+def _continues(run: Sequence[Any], later: Sequence[Any]) -> bool:
+    if later[SESSION] != run[SESSION] or (later[SENDER_ID], later[STORED_AT_US]) != (run[SENDER_ID], run[STORED_AT_US]):
+        return False
+    return bool(later[FIRST_N] - run[FIRST_N] == later[FIRST_SEQ] - run[FIRST_SEQ] == len(run[BODIES]))
+
+
+def runs_in(messages: Messages, sessions: Collection[str] | None = None) -> list[Run]:
+    """Return the runs that readers get, as plain tuples. If `sessions` is given, return only theirs."""
+    runs: list[Any] = []
+    for one in messages:
+        if not isinstance(one, Batch):
+            if sessions is None or one[SESSION] in sessions:
+                runs.append(one if one[KIND] == RUN else (RUN, *one[SESSION:RUN_FIELDS], *one[KEYS + 1 :]))
+        elif sessions is None or (isinstance(one.sessions, str) and one.sessions in sessions):
+            runs += runs_of(one)
+        elif isinstance(one.sessions, list) and (rows := [*compress(count(), map(sessions.__contains__, one.sessions))]):
+            runs += runs_of(one if len(rows) == len(one) else one.take(rows))
+    return runs
+
+
+def sessions_in(messages: Messages) -> Iterator[str]:
+    """Yield the session of each run or row."""
+    for one in messages:
+        sessions = one.sessions if isinstance(one, Batch) else one[SESSION]
+        yield from (sessions,) if isinstance(sessions, str) else sessions

@@ -1,0 +1,165 @@
+"""A batch: messages as columns, with one row for each message. Clients submit batches, logs store them, and readers get them.
+
+All work on a batch is done column by column, so a message costs no Python call, whatever its session and its sender.
+A column whose items are all equal may be that one item, and a column of consecutive numbers (`ns`, `seqs`) may be the first.
+So three messages of one sender in one session are
+
+    Batch("room", "ann", "/57ea…", 7, 41, stored_at_us, sent_at_us, [b"a", b"b", b"c"])
+
+and a lone message takes no more bytes than its fields.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, count, repeat
+from operator import itemgetter
+from typing import Any, Final
+
+from msgspec import Struct
+from msgspec.structs import astuple as _columns_of
+
+BATCH: Final = 19
+"""The kind of a batch among the records of a frame."""
+ROW_OVERHEAD_BYTES: Final = 80
+"""An upper bound on what a row takes in a frame, beyond its names, its key, its headers and its body."""
+
+
+class Batch(Struct, array_like=True, tag=BATCH, forbid_unknown_fields=True, gc=False):
+    """One or more messages. Decoding checks the types, and `check` the lengths. Never change a batch or its lists.
+
+    A message's sender id is its sender followed by its *origin*, which is a slash and the id of its outbox.
+    """
+
+    sessions: str | list[str]
+    senders: str | list[str]
+    origins: str | list[str]
+    ns: int | list[int]
+    seqs: int | list[int]
+    stored_at_us: int | list[int]
+    sent_at_us: int | list[int]
+    bodies: list[bytes]
+    keys: list[str | None] | None = None
+    headers: list[bytes] | None = None  # Packed, and empty for a message that has none.
+
+    def __len__(self) -> int:
+        return len(self.bodies)
+
+    def check(self) -> None:
+        """Raise `ValueError` unless the batch has rows, and each list has an item for each of them."""
+        rows = len(self.bodies)
+        for column in _columns_of(self):
+            if type(column) is list and not 0 < len(column) == rows:
+                raise ValueError("a batch needs columns of equal length, and at least one row")
+
+    def listed[Item](self, column: Item | list[Item]) -> list[Item]:
+        """Return a column of this batch, other than `ns` and `seqs`, as a list."""
+        return column if isinstance(column, list) else [column] * len(self.bodies)
+
+    def numbers(self, column: int | list[int]) -> Sequence[int]:
+        """Like `listed`, for `ns` and `seqs`."""
+        return column if isinstance(column, list) else range(column, column + len(self.bodies))
+
+    @property
+    def sender_ids(self) -> str | list[str]:
+        """The column of sender ids."""
+        senders, origins = self.senders, self.origins
+        if isinstance(senders, str) and isinstance(origins, str):
+            return senders + origins
+        return [*map(str.__add__, self.listed(senders), self.listed(origins))]
+
+    @property
+    def size_bytes(self) -> int:
+        """An upper bound on the size in a frame, even if compaction gives each row a record of its own."""
+        rows = len(self.bodies)
+        size = sum(map(len, self.bodies)) + ROW_OVERHEAD_BYTES * rows
+        for names in self.sessions, self.senders:
+            size += len(names.encode()) * rows if isinstance(names, str) else len("".join(names).encode())
+        if self.keys:
+            size += len("".join(filter(None, self.keys)).encode())
+        return size + sum(map(len, self.headers)) if self.headers else size
+
+    def part(self, start: int, stop: int) -> Batch:
+        """Return the rows from `start` up to but excluding `stop`."""
+        if not start and stop >= len(self.bodies):
+            return self
+        part = Batch(*[column[start:stop] if type(column) is list else column for column in _columns_of(self)])
+        if isinstance(part.ns, int):
+            part.ns += start
+        if isinstance(part.seqs, int):
+            part.seqs += start
+        return part
+
+    def take(self, rows: Sequence[int]) -> Batch:
+        """Return these rows, in this order. There must be at least one."""
+        if len(rows) == 1:
+            return self.part(rows[0], rows[0] + 1)
+        get = itemgetter(*rows)
+        taken = Batch(*[[*get(column)] if type(column) is list else column for column in _columns_of(self)])
+        if isinstance(self.ns, int):
+            taken.ns = [*map(self.ns.__add__, rows)]
+        if isinstance(self.seqs, int):
+            taken.seqs = [*map(self.seqs.__add__, rows)]
+        return taken
+
+    def shortest(self) -> Batch:
+        """Return an equal batch, with one item in place of each list that needs no more."""
+        sessions, senders, origins, ns, seqs, stored_at_us, sent_at_us, bodies, keys, headers = _columns_of(self)
+        return Batch(
+            _shared(sessions),
+            _shared(senders),
+            _shared(origins),
+            _first_if_consecutive(ns),
+            _first_if_consecutive(seqs),
+            _shared(stored_at_us),
+            _shared(sent_at_us),
+            bodies,
+            keys if keys and any(keys) else None,
+            headers if headers and any(headers) else None,
+        )
+
+    def rows(self) -> Iterator[tuple[Any, ...]]:
+        """Yield each row's fields, in the order of the columns."""
+        columns = [column if type(column) is list else repeat(column) for column in _columns_of(self)]
+        columns[3:5] = (column if isinstance(column, list) else count(column) for column in (self.ns, self.seqs))  # type: ignore[misc]
+        columns[-1] = self.headers or repeat(b"")
+        return zip(*columns, strict=False)
+
+
+def concatenated(batches: Sequence[Batch]) -> Batch:
+    """Return one batch with the rows of all. There must be at least one."""
+    if len(batches) == 1:
+        return batches[0]
+    sizes = [*map(len, batches)]
+    sessions, senders, origins, ns, seqs, stored_at_us, sent_at_us, bodies, keys, headers = zip(
+        *map(_columns_of, batches), strict=True
+    )
+    return Batch(
+        _joined(sessions, sizes),
+        _joined(senders, sizes),
+        _joined(origins, sizes),
+        [*chain.from_iterable(map(Batch.numbers, batches, ns))],
+        [*chain.from_iterable(map(Batch.numbers, batches, seqs))],
+        _joined(stored_at_us, sizes),
+        _joined(sent_at_us, sizes),
+        [*chain.from_iterable(bodies)],
+        _joined(keys, sizes),
+        _joined([column or b"" for column in headers], sizes) or None,
+    )
+
+
+def _joined(columns: Sequence[Any], sizes: Iterable[int]) -> Any:
+    if type(columns[0]) is not list and columns.count(columns[0]) == len(columns):
+        return columns[0]
+    joined: list[Any] = []
+    for column, size in zip(columns, sizes, strict=True):
+        joined += column if type(column) is list else [column] * size
+    return joined
+
+
+def _shared(column: Any) -> Any:
+    is_shared = type(column) is list and column[0] == column[-1] and column.count(column[0]) == len(column)
+    return column[0] if is_shared else column
+
+
+def _first_if_consecutive(column: Any) -> Any:
+    is_short = type(column) is list and column[-1] - column[0] == len(column) - 1
+    return column[0] if is_short and column == [*range(column[0], column[-1] + 1)] else column

@@ -12,7 +12,7 @@ and a lone message takes no more bytes than its fields.
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, count, repeat
 from operator import itemgetter
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from msgspec import Struct
 from msgspec.structs import astuple as _columns_of
@@ -77,33 +77,33 @@ class Batch(Struct, array_like=True, tag=BATCH, forbid_unknown_fields=True, gc=F
             size += len("".join(filter(None, self.keys)).encode())
         return size + sum(map(len, self.headers)) if self.headers else size
 
-    def part(self, start: int, stop: int) -> Batch:
+    def part(self, start: int, stop: int) -> Self:
         """Return the rows from `start` up to but excluding `stop`."""
         if not start and stop >= len(self.bodies):
             return self
-        part = Batch(*[column[start:stop] if type(column) is list else column for column in _columns_of(self)])
+        part = type(self)(*[column[start:stop] if type(column) is list else column for column in _columns_of(self)])
         if isinstance(part.ns, int):
             part.ns += start
         if isinstance(part.seqs, int):
             part.seqs += start
         return part
 
-    def take(self, rows: Sequence[int]) -> Batch:
+    def take(self, rows: Sequence[int]) -> Self:
         """Return these rows, in this order. There must be at least one."""
         if len(rows) == 1:
             return self.part(rows[0], rows[0] + 1)
         get = itemgetter(*rows)
-        taken = Batch(*[[*get(column)] if type(column) is list else column for column in _columns_of(self)])
+        taken = type(self)(*[[*get(column)] if type(column) is list else column for column in _columns_of(self)])
         if isinstance(self.ns, int):
             taken.ns = [*map(self.ns.__add__, rows)]
         if isinstance(self.seqs, int):
             taken.seqs = [*map(self.seqs.__add__, rows)]
         return taken
 
-    def shortest(self) -> Batch:
+    def shortest(self) -> Self:
         """Return an equal batch, with one item in place of each list that needs no more."""
-        sessions, senders, origins, ns, seqs, stored_at_us, sent_at_us, bodies, keys, headers = _columns_of(self)
-        return Batch(
+        sessions, senders, origins, ns, seqs, stored_at_us, sent_at_us, bodies, keys, headers, *more = _columns_of(self)
+        return type(self)(
             _shared(sessions),
             _shared(senders),
             _shared(origins),
@@ -114,25 +114,40 @@ class Batch(Struct, array_like=True, tag=BATCH, forbid_unknown_fields=True, gc=F
             bodies,
             keys if keys and any(keys) else None,
             headers if headers and any(headers) else None,
+            *map(_shared, more),
         )
 
     def rows(self) -> Iterator[tuple[Any, ...]]:
         """Yield each row's fields, in the order of the columns."""
         columns = [column if type(column) is list else repeat(column) for column in _columns_of(self)]
         columns[3:5] = (column if isinstance(column, list) else count(column) for column in (self.ns, self.seqs))  # type: ignore[misc]
-        columns[-1] = self.headers or repeat(b"")
+        columns[9] = self.headers or repeat(b"")
         return zip(*columns, strict=False)
 
 
-def concatenated(batches: Sequence[Batch]) -> Batch:
-    """Return one batch with the rows of all. There must be at least one."""
+class ReaderBatch(Batch, tag=BATCH):
+    """Messages as readers get them: in their current form, and without keys. A packed `Batch` also decodes as this.
+
+    `edits` has 0 for a message as it was sent, and otherwise the kind of its edit (`records.EDITS`).
+    """
+
+    edits: int | list[int] = 0
+
+    @classmethod
+    def of(cls, batch: Batch, edits: int | list[int] = 0) -> Self:
+        """Return a stored batch without its keys."""
+        return cls(*_columns_of(batch)[:8], None, batch.headers, edits)  # type: ignore[call-arg, arg-type]
+
+
+def concatenated[Same: Batch](batches: Sequence[Same]) -> Same:
+    """Return one batch with the rows of all. There must be at least one, and all must have the same class."""
     if len(batches) == 1:
         return batches[0]
     sizes = [*map(len, batches)]
-    sessions, senders, origins, ns, seqs, stored_at_us, sent_at_us, bodies, keys, headers = zip(
+    sessions, senders, origins, ns, seqs, stored_at_us, sent_at_us, bodies, keys, headers, *more = zip(
         *map(_columns_of, batches), strict=True
     )
-    return Batch(
+    return type(batches[0])(
         _joined(sessions, sizes),
         _joined(senders, sizes),
         _joined(origins, sizes),
@@ -143,6 +158,7 @@ def concatenated(batches: Sequence[Batch]) -> Batch:
         [*chain.from_iterable(bodies)],
         _joined(keys, sizes),
         _joined([column or b"" for column in headers], sizes) or None,
+        *map(_joined, more, repeat(sizes)),
     )
 
 

@@ -48,7 +48,6 @@ class Submit(Message, tag=21):
     batch: Batch
     secret: str  # The stream's id is its digest (`stream_id_of`), so a reader of that id cannot write to the stream.
     after: Ordinal = 0  # A number of the stream that the log must have reached: that of the previous message for this log.
-    is_first: bool = False  # True only if nothing of the stream was ever submitted to this log, or to one that it continues.
     given_up: Sequence[Count] = ()  # The rows that must not be stored any more. Their bodies may be empty.
 
 

@@ -68,7 +68,7 @@ from trilogue.actors.protocol.format.watermarks import NO_WATERMARKS, Watermarks
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES, just_after
-from trilogue.actors.protocol.sequencing.sequencer import RECORD_OVERHEAD_BYTES
+from trilogue.actors.protocol.sequencing.record_queue import RECORD_OVERHEAD_BYTES
 from trilogue.wire import HistoryRange, SessionStateQuery
 
 STATE_ITEM_BYTES = 24

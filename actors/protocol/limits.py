@@ -110,6 +110,8 @@ class FixedLimits:
 
     # A SessionActor's session cache
     sessions_hot_max: int = 65_536  # Maximum number of cached sessions.
+    resting_bytes_max: int = 128 * MIB  # Memory for the last seqs of evicted sessions, which is enough for about 800,000.
+    streams_hot_max: int = 65_536  # Maximum number of cached streams.
     senders_hot_max: int = 262_144  # Maximum number of cached senders across all sessions.
     session_senders_hot_max: int = 4_096  # Maximum number of cached senders of one session.
     loads_at_once_max: int = 8  # Maximum number of requests that may each wait for several uncached sessions to load.

@@ -45,7 +45,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB, TIME_END_US, Li
 from trilogue.actors.protocol.name_filter import matcher
 from trilogue.actors.protocol.plain_numbers import make_fields_plain
 from trilogue.actors.protocol.sequencing.mutations import DELETE, LOOK, REPLACE, Mutation, mutation_of
-from trilogue.actors.protocol.sequencing.sequencer_events import SUBMITTED_TIMES
+from trilogue.actors.protocol.sequencing.sequencer_events import WRITTEN_TIMES
 
 NEEDS_ALL: Final = "use the system's own token (DATA/token)"
 CALL: Final = "call"
@@ -101,14 +101,12 @@ class Rights:
         return f"the token of {self.name} may not do this: {NEEDS_ALL}"
 
     def run_refusal(self, run: Any) -> str:
-        """Return why a submitted run or an abandoned message number is forbidden, or "". Raises `ProtocolError`."""
+        """Return why a written run is forbidden, or "". Raises `ProtocolError`."""
         if type(run) is not list or [*map(type, run[:2])] != [str, str]:
             raise ProtocolError("a run has an unknown shape")
         session, sender_id, *_ = run
-        has_times = len(run) > SUBMITTED_TIMES and type(run[SUBMITTED_TIMES]) is list
-        times = run[SUBMITTED_TIMES] if has_times else ()
-        if not all(type(time_us) is int and 0 <= time_us < TIME_END_US for time_us in times):
-            raise ProtocolError("a message has an invalid send time")
+        has_times = len(run) > WRITTEN_TIMES and type(run[WRITTEN_TIMES]) is list
+        check_times(run[WRITTEN_TIMES] if has_times else ())
         if is_handler_id(sender_id):
             return f"the token of {self.name} may not send as a handler: {NEEDS_ALL}"
         if is_imported_id(sender_id):  # An actor drops the sends of an imported call.
@@ -207,6 +205,8 @@ def caller_name(rights: Rights, sender: str) -> str:
 
 def requests_in(message: wire.Message) -> int:
     """Return the number of requests that a message counts as for rate limiting."""
+    if type(message) is wire.Submit:
+        return 1 if isinstance(sessions := message.batch.sessions, str) else len({*sessions})
     return max(1, sum(len(item) for item in structs.astuple(message) if type(item) is list))
 
 
@@ -239,3 +239,9 @@ class Budget:
     def owed_s(self, now_s: float) -> float:
         """Return the seconds until the principal's budget is fully replenished."""
         return max(0.0, max(self._requests_upto_s, self._bytes_upto_s, self._work_upto_s) - now_s)
+
+
+def check_times(times_us: Iterable[object]) -> None:
+    """Raise `ProtocolError` unless every reader can show these send times of a restricted sender."""
+    if not all(type(time_us) is int and 0 <= time_us < TIME_END_US for time_us in times_us):
+        raise ProtocolError("a message has an invalid send time")

@@ -173,7 +173,7 @@ class SessionActor:
             "vacant_slots": services.partition.feeds.vacant_slots if services else {},
             "worker_versions": services.partition.feeds.worker_versions if services else {},
             "blocking_calls": blocking_calls_in(services.partition) if services else {},
-            "waiting_bytes": services.partition.sequencer.waiting_bytes if services else 0,
+            "waiting_bytes": services.partition.sequencer.queue.waiting_bytes if services else 0,
             "refuses_messages": log.space.refusal,
             "closed": services.partition.move.refusal if services else "",
             "floor": services.retention.floor if services else 0,
@@ -287,7 +287,7 @@ class SessionActor:
             self._schedule_idle()
 
     def _has_waiting_records(self) -> bool:
-        return self._services is not None and self._services.partition.sequencer.waiting_bytes > 0
+        return self._services is not None and self._services.partition.sequencer.queue.waiting_bytes > 0
 
     def _schedule_idle(self) -> None:
         if self._idle is None:
@@ -463,7 +463,7 @@ class SessionActor:
     def _unserved(self, connection: Connection, message: wire.Message) -> None:
         """Handle a message that needs an open partition (rules 2 and 3), or that is meant for another kind of process."""
         match message if self._services is None else None:
-            case wire.Submit() | wire.GiveUp():
+            case wire.Submit():
                 raise ProtocolError(f"partition {self._log.partition} is not open: wait for OPEN before you submit")
             case wire.Await() | wire.Credit() | wire.Unsubscribe() | wire.Answer() | wire.Withdraw():
                 pass  # The client repeats AWAIT after OPEN, and no subscription or relayed call exists yet.

@@ -35,6 +35,7 @@ from trilogue.actors.protocol.format.shown_errors import for_restricted
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
 from trilogue.actors.protocol.sequencing.restricted_calls import is_awaited_call
+from trilogue.actors.protocol.sequencing.sequencer_events import AnsweredEffect
 from trilogue.actors.replication.replicated_log import StoresBehind
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.session.open_partition import OpenPartition
@@ -74,6 +75,13 @@ class CallResults:
             self._look_up(connection, lookups)
         if self.waiters.stalls:
             self._send_stalls()
+
+    def answered(self, effect: AnsweredEffect) -> None:
+        """Like `acked`, for the rows of a submission."""
+        sessions = [effect.sessions] * len(effect.seqs) if isinstance(effect.sessions, str) else effect.sessions
+        repeats = {note.row for note in effect.notes}
+        rows = enumerate(zip(sessions, effect.seqs, strict=True))
+        self.acked(effect.source, [(session, "", 0, 1, seq, row in repeats) for row, (session, seq) in rows if "/" in session])
 
     def written(self, write: PendingWrite, acks: Sequence[Sequence[Any]]) -> None:
         """Like `acked`, for the awaited calls in a WRITE. Its one-way calls have no result for which its writer waits."""

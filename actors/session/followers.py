@@ -175,7 +175,7 @@ class Followers:
             builder.pass_over(index.skip(filters, builder.position))
             may_serve = await self._await_turn(connection, builder.position.frame, turns)
             began_s = thread_time()
-            if builder.position.frame >= partition.sequencer.last_cut:
+            if builder.position.frame >= partition.sequencer.queue.last_cut:
                 builder.pass_over(self._log.committed)
             is_served = partition.feeds.fill(builder, self._log.committed, partition.now_ms(), may_serve=may_serve)
             turns.charge(connection, began_s)

@@ -64,7 +64,7 @@ class FrameCutter:
         """Handle a commit, after which the waiting records may be due."""
         if self._log.pacer.sync_us:
             self._log.pacer.committed(upto, self._loop.time())
-        if self._sequencer.waiting_bytes:
+        if self._sequencer.queue.waiting_bytes:
             self.schedule_cut()
 
     def hold(self, backup: Connection) -> None:
@@ -88,7 +88,7 @@ class FrameCutter:
     def _may_cut_while_full(self) -> bool:
         """Apply rule 4. Return False while the queue must wait for a store that may replace the full one."""
         space = self._log.space
-        queued_bytes = self._sequencer.waiting_bytes + self._sequencer.parked_bytes
+        queued_bytes = self._sequencer.queue.waiting_bytes + self._sequencer.parked_bytes
         if self._has_checked_queue or queued_bytes <= BACKLOG_WINDOWS * space.window_bytes + self._limits.body_bytes_max:
             self._has_checked_queue = True
         elif not space.may_replace:
@@ -107,7 +107,7 @@ class FrameCutter:
             self._has_checked_queue = False
         elif not self._may_cut_while_full():
             return
-        while sequencer.waiting_bytes:
+        while sequencer.queue.waiting_bytes:
             if not (
                 sequencer.is_frame_due(in_flight := log.frames_under_way) or (pacer.pace_us and self._is_paced_frame_due())
             ):
@@ -124,7 +124,7 @@ class FrameCutter:
             self._server.counts.frames += 1
             if pacer.sync_us:
                 pacer.proposed(index, self._loop.time())
-        if (queued_bytes := sequencer.waiting_bytes + sequencer.parked_bytes) or self.is_paused:
+        if (queued_bytes := sequencer.queue.waiting_bytes + sequencer.parked_bytes) or self.is_paused:
             self._regulate_reading(queued_bytes, min(self._limits.waiting_bytes_max, window_bytes))
 
     def _regulate_reading(self, queued_bytes: int, queued_bytes_max: int) -> None:

@@ -121,7 +121,7 @@ class OpenPartition:
         """Act on a new state of a move."""
         self.move = move
         self._move_refusal = move.refusal
-        self.sequencer.is_clock_held = move.stage == MoveStage.RECEIVING
+        self.sequencer.queue.is_clock_held = move.stage == MoveStage.RECEIVING
         self.set_back(self.setbacks)
 
     def closed_to(self, connection: Connection) -> str:
@@ -194,7 +194,7 @@ class OpenPartition:
     @property
     def last_frame_with_records(self) -> int:
         """The last committed frame that may have records. Any committed frames after it are empty."""
-        return min(self.log.committed, self.sequencer.last_cut)
+        return min(self.log.committed, self.sequencer.queue.last_cut)
 
     async def load[T](self, sessions: list[str], then: Callable[[list[int]], T]) -> T:
         """Call `then` with each session's last readable seq, and return its result. Raises `Unavailable` if no store responds.

@@ -55,6 +55,7 @@ from trilogue.actors.protocol.delivery.fan_out import (
     SubscribedEvent,
 )
 from trilogue.actors.protocol.errors import InvalidRange, TrilogueError, Unavailable, UsageError
+from trilogue.actors.protocol.format.blocks import Messages, runs_in
 from trilogue.actors.protocol.format.records import (
     SESSION,
     Run,
@@ -218,16 +219,14 @@ class Readers:
 
     # ------------------------------------------------------------------ delivery
 
-    def deliver(self, runs: list[Run]) -> None:
-        """Deliver newly committed runs, which may be plain tuples, to the subscriptions of their sessions."""
+    def deliver(self, messages: Messages) -> None:
+        """Deliver newly committed messages to the subscriptions of their sessions."""
         subscriptions = self._subscriptions
         if subscriptions.empty:
             return
         followed: dict[str, list[Run]] = {}
-        for run in runs:
-            session = run[SESSION]
-            if subscriptions.follows(session):
-                followed.setdefault(session, []).append(run_of(run))
+        for run in runs_in(messages, subscriptions.sessions):
+            followed.setdefault(run[SESSION], []).append(run_of(run))
         for of_session in followed.values():
             self._run(subscriptions.handle(RunsCommittedEvent(of_session)))
 

@@ -62,10 +62,10 @@ class Reads:
         check_read(self._partition, session, 0, last)
         respond_later(connection, request.id, partial(self._history, connection, session, None, last, size_bytes))
 
-    def anticipate(self, runs: list[Any]) -> None:
-        """Start to cache the sessions of these runs, which a light user has just submitted (rule 4)."""
+    def anticipate(self, batch: wire.Batch) -> None:
+        """Start to cache the sessions of a batch that a light user has just submitted."""
         partition = self._partition
-        for session, *_ in runs[:ANTICIPATED_RUNS_MAX]:
+        for session in {*batch.listed(batch.sessions)[:ANTICIPATED_RUNS_MAX]}:
             if partition.sequencer.is_in_use(session):  # Otherwise the run was refused, and the name may be invalid.
                 partition.handle(HeadsRequestedEvent(partial(self._admit, session), [session]))
 

@@ -1,27 +1,23 @@
-"""Reads the originals of retried messages from a store, so that the sequencer can respond to the retries. Rules:
+"""Reads the originals of retried messages from a store, so that the sequencer can respond to the retries.
 
-1. A connection has one read in flight. Its other retries wait, and share the next read and the next ack.
-2. A retry that equals a waiting one of the same source is dropped, because one response serves both.
-3. The retries of a closed connection are dropped.
-4. A failed read refuses only its first retry, and the next read is for one retry. So an unreadable message blocks no other.
+A connection has one read in flight. Its other retries wait, and share the next read. A failed read refuses only its first
+retry, and the next read is for one retry, so an unreadable message blocks no other write. The retries of a closed connection
+fail without a read.
 """
 
 import asyncio
-from collections import OrderedDict, defaultdict
+from collections import deque
 from itertools import islice
 from typing import Any, Final, cast
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.request_strategies import next_batch_items
 from trilogue.actors.protocol.format.records import Numbered, Run
-from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
-from trilogue.actors.protocol.sequencing.sequencer_events import AckedEffect, Effect, RecalledEvent, Retry, Source
+from trilogue.actors.protocol.sequencing.sequencer_events import Effect, RecalledEvent, Retry
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.session.open_partition import OpenPartition
 
 READ_RETRIES_MAX: Final = 512
-
-_Waiting = OrderedDict[tuple[Any, ...], Retry]
 
 
 class Recalls:
@@ -29,43 +25,40 @@ class Recalls:
 
     def __init__(self, partition: OpenPartition) -> None:
         self._partition = partition
-        self._waiting: dict[Connection, _Waiting] = {}
+        self._waiting: dict[Connection, deque[Retry]] = {}
 
     def add(self, retry: Retry) -> None:
         """Respond to the retry in the background."""
         self._partition.counts.retries += len(retry.bodies)
-        asker = cast(Connection, retry.source.asker if isinstance(retry.source, PendingWrite) else retry.source)
+        asker: Connection = cast(Any, retry.source).asker
         if asker not in self._waiting:
-            self._waiting[asker] = OrderedDict()
+            self._waiting[asker] = deque()
             spawn(self._serve(asker), "recall")
         self._enqueue(asker, retry)
 
     def _enqueue(self, asker: Connection, retry: Retry) -> None:
-        key = retry.source, retry.session, retry.sender_id, retry.first_n, *retry.bodies
-        if key not in self._waiting[asker]:
-            self._waiting[asker][key] = retry
-            if asker.principal is not None:  # Other peers are trusted to bound their messages in flight.
-                asker.owes(1)
+        self._waiting[asker].append(retry)
+        if asker.principal is not None:  # Other peers are trusted to bound their messages in flight.
+            asker.owes(1)
 
     async def _serve(self, asker: Connection) -> None:
         waiting = self._waiting[asker]
         count = READ_RETRIES_MAX
-        while waiting and not asker.closed:
+        while waiting:
             wanted = [(one.session, one.sender_id, one.first_n, one.last_n) for one in self._next(waiting, count)]
-            found = await self._partition.originals(asker, wanted)
+            found = [] if asker.closed else await self._partition.originals(asker, wanted)
             count = min(next_batch_items(len(found)), READ_RETRIES_MAX)
-            effects = [] if found else self._resolve_first(asker, None)
-            for records in found:
-                effects += self._resolve_first(asker, records)
-            self._partition.run_effects(_with_merged_acks(effects))
+            for records in found or [None] * (len(waiting) if asker.closed else 1):
+                self._partition.run_effects(self._resolve_first(asker, records))
+            self._partition.cutter.schedule_cut()
             await asyncio.sleep(0)
         del self._waiting[asker]
 
-    def _next(self, waiting: _Waiting, count: int) -> list[Retry]:
+    def _next(self, waiting: deque[Retry], count: int) -> list[Retry]:
         """Return the retries for the next read. Together they have no more messages than one run can have."""
         retries: list[Retry] = []
         room = self._partition.limits.run_messages_max
-        for retry in islice(waiting.values(), count):
+        for retry in islice(waiting, count):
             room -= len(retry.bodies)
             if retries and room < 0:
                 break
@@ -74,7 +67,7 @@ class Recalls:
 
     def _resolve_first(self, asker: Connection, records: list[Numbered] | None) -> list[Effect]:
         """Remove the oldest retry, and return its responses. If `records` ends early, the rest of the retry waits again."""
-        _, retry = self._waiting[asker].popitem(last=False)
+        retry = self._waiting[asker].popleft()
         if asker.principal is not None:
             asker.owes(-1)
         runs = [one for one in records or () if isinstance(one, Run)]
@@ -84,15 +77,3 @@ class Recalls:
                 self._enqueue(asker, retry._replace(first_n=retry.first_n + count, bodies=rest))
             retry = retry._replace(bodies=retry.bodies[:count])
         return self._partition.sequencer.handle(RecalledEvent(retry, records))
-
-
-def _with_merged_acks(effects: list[Effect]) -> list[Effect]:
-    """Return the effects with one `AckedEffect` for each source. They come last, because a refusal may explain an ack."""
-    acks: defaultdict[Source, list[Any]] = defaultdict(list)
-    others: list[Effect] = []
-    for effect in effects:
-        if isinstance(effect, AckedEffect):
-            acks[effect.source] += effect.acks
-        else:
-            others.append(effect)
-    return [*others, *map(AckedEffect._make, acks.items())]

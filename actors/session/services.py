@@ -14,15 +14,18 @@ from trilogue.actors.config import SessionConfig
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import Server
 from trilogue.actors.protocol.delivery.result_waiters import ResultWaiters
-from trilogue.actors.protocol.format.records import STORED_AT_US, Run
+from trilogue.actors.protocol.format.blocks import Messages, runs_in, sessions_in, stored_time_of
+from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     AckedEffect,
+    AnsweredEffect,
     Effect,
     HeadsLoadedEffect,
     LookupEffect,
     MutationDecidedEffect,
+    PostponedEffect,
     ReadableEffect,
     RecordCommittedEffect,
     RefusedEffect,
@@ -93,7 +96,7 @@ class PartitionServices:
             self._signs_of_life.submitted(connection)
             self._submissions.submit(connection, message)
             if router.is_beside_bulk(connection):
-                self._reads.anticipate(message.runs)
+                self._reads.anticipate(message.batch)
 
         def of_sender(serve: Callable[[Connection, Any], None], connection: Connection, request: wire.Message) -> None:
             self._signs_of_life.submitted(connection)
@@ -101,7 +104,6 @@ class PartitionServices:
 
         return {
             wire.Submit: submit,
-            wire.GiveUp: self._submissions.give_up,
             wire.Credit: self.readers.credit,
             wire.Unsubscribe: self.readers.unsubscribe,
             wire.Await: self._results.await_calls,
@@ -141,20 +143,20 @@ class PartitionServices:
         """Handle a commit: send acks, deliver to readers and workers, and propose the next frames."""
         partition = self.partition
         effects = partition.sequencer.committed(upto)
-        runs: list[Run] = []
+        messages: Messages = ()
         changes: list[Effect] = []  # Most commits have none.
         for at, effect in enumerate(effects):
             if type(effect) is ReadableEffect:
-                runs, runs_at = effect.runs, at
-            elif type(effect) is not AckedEffect:
+                messages, messages_at = effect.messages, at
+            elif type(effect) not in (AnsweredEffect, AckedEffect):
                 changes.append(effect)
         if is_fed := partition.feeds.is_kept:
-            self._worker_feed.committed(upto, runs)
+            self._worker_feed.committed(upto, runs_in(messages))
         if changes or self._followers.has_watches:
-            self._followers.committed(upto, runs, changes)
-        if is_fed and runs:  # With a feed, a commit's runs are delivered before its acks.
-            del effects[runs_at]
-            self._readable(runs)
+            self._followers.committed(upto, runs_in(messages), changes)
+        if is_fed and messages:  # With a feed, a commit's messages are delivered before its acks.
+            del effects[messages_at]
+            self._readable(messages)
         self._run_effects(effects)
         partition.cutter.committed(upto)
 
@@ -169,16 +171,20 @@ class PartitionServices:
 
     def _run_effects(self, effects: Iterable[Effect]) -> None:
         for effect in effects:
-            if isinstance(effect, AckedEffect):
-                self._submissions.acked(effect)
+            if isinstance(effect, AnsweredEffect):
+                self._submissions.answered(effect)
                 if effect.source in self._results.waiters.listeners:
-                    self._results.acked(effect.source, effect.acks)
-                elif type(effect.source) is PendingWrite and effect.source.asker in self._results.waiters.listeners:
+                    self._results.answered(effect)
+            elif isinstance(effect, AckedEffect):
+                self._submissions.add_to_write(effect)
+                if type(effect.source) is PendingWrite and effect.source.asker in self._results.waiters.listeners:
                     self._results.written(effect.source, effect.acks)
             elif isinstance(effect, ReadableEffect):
-                self._readable(effect.runs)
+                self._readable(effect.messages)
             elif isinstance(effect, RefusedEffect):
-                self._submissions.refused(effect)
+                self._submissions.add_to_write(effect)
+            elif isinstance(effect, PostponedEffect):
+                self._submissions.postponed(effect)
             elif isinstance(effect, MutationDecidedEffect):
                 if not isinstance(effect.source, asyncio.Future):
                     self._mutations.decided(effect)
@@ -198,16 +204,18 @@ class PartitionServices:
             else:
                 self._recalls.add(effect.retry)
 
-    def _readable(self, runs: list[Run]) -> None:
-        """Deliver newly committed runs, and count their messages. All messages are counted with the first run's latency."""
-        if self._results.waiters.actors:
-            self._results.committed(runs)
-        if self._grants.is_watched:
-            self._grants.committed(runs)
-        self.readers.deliver(runs)
+    def _readable(self, messages: Messages) -> None:
+        """Deliver newly committed messages, and count them, all with the latency of the first."""
+        if self._results.waiters.actors or self._grants.is_watched:
+            internal = runs_in(messages, {name for name in sessions_in(messages) if name.startswith(RESERVED)})
+            if self._results.waiters.actors:
+                self._results.committed(internal)
+            if self._grants.is_watched:
+                self._grants.committed(internal)
+        self.readers.deliver(messages)
         partition = self.partition
-        messages = partition.sequencer.readable_messages - self._counted_messages
-        self._counted_messages += messages
-        partition.counts.messages_in += messages
-        if not partition.sequencer.is_clock_held:
-            partition.counts.waited(max(0, partition.time.now_us() - runs[0][STORED_AT_US]) / 1e6, messages)
+        count = partition.sequencer.readable_messages - self._counted_messages
+        self._counted_messages += count
+        partition.counts.messages_in += count
+        if not partition.sequencer.queue.is_clock_held:
+            partition.counts.waited(max(0, partition.time.now_us() - stored_time_of(messages[0])) / 1e6, count)

@@ -34,5 +34,5 @@ class SignsOfLife:
         log = self._log
         for connection in [one for one in self._senders if one.take_was_delayed()]:
             if connection.writable:
-                connection.send(wire.Acked(log.epoch, log.copies, [], log.machines))
+                connection.send(wire.Acked(0, log.epoch, log.copies, log.machines, []))
             self._timer.after(self._interval_s)

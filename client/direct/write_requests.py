@@ -35,7 +35,7 @@ from trilogue.actors.protocol.ids import sender_id_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID, WRITE_ID_PREFIX, RunOutcome
-from trilogue.actors.protocol.sequencing.sequencer import MESSAGE_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES
+from trilogue.actors.protocol.sequencing.record_queue import MESSAGE_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.connection.queries import History
 from trilogue.client.connection.routes import Divided

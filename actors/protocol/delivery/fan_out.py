@@ -285,9 +285,10 @@ class PartitionSubscriptions:
         subscription = self._all.get(source, {}).get(number)
         return subscription.positions if subscription is not None else ()
 
-    def follows(self, session: str) -> bool:
-        """Return whether any subscription follows the session."""
-        return session in self._by_session
+    @property
+    def sessions(self) -> Collection[str]:
+        """The sessions that any subscription follows."""
+        return self._by_session
 
     def followers(self, session: str) -> list[tuple[Source, int]]:
         """Return (source, subscription number) for each subscription that follows the session."""

@@ -139,3 +139,9 @@ def sessions_in(messages: Messages) -> Iterator[str]:
     for one in messages:
         sessions = one.sessions if isinstance(one, Batch) else one[SESSION]
         yield from (sessions,) if isinstance(sessions, str) else sessions
+
+
+def stored_time_of(one: Any) -> int:
+    """Return the time of a run, or of a batch that was numbered at once."""
+    stored_at_us: int = one.stored_at_us if type(one) is Batch else one[STORED_AT_US]
+    return stored_at_us

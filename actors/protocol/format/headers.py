@@ -10,9 +10,10 @@
    map. No sender may use that encoding, and every release reads the same headers from it (``provenance``).
 """
 
+from collections import deque
 from collections.abc import Mapping, Sequence
 from itertools import chain
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import msgpack
 import msgspec
@@ -33,6 +34,10 @@ _LONG_MAP: Final = b"\xdf"
 _DIGEST_MARK: Final = b"\0"  # No packed map begins with it.
 _TRACE_CONTEXT: Final = frozenset({"traceparent", "tracestate"})
 _pack_checked: Final = msgspec.msgpack.Encoder().encode
+_LONG_ARRAY: Final = b"\xdd"
+_decode_maps: Final = msgspec.msgpack.Decoder(
+    list[Annotated[dict[Annotated[str, msgspec.Meta(min_length=1)], str], msgspec.Meta(min_length=1, max_length=HEADERS_MAX)]]
+).decode
 
 Headers = Mapping[str, str]
 type BatchHeaders = Headers | Sequence[Headers | None] | None
@@ -153,14 +158,16 @@ def erased_headers(packed: bytes) -> bytes:
 def check_packed(column: list[Any]) -> None:
     """Raise `ProtocolError` unless each item is valid output of `pack_headers`. Readers can then trust the headers."""
     if {*map(type, column)} != {bytes}:
-        raise ProtocolError("the headers of a submitted run are not packed")
+        raise ProtocolError("the headers of a submitted message are not packed")
     distinct = [*{*column}.difference((b"",))]
     try:
-        maps = [*map(msgpack.unpackb, distinct)]
-        if (pack_plain_headers(maps) or [*map(pack_headers, maps)]) != distinct:
+        maps = _decode_maps(b"".join([_LONG_ARRAY, len(distinct).to_bytes(4), *distinct]))
+        if [*map(_pack_checked, maps)] != distinct:
             raise ValueError("they are not in their shortest encoding")
-    except (ValueError, msgpack.exceptions.UnpackException) as error:
-        raise ProtocolError(f"a submitted run has invalid headers: {error}") from None
+        if max(map(len, distinct), default=0) > HEADER_NAME_BYTES_MAX and pack_plain_headers(maps) is None:
+            deque(map(pack_headers, maps), 0)
+    except ValueError as error:
+        raise ProtocolError(f"a submitted message has invalid headers: {error}") from None
 
 
 def body_in(content: Content) -> bytes:

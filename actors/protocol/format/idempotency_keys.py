@@ -14,7 +14,6 @@
    (``index.call_keys``), so a call's key counts as expired only after a lookup.
 """
 
-from collections.abc import Mapping, Sequence
 from hashlib import blake2b
 from typing import NamedTuple
 
@@ -66,16 +65,3 @@ def digest_of(body: bytes | str) -> bytes:
 def is_honoured(known: KnownKey | None, over_us: int, deleted_upto: int = 0) -> bool:
     """Return whether the key is still valid: its message was stored after `over_us`, and follows the seq `deleted_upto`."""
     return known is not None and known.seq > deleted_upto and known.stored_at_us > over_us
-
-
-def new_upto(keys: Sequence[str | None], at: int, known: Mapping[str, KnownKey], over_us: int, deleted_upto: int = 0) -> int:
-    """Return the index of the first key from `at` onward that is a duplicate, or `len(keys)` if there is none. A duplicate is a
-    key that is valid in `known` or occurs earlier in `keys[at:]`."""
-    seen: set[str] = set()
-    for k in range(at, len(keys)):
-        key = keys[k]
-        if key is not None:
-            if key in seen or is_honoured(known.get(key), over_us, deleted_upto):
-                return k
-            seen.add(key)
-    return len(keys)

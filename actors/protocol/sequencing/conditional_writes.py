@@ -1,13 +1,12 @@
 """Conditional writes: runs whose numbers (n) the caller chooses. Several clients may write under the same sender id.
 
-The sequencer treats them like any other runs: each number is stored once, permanently (G5). If two clients use the same number,
-one is refused. Rules:
+Each number is stored once, permanently. If two clients use the same number, one is refused.
 
-1. Each WRITE is a separate `Source`, so the responses to two callers on one connection are never mixed up.
-2. A WRITE has at most one run per sender and session, and is answered when all its messages have an outcome.
-3. A run counts as refused if any of its messages is refused, and as a duplicate if any of its messages was stored before.
-4. A run of one message may have a random *write id*, which is stored as its idempotency key, so readers never see it. If its
-   number is taken, it is a duplicate only if the session has that key. Otherwise it is refused, whatever its body.
+A WRITE has at most one run for each sender and session, and is answered when all its messages have an outcome. A run counts as
+refused if any of its messages is refused, and as a duplicate if any was stored before.
+
+A run of one message may have a random *write id*, which is stored as its idempotency key, so readers never see it. If its
+number is taken, it is a duplicate only if the session has that key. Otherwise it is refused, whatever its body.
 """
 
 from collections.abc import Iterable, Sequence
@@ -16,12 +15,11 @@ from typing import Any, Final, NamedTuple
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS
 from trilogue.actors.protocol.sequencing.sequencer_events import (
-    SUBMITTED_BODIES,
-    SUBMITTED_KEYS,
+    WRITTEN_BODIES,
+    WRITTEN_KEYS,
     AckedEffect,
     RefusedEffect,
     RunRefusal,
-    has_keys,
 )
 
 SHARED_ID: Final = "0" * OUTBOX_ID_HEX_DIGITS
@@ -43,14 +41,14 @@ class RunOutcome(NamedTuple):
 
 def check_write_ids(runs: list[list[Any]]) -> None:
     """Raise `ProtocolError` if a run of a WRITE has any other key than a write id."""
-    for run in filter(has_keys, runs):
-        keys = run[SUBMITTED_KEYS]
-        if len(keys) != 1 or not (keys[0] or "").startswith(WRITE_ID_PREFIX):
+    for run in runs:
+        keys = run[WRITTEN_KEYS] if len(run) > WRITTEN_KEYS else None
+        if keys and any(keys) and (len(keys) != 1 or not keys[0].startswith(WRITE_ID_PREFIX)):
             raise ProtocolError("a WRITE must not have idempotency keys")
 
 
 class PendingWrite:
-    """Collects the sequencer's responses to one WRITE. Raises `ProtocolError` if the runs violate rule 2."""
+    """Collects the sequencer's responses to one WRITE. Raises `ProtocolError` if a sender has two runs in a session."""
 
     __slots__ = ("_left", "_places", "asker", "outcomes", "request", "runs")
 
@@ -60,7 +58,7 @@ class PendingWrite:
         self.runs = runs
         self.outcomes: list[Any] = [None] * len(runs)  # each has the shape of `RunOutcome`
         self._places = {(session, sender_id): k for k, (session, sender_id, *_) in enumerate(runs)}
-        self._left = sum([len(run[SUBMITTED_BODIES]) for run in runs])
+        self._left = sum([len(run[WRITTEN_BODIES]) for run in runs])
         if not 0 < len(self._places) == len(runs):
             raise ProtocolError("a WRITE must have at least one run, and at most one per sender and session")
 

@@ -21,7 +21,8 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from trilogue.actors.protocol.format.records import BODIES, FIRST_SEQ, SESSION, STORED_AT_US, Run, part_of, run_of
+from trilogue.actors.protocol.format.blocks import Messages, runs_in, stored_time_of
+from trilogue.actors.protocol.format.records import BODIES, FIRST_SEQ, SESSION, part_of, run_of
 from trilogue.actors.protocol.invariants import violated
 
 TAILS_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -162,16 +163,14 @@ class Tails:
         self._grow(tail, size_bytes)
         self._evict()
 
-    def extend(self, runs: Sequence[Run]) -> None:
-        """Append newly committed runs, which may be plain tuples, to their sessions' cache entries."""
+    def extend(self, messages: Messages) -> None:
+        """Append newly committed messages to their sessions' cache entries."""
         tails = self._tails
-        self._confirmed_us = runs[-1][STORED_AT_US]
+        self._confirmed_us = stored_time_of(messages[-1])
         if not tails:
             return
-        for run in runs:
-            tail = tails.get(run[SESSION])
-            if tail is None:
-                continue
+        for run in runs_in(messages, tails):
+            tail = tails[run[SESSION]]
             first_seq = run[FIRST_SEQ]
             count = len(run[BODIES])
             if first_seq != tail.bounds[-1] + 1:

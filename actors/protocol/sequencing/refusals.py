@@ -1,6 +1,6 @@
-"""Builds refusals of submitted runs: for invalid names, oversized bodies, or unreachable stores.
+"""The texts of refusals, and the refusals of written runs.
 
-Each refusal carries the next expected number, so that the sender can continue.
+The refusal of a run carries the next expected number, so that the sender can continue.
 """
 
 from collections.abc import Callable
@@ -11,6 +11,7 @@ from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.ids import check_sender_id, check_session, partition_of
 from trilogue.actors.protocol.sequencing.sequencer_events import RunRefusal
 
+UNKNOWN_STATE_TEXT = "no store reported the session's state: the request will be retried"
 SENDERS_CHECKED_MAX = 16_384
 checked_sender_id = lru_cache(SENDERS_CHECKED_MAX)(check_sender_id)
 """Like `check_sender_id`. One sender often opens many sessions, whose states then share one copy of its name."""
@@ -29,9 +30,16 @@ def invalid_names_refusal(
     except UsageError as error:
         return RunRefusal(session, sender_id, first_n, count, Code.INVALID_SENDER, str(error), first_n)
     if not owns(session):
-        text = f"session {session!r} belongs to partition {partition_of(session, partitions)}"
-        return RunRefusal(session, sender_id, first_n, count, Code.NOT_HERE, text, first_n)
+        return RunRefusal(session, sender_id, first_n, count, Code.NOT_HERE, elsewhere_text(session, partitions), first_n)
     return None
+
+
+def elsewhere_text(session: str, partitions: int) -> str:
+    return f"session {session!r} belongs to partition {partition_of(session, partitions)}"
+
+
+def closed_text(session: str) -> str:
+    return f"session {session!r} is closed: send to another one"
 
 
 def too_large_text(size_bytes: int, body_bytes_max: int) -> str:
@@ -47,21 +55,14 @@ def too_large(session: str, sender_id: str, first_n: int, sizes: list[int], body
     text = too_large_text(sizes[at], body_bytes_max)
     refusals = [RunRefusal(session, sender_id, first_n + at, 1, Code.MESSAGE_TOO_LARGE, text, first_n + at)]
     if rest := len(sizes) - at - 1:
-        text = f"number {first_n + at} was refused and must be given up first"
+        text = f"number {first_n + at} was refused"
         refusals.append(RunRefusal(session, sender_id, first_n + at + 1, rest, Code.OUT_OF_ORDER, text, first_n + at))
     return refusals
 
 
-def overtaking(session: str, sender_id: str, n: int, count: int, expected: int) -> RunRefusal:
-    """Refuse a run as out of order, because its predecessor has no number yet."""
-    text = "an earlier message of this client to the session is missing"
-    return RunRefusal(session, sender_id, n, count, Code.OUT_OF_ORDER, text, expected)
-
-
 def unavailable(session: str, sender_id: str, n: int, count: int) -> RunRefusal:
     """Refuse a run temporarily, because no store has reported the state of its session."""
-    text = "no store reported the session's state: the request will be retried"
-    return RunRefusal(session, sender_id, n, count, Code.UNAVAILABLE, text, n)
+    return RunRefusal(session, sender_id, n, count, Code.UNAVAILABLE, UNKNOWN_STATE_TEXT, n)
 
 
 def gap_or_closed_refusal(session: str, sender_id: str, n: int, count: int, expected: int) -> RunRefusal:
@@ -70,4 +71,4 @@ def gap_or_closed_refusal(session: str, sender_id: str, n: int, count: int, expe
         return RunRefusal(
             session, sender_id, n, count, Code.OUT_OF_ORDER, f"number {n} came where {expected} is next", expected
         )
-    return RunRefusal(session, sender_id, n, count, Code.CLOSED, f"session {session!r} is closed: send to another one", n)
+    return RunRefusal(session, sender_id, n, count, Code.CLOSED, closed_text(session), n)

@@ -14,21 +14,16 @@
 """
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from hashlib import blake2b
-from typing import Any, Final
+from itertools import repeat
+from typing import Final
 
 from trilogue.actors.protocol.errors import Forbidden, InvalidHeaders
 from trilogue.actors.protocol.format.handler_sessions import is_call_body
 from trilogue.actors.protocol.format.headers import HEADERS_BYTES_MAX, pack_headers, unpack_headers
 from trilogue.actors.protocol.format.idempotency_keys import NO_MESSAGE, KnownKey, is_honoured
-from trilogue.actors.protocol.ids import has_epochs, sender_of
-from trilogue.actors.protocol.sequencing.sequencer_events import (
-    SUBMITTED_AFTER,
-    SUBMITTED_BODIES,
-    SUBMITTED_KEYS,
-    optional_items,
-)
+from trilogue.actors.protocol.ids import has_epochs
 
 _MARK_NAME: Final = "trilogue-restricted"
 _MARK_ENTRY: Final = pack_headers({_MARK_NAME: ""})[1:-1]  # Its name, whatever its value is.
@@ -93,13 +88,12 @@ def is_of_owner(sender_id: str, packed: bytes) -> bool:
     return packed != b"" and not has_epochs(sender_id) and unpack_headers(packed).get(_MARK_NAME) == _OWNER
 
 
-def with_marks(run: list[Any]) -> list[Any]:
-    """Return a submitted run in which each call has the mark."""
-    session, bodies = run[0], run[SUBMITTED_BODIES]
-    keys, headers, _ = optional_items(run)
-    pairs = zip(bodies, headers or [b""] * len(bodies), strict=True)
-    column = [marked(packed) if is_call(session, body) else packed for body, packed in pairs]
-    return [*run[:SUBMITTED_KEYS], keys, column, *run[SUBMITTED_AFTER:]]
+def with_marks(sessions: Iterable[str], bodies: list[bytes], headers: list[bytes] | None) -> list[bytes] | None:
+    """Return the packed headers of these messages, with the mark on each call."""
+    are_calls = [*map(is_call, sessions, bodies)]
+    if not any(are_calls):
+        return headers
+    return [marked(packed) if is_one else packed for is_one, packed in zip(are_calls, headers or repeat(b""), strict=False)]
 
 
 def is_restricted(sender_id: str, packed: bytes) -> bool:
@@ -107,42 +101,17 @@ def is_restricted(sender_id: str, packed: bytes) -> bool:
     return (packed != b"" and _MARK_ENTRY in packed) or has_epochs(sender_id)  # Even an empty search is slow.
 
 
-def own_keys(run: list[Any]) -> list[str | None]:
-    """Return the sender's own form of each call's key in a submitted run with keys (rule 5), or [] if no call has a key.
-
-    The forms are stored, so this mapping must never change.
-    """
-    session, sender_id, _, _, bodies, keys, *_ = run
-    if not has_call(session, bodies):
-        return []
-    owned = [
-        _OWN_KEY_PREFIX + blake2b(f"{sender_of(sender_id)}\n{key}".encode(), digest_size=16).hexdigest()
-        if key is not None and is_call(session, body)
-        else None
-        for key, body in zip(keys, bodies, strict=True)
-    ]
-    return owned if any(owned) else []
+def own_key(sender: str, key: str) -> str:
+    """Return the sender's own form of a call's key. The forms are stored, so this mapping must never change."""
+    return _OWN_KEY_PREFIX + blake2b(f"{sender}\n{key}".encode(), digest_size=16).hexdigest()
 
 
-def keys_to_use(run: list[Any], owned: Sequence[str | None], known: Mapping[str, KnownKey], over_us: int) -> list[str | None]:
-    """Choose between each key of a submitted run and its form in `owned` (rule 5).
-
-    `known` and `over_us` are as for `is_honoured`.
-    """
-
-    def is_used(key: str) -> bool:
-        return is_honoured(known.get(key), over_us)
-
-    keys, headers, _ = optional_items(run)
-    keys = [*keys]
-    for at, own in enumerate(owned):
-        if own is None:
-            continue
-        key = keys[at]
-        has_mark = headers is not None and _MARK_ENTRY in headers[at]
-        if is_used(own) or (has_mark and (key.startswith(_OWN_KEY_PREFIX) or not is_used(key))):
-            keys[at] = own
-    return keys
+def key_to_use(key: str, own: str, packed: bytes, known: Mapping[str, KnownKey], over_us: int) -> str:
+    """Choose between a call's key and its own form. `known` and `over_us` are as for `is_honoured`."""
+    if is_honoured(known.get(own), over_us):
+        return own
+    is_own = _MARK_ENTRY in packed and (key.startswith(_OWN_KEY_PREFIX) or not is_honoured(known.get(key), over_us))
+    return own if is_own else key
 
 
 def with_key_use(body: bytes, packed: bytes, key: str | None, known: Mapping[str, KnownKey], bytes_max: int) -> bytes:

@@ -1,105 +1,69 @@
-"""Assigns seqs to messages, detects retries and produces acks, for all sessions of one partition.
+"""Assigns the seqs of one partition's sessions, and says what each commit makes known. Pure.
 
-Pure. It tracks each session's last seq and each sender's last number, `last_n`; ``session_cache`` decides which of these stay
-in memory. Rules, in the order in which they are applied:
+Messages arrive in four ways. ``streams`` decides the batches of clients. Mutations, imports and moves are decided by
+``mutations``, ``placements`` and ``copies``. This module decides the runs of ``conditional_writes``, by each sender's last
+number in the session, `last_n`:
 
-0. If a session or sender is neither in memory nor known to be new, its state is requested from a store (`LookupEffect`). The
-   submission and all later ones for that session wait for the result. If no store responds, they are refused temporarily and
-   get no seqs.
-1. A run that starts at or below `last_n` is a retry; this check precedes all refusals. The retry waits until all earlier
-   records are committed, and is then compared with the stored messages. A message with the same body gets the original's seq. A
-   message with a different body is refused with `CONFLICTING_RETRY`. The part of the run above `last_n` is new. If a source
-   resubmits its own uncommitted run, one ack covers both submissions and no store is queried.
-2. If a sender is new to the session, the sender and session names are validated first, and the session must belong to this
-   partition. A run that starts above `last_n + 1` is refused with the expected number, and nothing of it is stored.
-   So is a run whose *predecessor*, an earlier message of the same client under another sender, has no number yet.
-3. A run that starts at `last_n + 1` is checked against the limits *before* it gets the session's next seqs.
-4. An abandoned number becomes a *skip*, which consumes its n but no seq. A message that repeats an idempotency key becomes an
-   *alias* of the original's seq, or is refused permanently and becomes a skip (``idempotency_keys``). Either way, its run
-   continues. If the key's state is not in memory, it is looked up first.
-5. An ack is sent when the frame that contains the run is committed, never earlier (G1).
-6. Readers see a session up to its last committed seq (G7).
-7. Trims, low watermarks and clock jumps are records without a sender number. `RecordCommittedEffect` reports their commit.
-8. A closed session accepts no new runs. Mutations, imports and moves also wait for lookups, and are then decided by
-   ``mutations``, ``placements`` and ``copies``.
-9. Mixed runs have a short path (``mixed_runs``).
-10. A commit updates the cache of recent messages (``message_cache``) before any of its effects is returned.
+- A run that starts at or below `last_n` is a retry, which precedes all refusals. Once all earlier records are committed, it is
+  compared with the stored messages (``duplicates``). The part above `last_n` is new.
+- A run that starts above `last_n + 1` is refused with the expected number, and nothing of it is stored.
+- A run that starts at `last_n + 1` gets the session's next seqs, unless the session is closed or a limit is exceeded.
 
-`submit` and `committed` run for every frame, so they take plain arguments. Going through the events of `handle` would cost 4.4
-µs for a single message instead of 2.7.
+All of them wait for a lookup if a session's state is not in memory (``session_cache``). If no store responds, they are refused
+temporarily. Nothing is acked or readable before its frame is committed. A commit updates the cache of recent messages
+(``message_cache``) before any of its effects is returned.
+
+`submit`, `write` and `committed` run for every frame, so they take plain arguments. An event for `handle` would cost 2 µs more.
 """
 
 from collections import deque
-from collections.abc import Iterator, Sequence
-from itertools import accumulate, groupby
+from collections.abc import Sequence
 from operator import add
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from trilogue.actors.protocol.errors import UsageError
-from trilogue.actors.protocol.format.headers import drops_headers
+from trilogue import wire
+from trilogue.actors.protocol.format.blocks import as_stored
 from trilogue.actors.protocol.format.idempotency_keys import (
     NO_MESSAGE,
     UNREAD_HEADERS,
-    KnownKey,
-    digest_of,
-    is_honoured,
-    new_upto,
 )
 from trilogue.actors.protocol.format.records import (
-    ALIAS,
     BODIES,
     CLEARED,
     EXPIRY,
-    FIRST_N,
-    FIRST_SEQ,
     FLOOR,
-    FOLD,
     GONE,
-    JUMPS,
     KEYED,
-    KEYS,
     KIND,
     REVISED,
     RUN,
-    RUN_FIELDS,
     SENDER_ID,
     SESSION,
-    SKIP,
     TRIM,
-    Alias,
     ClockJumps,
     Fold,
     Revised,
-    Run,
-    Skip,
     TrimmedRun,
     Unnumbered,
 )
 from trilogue.actors.protocol.format.refusals import Code
-from trilogue.actors.protocol.ids import check_session, has_epochs, partition_of
-from trilogue.actors.protocol.invariants import violated
+from trilogue.actors.protocol.ids import KEY_BYTES_MAX, STREAMS, has_epochs, partition_of
 from trilogue.actors.protocol.limits import KIB, Limits
-from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
 from trilogue.actors.protocol.sequencing.copies import Copy, decide_copy
-from trilogue.actors.protocol.sequencing.duplicates import resolve_retry
+from trilogue.actors.protocol.sequencing.duplicates import resolve_write
 from trilogue.actors.protocol.sequencing.message_cache import Tails
-from trilogue.actors.protocol.sequencing.mixed_runs import MIXED_FIELDS, MIXED_RECORD_BYTES, MixedAck, records_of, unmixed
 from trilogue.actors.protocol.sequencing.mutations import Mutation, MutationOutcome, MutationResult, decide
 from trilogue.actors.protocol.sequencing.placements import Placement, decide_placement
+from trilogue.actors.protocol.sequencing.record_queue import MESSAGE_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, RecordQueue
 from trilogue.actors.protocol.sequencing.refusals import (
     checked_sender_id,
     gap_or_closed_refusal,
     invalid_names_refusal,
-    overtaking,
     too_large,
     unavailable,
 )
-from trilogue.actors.protocol.sequencing.restricted_calls import has_call, is_call, keys_to_use, own_keys, with_key_use
 from trilogue.actors.protocol.sequencing.sequencer_events import (
-    SUBMITTED_AFTER,
-    SUBMITTED_BODIES,
-    SUBMITTED_FIELDS,
-    SUBMITTED_HEADERS,
+    WRITTEN_BODIES,
     AckedEffect,
     Effect,
     Event,
@@ -109,7 +73,6 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
     LogRecordEvent,
     LookupResultEvent,
     MutationDecidedEffect,
-    NumbersAbandonedEvent,
     ReadableEffect,
     RecalledEvent,
     RecallEffect,
@@ -119,8 +82,10 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
     RevisionChangedEffect,
     RunRefusal,
     Source,
+    StoredSessionState,
     SubmittedEvent,
-    optional_items,
+    WrittenEvent,
+    extras_of,
 )
 from trilogue.actors.protocol.sequencing.session_cache import (
     InMemory,
@@ -129,21 +94,19 @@ from trilogue.actors.protocol.sequencing.session_cache import (
     SessionStates,
     with_expired_keys_unused,
 )
-from trilogue.actors.protocol.timing.log_clock import Times, ago
-from trilogue.wire import REPEATED_KEY
+from trilogue.actors.protocol.sequencing.streams import Stream, Streams
+from trilogue.actors.protocol.sequencing.submissions import Refusals, Submission
+from trilogue.actors.protocol.timing.log_clock import Times
+from trilogue.wire import Batch
 
-RECORD_OVERHEAD_BYTES = 640
-MESSAGE_OVERHEAD_BYTES = 16
-KEY_OVERHEAD_BYTES = 3
-"""Upper bounds on the bytes that names, numbers and timestamps take in a frame: per record, per message, and per key."""
-
-BULK_KEYS_SHARE = 16
-"""Keys arrive in bulk if a submission has `session_keys_hot_max` / BULK_KEYS_SHARE runs, or their run as many messages."""
-
-_MUTATION = object()  # the placeholder `Source` for the records of a mutation; these records get no acks
-_MIXED = object()  # the same for the records of a mixed run, except its last
-_FRAME_INDEX: Final = 0  # in an item of `Sequencer._in_frames`, which is a plain tuple because every frame has one
+_NO_REFUSALS: Final[Refusals] = {}
 _new = tuple.__new__
+
+
+class _Noted(NamedTuple):
+    """The context of a record for whose commit somebody waits."""
+
+    waiter: Any
 
 
 class Sequencer:
@@ -170,38 +133,16 @@ class Sequencer:
         self._partition = partition
         self._partitions = partitions
         self._limits = limits
-        self._key_honoured_us = limits.key_honoured_ms * 1000
         self._run_bytes_max = limits.submit_bytes_max + limits.body_bytes_max + 64 * KIB
-        self._bulk_min = max(2, limits.session_keys_hot_max // BULK_KEYS_SHARE)
-        self._waiting: list[tuple[Any, ...]] = []
-        self._waiting_from: list[Source] = []
-        self._waiting_sizes: list[int] = []  # an upper bound on each record's size in a frame, in bytes
-        self.waiting_bytes = 0
-        self.readable_messages = 0  # how many messages the commits so far have made readable
-        self.cold_runs = 0  # how many runs have needed a lookup, or have added a session to the cache
-        self._in_frames: deque[tuple[int, list[tuple[Any, ...]], list[Source]]] = deque()
-        self._last_cut = self._committed = committed
-        self._cut_records = self._committed_records = 0  # how many records were put into frames, and how many are committed
-        self._last_stored_at_us = last_stored_at_us  # never decreases within a log
-        self.is_clock_held = False  # If so, only copies advance that time (``move_states``).
-        self._jumps = jumps
-        self._retries: dict[tuple[Source, str, str, int], tuple[int, Retry]] = {}
-        self._decided: list[tuple[int, Effect]] = []  # (records that must commit first, response to send then)
-
-    @property
-    def waiting(self) -> int:
-        """The number of records waiting for a frame."""
-        return len(self._waiting)
-
-    @property
-    def last_cut(self) -> int:
-        """The index of the last frame that may contain records."""
-        return self._last_cut
+        self.queue = RecordQueue(committed, last_stored_at_us, jumps)
+        self.streams = Streams(partition, partitions, limits, self.queue, self._states)
+        self.readable_messages = 0  # How many messages the commits so far have made readable.
+        self._decided: list[tuple[int, Effect]] = []  # Each effect waits for the commit of a position.
 
     @property
     def parked_bytes(self) -> int:
-        """The total size of the submissions that are waiting for session lookups."""
-        return self._states.parked_bytes
+        """The total size of the submissions and writes that wait for a store."""
+        return self._states.parked_bytes + self.streams.parked_bytes
 
     @property
     def hot_sessions(self) -> int:
@@ -218,16 +159,17 @@ class Sequencer:
         return self._states.count()
 
     def handle(self, event: Event) -> list[Effect]:
-        """Process one event and return the resulting effects."""
         match event:
-            case SubmittedEvent(source, runs, now_us):
-                return self.submit(source, runs, now_us)
+            case SubmittedEvent(source, message, now_us):
+                return self.submit(source, message, now_us)
+            case WrittenEvent(source, runs, now_us):
+                return self.write(source, runs, now_us)
             case FrameCommittedEvent(upto):
                 return self.committed(upto)
+            case RecalledEvent(retry, records) if type(retry.source) is Submission:
+                return [*self.streams.recalled(retry, records), *self._states.ask()]
             case RecalledEvent(retry, records):
-                return resolve_retry(retry, records)
-            case NumbersAbandonedEvent(source, numbers, now_us):
-                return self._give_up(source, numbers, now_us)
+                return resolve_write(retry, records)
             case HeadsRequestedEvent(waiter, sessions):
                 return [*self._states.want(waiter, sessions), *self._states.ask()]
             case LookupResultEvent():
@@ -268,236 +210,116 @@ class Sequencer:
 
     def store_after(self, time_us: int) -> None:
         """Give all further records a later time than this, even if the clock is behind."""
-        self._stored_at(time_us + 1)
+        self.queue.advance_clock(time_us + 1)
 
-    def _stored_at(self, now_us: int) -> int:
-        """Return the time for the next records."""
-        if now_us > self._last_stored_at_us and not self.is_clock_held:
-            self._last_stored_at_us = now_us
-        return self._last_stored_at_us
+    def submit(self, source: Source, message: wire.Submit, now_us: int, refusals: Refusals = _NO_REFUSALS) -> list[Effect]:
+        """Take a SUBMIT that `check_submit` has accepted. `refusals` are those by its sender's rights."""
+        self.queue.advance_clock(now_us)
+        effects = self.streams.submit(source, message, refusals)
+        if self._states.to_ask:
+            effects += self._states.ask()
+        return effects
 
-    def submit(self, source: Source, runs: list[list[Any]], now_us: int) -> list[Effect]:
-        """Assign seqs to the new messages of runs that `check_runs` has validated."""
+    def write(self, source: Source, runs: list[list[Any]], now_us: int) -> list[Effect]:
+        """Take the runs of a conditional write, which `check_runs` has accepted."""
+        self.queue.advance_clock(now_us)
         effects: list[Effect] = []
         refusals: list[RunRefusal] = []
-        if now_us > self._last_stored_at_us and not self.is_clock_held:
-            self._last_stored_at_us = now_us
-        self._number_runs(source, runs, effects, refusals, False)
+        for run in runs:
+            self._write_run(source, run, effects, refusals)
         if self._states.to_ask:
             effects += self._states.ask()
         if refusals:
             effects.append(RefusedEffect(source, refusals))
         return effects
 
-    def _number_runs(
-        self, source: Source, runs: list[list[Any]], effects: list[Effect], refusals: list[RunRefusal], are_decided: bool
-    ) -> None:
-        """Queue each run that is plainly new, next and within the limits as a record, and pass any other to `_decide`.
-
-        This is the hot path. It makes no call for a run of a cached sender, unless the run has keys.
-        """
+    def _write_run(self, source: Source, run: list[Any], effects: list[Effect], refusals: list[RunRefusal]) -> None:
+        session, sender_id, first_n, sent_at_us, bodies, *extras = run
+        keys, headers = extras_of(run) if extras else (None, None)
+        write_id = keys and keys[0]
         states = self._states
-        hot, awaited = states.hot, states.awaited
-        waiting = self._waiting
-        waiting_from = self._waiting_from
-        sizes = self._waiting_sizes
-        cut_records = self._cut_records
-        body_bytes_max, run_bytes_max = self._limits.body_bytes_max, self._run_bytes_max
-        now_us = self._last_stored_at_us
-        total = 0
-        bulk_messages_min = 1 if len(runs) >= self._bulk_min else self._bulk_min
-        for run in runs:
-            if (fields := len(run)) == SUBMITTED_FIELDS:
-                session, sender_id, first_n, sent_at_us, bodies = run
-                keys = headers = after = None
-            elif fields == SUBMITTED_AFTER:
-                session, sender_id, first_n, sent_at_us, bodies, keys, headers = run
-                after = None
-            elif fields == SUBMITTED_HEADERS:
-                session, sender_id, first_n, sent_at_us, bodies, keys = run
-                headers = after = None
-            elif fields == MIXED_FIELDS:
-                if not self._number_mixed(source, run, bulk_messages_min):
-                    self._number_runs(source, [*unmixed([run])], effects, refusals, False)
-                continue
-            else:
-                session, sender_id, first_n, sent_at_us, bodies, keys, headers, after = run
-            state = hot.get(session)
-            if state is None or sender_id not in state.last_n or (awaited and session in awaited):
-                state = self._admit(session, sender_id)
-                if state is None:
-                    self._decide(source, run, effects, refusals)
-                    continue
-            last_n = state.last_n
-            count = len(bodies)
-            content_bytes = len(bodies[0]) if count == 1 else sum(map(len, bodies))
-            if headers:
-                if headers_bytes := len(headers[0]) if count == 1 else sum(map(len, headers)):
-                    content_bytes += headers_bytes
-                else:
-                    headers = None
-            size = content_bytes + MESSAGE_OVERHEAD_BYTES * count + RECORD_OVERHEAD_BYTES
-            used = keys and (keys if all(keys) else [*filter(None, keys)])
-            bypasses = False
-            if not are_decided and (
-                first_n != last_n[sender_id] + 1
-                or (after and last_n.get(after[0], 0) < after[1])
-                or content_bytes > body_bytes_max
-                or size > run_bytes_max
-                or state.properties.closed
-                or (used and has_call(session, bodies))
-                or (
-                    used
-                    and not (bypasses := count >= bulk_messages_min and states.may_bypass(session, state, used))
-                    and not states.are_unused(session, state, used)
-                )
-            ):
-                self._decide(source, run, effects, refusals)
-                continue
-            seq = state.last_seq + 1
-            state.last_seq += count
-            state.last_record = cut_records + len(waiting) + 1
-            last_n[sender_id] = first_n + count - 1
-            hot.move_to_end(session)
-            if used:
-                size += len("".join(used).encode()) + KEY_OVERHEAD_BYTES * count
-                record: tuple[Any, ...] = (KEYED, session, sender_id, first_n, seq, now_us, sent_at_us, bodies, keys)
-                waiting.append(record := (*record, headers) if headers else record)
-                if bypasses:
-                    states.bypassed.append((state.last_record, (record,)))
-                else:
-                    states.note_new_keys(state, record, state.last_record)
-            elif headers:
-                waiting.append((RUN, session, sender_id, first_n, seq, now_us, sent_at_us, bodies, headers))
-            else:
-                waiting.append((RUN, session, sender_id, first_n, seq, now_us, sent_at_us, bodies))
-            waiting_from.append(source)
-            sizes.append(size)
-            total += size
-        self.waiting_bytes += total
-
-    def _number_mixed(self, source: Source, run: list[Any], bulk_messages_min: int) -> bool:
-        """Queue the records of a mixed run if all its messages are plainly new and next. Otherwise return False."""
-        session, (sender_ids, ns, _, bodies, *keyed), headers, after = run
-        keys = keyed[0] if keyed else None
-        if keys and (len(keys) < bulk_messages_min or has_call(session, bodies)):
-            return False
-        state = self._admit(session, sender_ids[0])
-        if state is None or state.properties.closed or (after and state.last_n.get(after[0], 0) < after[1]):
-            return False
-        content_bytes = sum(map(len, bodies)) + sum(map(len, headers or ()))
-        size = content_bytes + len("".join(sender_ids).encode()) + (len(session.encode()) + MIXED_RECORD_BYTES) * len(ns)
-        if keys:
-            size += len("".join(keys).encode()) + KEY_OVERHEAD_BYTES * len(keys)
-        if content_bytes > self._limits.body_bytes_max or size > self._run_bytes_max:
-            return False
-        last_ns = dict.fromkeys(sender_ids, 0)
-        for sender_id in last_ns:
-            if sender_id not in state.last_n and self._admit(session, sender_id) is None:
-                return False
-            last_ns[sender_id] = state.last_n[sender_id]
-        for sender_id, n in zip(sender_ids, ns, strict=True):
-            if last_ns[sender_id] != n - 1:
-                return False
-            last_ns[sender_id] = n
-        if keys and not self._states.may_bypass(session, state, keys):
-            return False
-        state.last_n |= last_ns
-        first_seq = state.last_seq + 1
-        state.last_seq += len(ns)
-        self._queue(session, state, records := records_of(run, first_seq, self._last_stored_at_us), size, _MIXED)
-        if keys:
-            self._states.bypassed.append((state.last_record, records))
-        ack = session, (sender_ids[0], sender_ids[-1]), (ns[0], ns[-1]), len(ns), first_seq, False
-        self._waiting_from[-1] = MixedAck(source, ack)
-        return True
-
-    def _decide(self, source: Source, run: list[Any], effects: list[Effect], refusals: list[RunRefusal]) -> None:
-        """Apply all rules to one run. Its new parts go back to `_number_runs`."""
-        session, sender_id, first_n, _, bodies, *_ = run
-        keys, _, after = optional_items(run)
-        keys = keys if keys and any(keys) else []
-        write_id = keys[0] if keys and type(source) is PendingWrite else None
-        owned = own_keys(run) if keys and not write_id else []
-        over_us = ago(self._jumps, self._last_stored_at_us, self._key_honoured_us) if keys else 0
-        if (state := self._state_for_run(source, run, [*keys, *owned], write_id, over_us, refusals)) is None:
+        state = states.hot.get(session)
+        if state is None or first_n != state.last_n.get(sender_id, -1) + 1 or session in states.awaited:
+            if (state := self._state_for(source, run, write_id, refusals)) is None:
+                return
+            if retried := max(0, min(len(bodies), state.last_n[sender_id] - first_n + 1)):
+                is_foreign = bool(write_id) and not (state.keys or {}).get(write_id, NO_MESSAGE).seq
+                effects += self._retry(Retry(source, session, sender_id, first_n, bodies[:retried], is_foreign))
+                first_n += retried
+                sent_at_us, bodies, headers = sent_at_us[retried:], bodies[retried:], headers and headers[retried:]
+                if not bodies:
+                    return
+        if first_n != state.last_n[sender_id] + 1 or state.properties.closed:
+            refusals.append(gap_or_closed_refusal(session, sender_id, first_n, len(bodies), state.last_n[sender_id] + 1))
             return
-        freed_upto = state.properties.after
-        if owned:  # A call's key outlasts the deletion of its message.
-            keys, freed_upto = keys_to_use(run, owned, state.keys or {}, over_us), 0
-        count = len(bodies)
-        at = max(0, min(count, state.last_n[sender_id] - first_n + 1))
-        if at:
-            known = state.keys or {}
-            is_foreign = write_id is not None and not known.get(write_id, NO_MESSAGE).seq
-            used = [k for k, key in enumerate(keys[:at]) if key and is_honoured(known.get(key), over_us, freed_upto)]
-            conflicts = () if write_id else (*filter(None, [_conflict(run, k, known[keys[k]]) for k in used]),)
-            effects += self._retry(Retry(source, session, sender_id, first_n, bodies[:at], is_foreign, conflicts))
-        if at < count and after and state.last_n.get(after[0], 0) < after[1]:
-            refusals.append(overtaking(session, sender_id, first_n + at, count - at, state.last_n[sender_id] + 1))
-            return
-        while at < count and (n := first_n + at) == state.last_n[sender_id] + 1:
-            end = new_upto(keys, at, state.keys or {}, over_us, freed_upto) if keys else count
-            if end > at:
-                refusals += self._number_new(source, state, run, keys, slice(at, end), has_calls=bool(owned))
-                at = end
-                continue
-            original = (state.keys or {})[keys[at]]
-            if (conflict := _conflict(run, at, original)) is None:
-                alias = (ALIAS, session, sender_id, n, original.seq, self._last_stored_at_us, original.digest)
-                self._number(source, state, alias)
-            else:
-                refusals.append(conflict)
-                if not write_id:  # The number of a refused write stays free.
-                    self._number(source, state, (SKIP, session, sender_id, n, self._last_stored_at_us))
-            at += 1
-        if at < count:
-            refusals.append(gap_or_closed_refusal(session, sender_id, first_n + at, count - at, state.last_n[sender_id] + 1))
+        size = sum(map(len, bodies)) + sum(map(len, headers)) if headers else sum(map(len, bodies))
+        if size > self._limits.body_bytes_max:
+            count, size = self._fitting(session, sender_id, first_n, bodies, headers, refusals)
+            sent_at_us, bodies, headers = sent_at_us[:count], bodies[:count], headers and headers[:count]
+            if not count:
+                return
+        seq, now_us = state.last_seq + 1, self.queue.stored_at_us
+        record: tuple[Any, ...] = (RUN, session, sender_id, first_n, seq, now_us, sent_at_us, bodies)
+        size += MESSAGE_OVERHEAD_BYTES * len(bodies) + RECORD_OVERHEAD_BYTES
+        if write_id:
+            record, size = (KEYED, *record[SESSION:], keys), size + KEY_BYTES_MAX
+        state.last_record = self.queue.add((*record, headers) if headers and any(headers) else record, size, source)
+        state.last_seq += len(bodies)
+        state.last_n[sender_id] += len(bodies)
+        states.hot.move_to_end(session)
+        if write_id:
+            states.note_new_key(session, state, write_id, seq, now_us, bodies[0], b"", state.last_record)
 
-    def _state_for_run(
-        self, source: Source, run: list[Any], keys: list[Any], write_id: str | None, over_us: int, refusals: list[RunRefusal]
-    ) -> SessionState | None:
-        """Like `_state_for`. `keys` are the run's keys, followed by their own forms if it has calls."""
-        session, sender_id, first_n, _, bodies, *_ = run
-        states = self._states
-        if keys and (state := states.hot.get(session)) is not None:
-            last_n = state.last_n.get(sender_id, first_n)
-            if write_id and first_n > last_n:
-                keys = []  # The number is free, so the id is unused.
-            elif session not in states.awaited:
-                if first_n > last_n + 1:
-                    keys = []  # The run is out of order, whatever its keys are.
-                elif len(keys) > len(bodies) and state.keys:
-                    states.doubt_keys(state, keys, self._committed_records, self._committed, over_us)
-        return self._state_for(source, run, len(bodies), refusals, keys)
-
-    def _number_new(
-        self, source: Source, state: SessionState, run: list[Any], keys: list[Any], part: slice, *, has_calls: bool
-    ) -> list[RunRefusal]:
-        """Number a part of a run whose messages are new and next, as far as the limits allow. Return the refusals."""
-        session, sender_id, first_n, sent_at_us, bodies, *_ = run
-        _, headers, _ = optional_items(run)
-        first_n += part.start
-        sizes = [*map(len, bodies[part])]
-        if state.properties.closed:
-            return [gap_or_closed_refusal(session, sender_id, first_n, len(sizes), first_n)]
-        if headers:
-            sizes = [*map(add, sizes, map(len, headers[part]))]
-        refusals = too_large(session, sender_id, first_n, sizes, self._limits.body_bytes_max)
-        count = refusals[0].first_n - first_n if refusals else len(sizes)
+    def _fitting(
+        self, session: str, sender_id: str, first_n: int, bodies: list[bytes], headers: Any, refusals: list[RunRefusal]
+    ) -> tuple[int, int]:
+        """Return the count and the size of a run's first messages that are within the limits, and refuse the others."""
+        sizes = [*map(add, map(len, bodies), map(len, headers))] if headers else [*map(len, bodies)]
+        oversized = too_large(session, sender_id, first_n, sizes, self._limits.body_bytes_max)
+        refusals += oversized
+        count = oversized[0].first_n - first_n if oversized else len(sizes)
         size = sum(sizes[:count]) + MESSAGE_OVERHEAD_BYTES * count + RECORD_OVERHEAD_BYTES
-        if size > self._run_bytes_max:
-            text = f"a run of {size} bytes: {self._run_bytes_max} at most; submit it in parts"
-            refusals.append(RunRefusal(session, sender_id, first_n, count, Code.MALFORMED, text, first_n))
-        elif count:
-            part = slice(part.start, part.start + count)
-            headers = headers and headers[part]
-            if has_calls:
-                calls = zip(bodies[part], headers or [b""] * count, keys[part], strict=True)
-                headers = [with_key_use(*one, state.keys or {}, self._limits.body_bytes_max) for one in calls]
-            new = [session, sender_id, first_n, sent_at_us[part], bodies[part], keys[part], headers]
-            self._number_runs(source, [new], [], [], True)
-        return refusals
+        if size <= self._run_bytes_max:
+            return count, sum(sizes[:count])
+        text = f"a run of {size} bytes: {self._run_bytes_max} at most; submit it in parts"
+        refusals.append(RunRefusal(session, sender_id, first_n, count, Code.MALFORMED, text, first_n))
+        return 0, 0
+
+    def _state_for(
+        self, source: Source, run: list[Any], write_id: str | None, refusals: list[RunRefusal]
+    ) -> SessionState | None:
+        """Return the state in which a run can be decided. Otherwise refuse it for its names, or park it for a lookup."""
+        session, sender_id, first_n, _, bodies, *extras = run
+        if (
+            refusal := invalid_names_refusal(session, sender_id, first_n, len(bodies), self.owns, self._partitions)
+        ) is not None:
+            refusals.append(refusal)
+            return None
+        states = self._states
+        state = states.admit(session, checked_sender_id(sender_id))
+        # The id of a write whose number is free is unused.
+        keys = [write_id] if write_id and (state is None or first_n <= state.last_n[sender_id]) else []
+        if state is not None and not any(states.lacking_keys(session, state, keys)):
+            return state
+        size = sum(len(item or b"") for column in (bodies, *extras) for item in column or ())
+        size += MESSAGE_OVERHEAD_BYTES * len(bodies) + RECORD_OVERHEAD_BYTES
+        states.park(session, ParkedSubmission(source, run, size, (sender_id,), keys))
+        return None
+
+    def _retry(self, retry: Retry) -> list[Effect]:
+        # A sender of mutations can skip numbers, so the log may have no original to compare with.
+        if has_epochs(retry.sender_id):
+            text = "this outbox id is reserved for gateways: use a random one"
+            refusal = RunRefusal(retry.session, retry.sender_id, retry.first_n, len(retry.bodies), Code.INVALID_SENDER, text, 0)
+            return [RefusedEffect(retry.source, [refusal])]
+        return self._after_commit(self.queue.last_position, RecallEffect(retry))
+
+    def _after_commit(self, position: int, effect: Effect) -> list[Effect]:
+        """Return the effect now, or else with the commit of this position."""
+        if position <= self.queue.committed_position:
+            return [effect]
+        self._decided.append((position, effect))
+        return []
 
     def mutate(self, source: Source, mutation: Mutation, now_us: int) -> list[Effect]:
         """Apply or refuse a mutation whose names have already been validated."""
@@ -509,7 +331,7 @@ class Sequencer:
         if state is None or session in states.awaited or (sender_id and not state.whole and sender_id not in state.last_n):
             states.park(session, ParkedSubmission(source, mutation, size, [sender_id] if sender_id else []))
             return [*states.ask()]
-        now_us = self._stored_at(now_us)
+        now_us = self.queue.advance_clock(now_us)
         answer, records = decide(mutation, state.last_seq, state.last_n.get(sender_id, 0), state.properties, now_us)
         if records and mutation.size_bytes > self._limits.body_bytes_max:
             answer = MutationResult(MutationOutcome.TOO_LARGE, 0, state.last_seq, properties=state.properties)
@@ -535,7 +357,7 @@ class Sequencer:
         if state is None or session in states.awaited or not (state.whole or state.last_n.keys() >= {*sender_ids}):
             states.park(session, ParkedSubmission(source, placement, size, sender_ids))
             return [*states.ask()]
-        now_us = self._stored_at(now_us)
+        now_us = self.queue.advance_clock(now_us)
         decision = decide_placement(
             placement, state.last_seq, state.last_n, state.properties, self._limits.body_bytes_max, now_us
         )
@@ -549,13 +371,14 @@ class Sequencer:
     def copy(self, copies: Sequence[Copy]) -> int:
         """Apply validated copies in order, until one needs a lookup (`load_for`). Return how many were applied."""
         states = self._states
+        self.streams.has_copies = True
         for done, copy in enumerate(copies):
             session, state = copy.session, states.find(copy.session)
             if state is None or session in states.awaited or not (state.whole or copy.sender_ids <= state.last_n.keys()):
                 return done
             if copy.last_seq <= state.last_seq:
                 continue
-            now_us = self._last_stored_at_us = max(copy.stored_at_us, self._last_stored_at_us, 1)  # 0 stands for no time.
+            now_us = self.queue.stored_at_us = max(copy.stored_at_us, self.queue.stored_at_us, 1)  # 0 stands for no time.
             decision = decide_copy(copy, state.last_seq, state.last_n, state.properties, now_us)
             self._set_numbers(session, state, decision.last_n)
             state.last_seq, state.properties = copy.last_seq, decision.properties
@@ -569,16 +392,12 @@ class Sequencer:
         senders: dict[str, set[str]] = {}
         for copy in copies[: max(1, self._limits.session_senders_hot_max // 8)]:  # More could evict what the first one needs.
             senders.setdefault(copy.session, set()).update(copy.sender_ids)
-        self._states.want_senders(waiter, senders)
+        self._states.want_names(waiter, senders, {})
         return [*self._states.ask()]
 
     def when_committed(self, waiter: Any) -> list[Effect]:
         """Report with a `HeadsLoadedEffect` when all records so far are committed."""
-        due, effect = self._cut_records + len(self._waiting), HeadsLoadedEffect(waiter, [])
-        if due <= self._committed_records:
-            return [effect]
-        self._decided.append((due, effect))
-        return []
+        return self._after_commit(self.queue.last_position, HeadsLoadedEffect(waiter, []))
 
     def _set_numbers(self, session: str, state: SessionState, numbers: dict[str, int]) -> None:
         for sender_id, n in numbers.items():
@@ -586,17 +405,10 @@ class Sequencer:
                 self._states.add_sender(session, sender_id)
             state.last_n[sender_id] = n
 
-    def _queue(
-        self, session: str, state: SessionState, records: list[tuple[Any, ...]], size_bytes: int, source: Source = _MUTATION
-    ) -> None:
+    def _queue(self, session: str, state: SessionState, records: list[tuple[Any, ...]], size_bytes: int) -> None:
         """Queue records that get no acks, for one frame."""
         if records:
-            self._waiting += records
-            self._waiting_from += [source] * len(records)
-            # The last record carries the whole size, so that a frame cannot fill up between these records.
-            self._waiting_sizes += [0] * (len(records) - 1) + [size_bytes]
-            self.waiting_bytes += size_bytes
-            state.last_record = self._cut_records + len(self._waiting)
+            state.last_record = self.queue.add_together(records, size_bytes)
         self._states.hot.move_to_end(session)
 
     def _log_decision(
@@ -604,241 +416,129 @@ class Sequencer:
     ) -> list[Effect]:
         """Queue the records for one frame. Return the response, or defer it until the session's records are committed."""
         self._queue(response.mutation.session, state, records, size_bytes)
-        if state.last_record <= self._committed_records:
-            return [response]
-        self._decided.append((state.last_record, response))
-        return []
-
-    def _number(self, source: Source, state: SessionState, record: tuple[Any, ...]) -> None:
-        """Queue a record that consumes one sender number but no seq."""
-        _, session, sender_id, n, *_ = record
-        state.last_n[sender_id] = n
-        self._waiting.append(record)
-        state.last_record = self._cut_records + len(self._waiting)
-        self._states.hot.move_to_end(session)
-        self._waiting_from.append(source)
-        self._waiting_sizes.append(RECORD_OVERHEAD_BYTES)
-        self.waiting_bytes += RECORD_OVERHEAD_BYTES
+        return self._after_commit(state.last_record, response)
 
     def _note(self, waiter: Any, record: Unnumbered) -> None:
-        self._stored_at(record.stored_at_us)
         if isinstance(record, ClockJumps):
-            self._jumps = record.jumps
-        self._waiting.append(record._replace(stored_at_us=self._last_stored_at_us))
-        self._waiting_from.append(waiter)
+            self.queue.jumps = record.jumps
         size = RECORD_OVERHEAD_BYTES + (len(record.packed) + 4 * len(record.session) if isinstance(record, Fold) else 0)
-        self._waiting_sizes.append(size)
-        self.waiting_bytes += size
-
-    def _admit(self, session: str, sender_id: str) -> SessionState | None:
-        """Return the session's state with this sender in it, or None if a name is invalid or must be looked up."""
-        states = self._states
-        try:
-            sender_id = checked_sender_id(sender_id)
-            if session not in states.hot:
-                if partition_of(check_session(session), self._partitions) != self._partition:
-                    return None
-                self.cold_runs += 1
-        except UsageError:
-            return None
-        return states.admit(session, sender_id)
-
-    def _state_for(
-        self, source: Source, item: list[Any], count: int, refusals: list[RunRefusal], keys: Sequence[str | None] = ()
-    ) -> SessionState | None:
-        """Return the state in which a run or an abandoned number can be decided, which has its sender and these keys.
-
-        Otherwise refuse the item if its names are invalid, or queue it for a lookup.
-        """
-        session, sender_id, n, *_ = item
-        states = self._states
-        state = states.hot.get(session)
-        if state is None or sender_id not in state.last_n or session in states.awaited:
-            if (refusal := invalid_names_refusal(session, sender_id, n, count, self.owns, self._partitions)) is not None:
-                refusals.append(refusal)
-                return None
-            state = states.admit(session, sender_id)
-        if state is not None and not (keys and any(states.lacking_keys(session, state, keys))):
-            return state
-        self.cold_runs += 1
-        size = MESSAGE_OVERHEAD_BYTES * count + RECORD_OVERHEAD_BYTES
-        for column in item[SUBMITTED_BODIES:SUBMITTED_AFTER]:
-            size += sum(map(len, filter(None, column or ())))
-        states.park(session, ParkedSubmission(source, item, size, (sender_id,), keys))
-        return None
-
-    def _give_up(self, source: Source, numbers: list[list[Any]], now_us: int) -> list[Effect]:
-        effects: list[Effect] = []
-        refusals: list[RunRefusal] = []
-        self._stored_at(now_us)
-        states = self._states
-        for session, sender_id, n in numbers:
-            if (state := self._state_for(source, [session, sender_id, n], 1, refusals)) is None:
-                continue
-            last_n = state.last_n[sender_id]
-            if n <= last_n:
-                effects += self._retry(Retry(source, session, sender_id, n, [None]))
-                continue
-            if n > last_n + 1:
-                refusals.append(gap_or_closed_refusal(session, sender_id, n, 1, last_n + 1))
-                continue
-            self._number(source, state, (SKIP, session, sender_id, n, self._last_stored_at_us))
-        if refusals:
-            effects.append(RefusedEffect(source, refusals))
-        return [*effects, *states.ask()]
+        self.queue.add(record._replace(stored_at_us=self.queue.advance_clock(record.stored_at_us)), size, _Noted(waiter))
 
     # ------------------------------------------------------------------ uncached sessions
 
     def _on_looked_up(self, event: LookupResultEvent) -> list[Effect]:
-        """Process the submissions that waited for these sessions, in their original order."""
-        states = self._states
-        effects: list[Effect] = []
+        """Continue with what has waited for these sessions and streams."""
+        self.queue.advance_clock(event.now_us)
+        answers = [*zip(event.asked, event.told or [None] * len(event.asked), strict=True)]
+        asked = [query for query, _ in answers if query.session != STREAMS]
         if event.told is None:
-            parked, failed = states.lookup_failed(event.asked)
-            effects += failed
-            for source, kind, items in _group_parked(parked):
-                if kind in (Mutation, Placement):
-                    mutations = items if kind is Mutation else [Mutation(placement.session) for placement in items]
-                    effects += [
-                        MutationDecidedEffect(source, mutation, MutationResult(MutationOutcome.UNAVAILABLE))
-                        for mutation in mutations
-                    ]
-                    continue
-                effects.append(RefusedEffect(source, [*map(_unavailable, items)]))
-            return [*effects, *states.ask()]
-        over_us = ago(self._jumps, max(event.now_us, self._last_stored_at_us), self._key_honoured_us)
-        answers = zip(event.asked, event.told, strict=True)
-        told = [with_expired_keys_unused(asked, one, over_us) if one.keys else one for asked, one in answers]
-        parked, ready = states.told(event.asked, told)
-        for source, kind, items in _group_parked(parked):
-            if kind is Mutation:
-                effects += [effect for mutation in items for effect in self.mutate(source, mutation, event.now_us)]
-            elif kind is Placement:
-                effects += [effect for placement in items for effect in self.place(source, placement, event.now_us)]
-            elif kind is SubmittedEvent:
-                effects += self.submit(source, items, event.now_us)
-            else:
-                effects += self._give_up(source, items, event.now_us)
-        states.ask_again()
-        effects += states.loaded(ready)
-        if states.is_overfull:
+            effects = self._lookup_failed(asked)
+        else:
+            effects = self._told(asked, [told for query, told in answers if told and query.session != STREAMS], event.now_us)
+        for query, told in answers:
+            if query.session == STREAMS:
+                effects += self.streams.looked_up(query, told)
+        if self._states.is_overfull:
             self._evict()
-        return [*effects, *states.ask()]
+        return [*effects, *self._states.ask()]
+
+    def _lookup_failed(self, asked: list[wire.SessionStateQuery]) -> list[Effect]:
+        parked, failed = self._states.lookup_failed(asked)
+        effects: list[Effect] = []
+        for one in failed:
+            effects += self.streams.postpone(one.waiter) if type(one.waiter) is Stream else [one]
+        for source, item, *_ in parked:
+            if isinstance(item, Mutation | Placement):
+                mutation = item if isinstance(item, Mutation) else Mutation(item.session)
+                effects.append(MutationDecidedEffect(source, mutation, MutationResult(MutationOutcome.UNAVAILABLE)))
+            else:
+                effects.append(RefusedEffect(source, [unavailable(item[0], item[1], item[2], len(item[WRITTEN_BODIES]))]))
+        return effects
+
+    def _told(self, asked: list[wire.SessionStateQuery], told: list[StoredSessionState], now_us: int) -> list[Effect]:
+        states, over_us = self._states, self._keys_over_us(now_us)
+        told = [
+            with_expired_keys_unused(query, one, over_us) if one.keys else one for query, one in zip(asked, told, strict=True)
+        ]
+        parked, ready = states.told(asked, told)
+        effects: list[Effect] = []
+        for source, item, *_ in parked:
+            if isinstance(item, Mutation):
+                effects += self.mutate(source, item, now_us)
+            elif isinstance(item, Placement):
+                effects += self.place(source, item, now_us)
+            else:
+                effects += self.write(source, [item], now_us)
+        states.ask_again()
+        for one in states.loaded(ready):
+            effects += self.streams.advance(one.waiter) if type(one.waiter) is Stream else [one]
+        return effects
+
+    def _keys_over_us(self, now_us: int = 0) -> int:
+        return self.queue.time_before(self._limits.key_honoured_ms * 1000, now_us)
 
     def _evict(self) -> None:
         """Evict senders, keys and sessions that exceed the cache limits."""
-        states = self._states
+        states, queue = self._states, self.queue
         if crowded := states.crowded:
-            uncommitted = [self._waiting, *(records for _, records, _ in self._in_frames)]
-            busy = {(one[SESSION], one[SENDER_ID]) for records in uncommitted for one in records if one[SESSION] in crowded}
-            # Loading the senders of the next submission may take several lookups.
+            records = (one for one in queue.uncommitted() if type(one) is not Batch)
+            busy = {(one[SESSION], one[SENDER_ID]) for one in records if one[SESSION] in crowded}
+            # Loading the senders of the next write may take several lookups.
             for session in crowded & states.awaited.keys():
                 busy.update((session, sender_id) for one in states.awaited[session].parked[:1] for sender_id in one.senders)
-            states.drop_senders(busy, self._committed)
-        over_us = ago(self._jumps, self._last_stored_at_us, self._key_honoured_us)
-        states.drop_keys(self._committed_records, self._committed, over_us)
+            states.drop_senders(busy, queue.committed)
+        over_us = self._keys_over_us()
+        states.drop_keys(queue.committed_position, queue.committed, over_us)
         if states.too_many:
-            states.evict(self._committed_records, self._committed)
+            states.evict(queue.committed_position, queue.committed, over_us)
 
     # ------------------------------------------------------------------ frames
 
     def is_frame_due(self, frames_in_flight: int) -> bool:
         """Return whether to build a frame now. Frames are costly, so while one is in flight, only full frames are built."""
-        return self.waiting_bytes >= self._limits.frame_bytes_target if frames_in_flight else self.waiting_bytes > 0
+        return self.queue.waiting_bytes >= (self._limits.frame_bytes_target if frames_in_flight else 1)
 
-    def cut_frame(self, index: int) -> list[tuple[Any, ...]]:
+    def cut_frame(self, index: int) -> list[Any]:
         """Dequeue the records for the frame `index`, in order, up to about `frame_bytes_target`."""
-        records, sources = self._waiting, self._waiting_from
-        if not records or index <= self._last_cut:
-            violated("a frame is cut out of order, or from nothing")
-        target = self._limits.frame_bytes_target
-        if self.waiting_bytes <= target:
-            self._waiting = []
-            self._waiting_from = []
-            self._waiting_sizes = []
-            self.waiting_bytes = 0
-        else:
-            at = 0
-            size = 0
-            for size in accumulate(self._waiting_sizes):
-                at += 1
-                if size >= target:
-                    break
-            self.waiting_bytes -= size
-            records, sources = records[:at], sources[:at]
-            del self._waiting[:at], self._waiting_from[:at], self._waiting_sizes[:at]
-        self._last_cut = index
-        self._cut_records += len(records)
-        self._in_frames.append((index, records, sources))
-        return records
+        return as_stored(self.queue.cut(index, self._limits.frame_bytes_target))
 
     def committed(self, upto: int) -> list[Effect]:
-        """Handle the commit of all frames up to `upto`: return their acks and make their runs readable."""
+        """Handle the commit of all frames up to `upto`: return their responses, and make their messages readable."""
         effects: list[Effect] = []
-        readable: list[Run] = []
-        sessions = self._states.hot
-        in_frames = self._in_frames
-        messages = 0
-        if upto > self._committed:
-            self._committed = upto
-        while in_frames and in_frames[0][_FRAME_INDEX] <= upto:
-            _, records, sources = in_frames.popleft()
-            self._committed_records += len(records)
-            if self._retries:
-                self._answer_retries(records, sources)
-            acks: dict[Source, list[tuple[Any, ...]]] = {}
-            ack: tuple[Any, ...]
-            for record, source in zip(records, sources, strict=True):
-                if source is _MIXED:
-                    run: Any = record if record[KIND] == RUN else (RUN, *record[SESSION:RUN_FIELDS], *record[KEYS + 1 :])
-                    readable.append(run)
-                    messages += 1
-                    continue
-                kind = record[KIND]
-                if kind == RUN or kind == KEYED:  # noqa: SIM109  # the hot path, which makes no call for a run
-                    session = record[SESSION]
-                    first_seq = record[FIRST_SEQ]
-                    count = len(record[BODIES])
-                    messages += count
-                    sessions[session].committed_seq = first_seq + count - 1
-                    ack = (session, record[SENDER_ID], record[FIRST_N], count, first_seq, False)
-                    run = record if kind == RUN else (RUN, *record[SESSION:RUN_FIELDS], *record[KEYS + 1 :])
-                    readable.append(run)  # A plain tuple in the shape of a `Run` saves 0.3 µs.
-                    if source is _MUTATION:
-                        continue
-                    if type(source) is MixedAck:
-                        source, ack = source
-                elif source is _MUTATION:
-                    if kind in (REVISED, CLEARED, GONE):
-                        effects.append(self._revised(record))
-                    continue
-                elif kind == ALIAS:
-                    alias = Alias._make(record)
-                    ack = (alias.session, alias.sender_id, alias.n, 1, alias.seq, REPEATED_KEY)
-                elif kind in (TRIM, FLOOR, EXPIRY, JUMPS, FOLD):
-                    self._noted(record)
-                    effects.append(RecordCommittedEffect(source, record))
-                    continue
-                else:
-                    skip = Skip._make(record)
-                    ack = (skip.session, skip.sender_id, skip.n, 1, 0, False)
-                answers = acks.get(source)
-                if answers is None:
-                    answers = acks[source] = []
-                    effects.append(_new(AckedEffect, (source, answers)))
-                answers.append(ack)
-        if self._states.bypassed:
-            self._states.release_bypassed(self._committed_records, self._committed)
+        readable: list[Any] = []
+        acks: dict[Source, list[tuple[Any, ...]]] = {}
+        states = self._states
+        for record, context in self.queue.commit(upto):
+            if type(record) is Batch:
+                for state, seq in zip(context, record.numbers(record.seqs), strict=True):
+                    state.committed_seq = seq
+                self.readable_messages += len(context)
+                readable.append(record)
+            elif (kind := record[KIND]) in (RUN, KEYED):
+                _, session, sender_id, first_n, first_seq, *_ = record
+                self.readable_messages += (count := len(record[BODIES]))
+                states.hot[session].committed_seq = first_seq + count - 1
+                readable.append(record)
+                if context is not None:
+                    if context not in acks:
+                        effects.append(_new(AckedEffect, (context, acks.setdefault(context, []))))
+                    acks[context].append((session, sender_id, first_n, count, first_seq, False))
+            elif context is not None:
+                self._noted(record)
+                effects.append(RecordCommittedEffect(context.waiter, record))
+            elif kind in (REVISED, CLEARED, GONE):
+                effects.append(self._revised(record))
+        position = self.queue.committed_position
+        if states.bypassed:
+            states.release_bypassed(position, self.queue.committed)
+        effects += self.streams.committed()
         if self._decided:
-            effects += [one for due, one in self._decided if due <= self._committed_records]
-            self._decided = [(due, one) for due, one in self._decided if due > self._committed_records]
+            effects += [one for due, one in self._decided if due <= position]
+            self._decided = [(due, one) for due, one in self._decided if due > position]
         if readable:
-            self.readable_messages += messages
             self._tails.extend(readable)
             effects.append(_new(ReadableEffect, (readable,)))
-        if self._retries:
-            effects += map(RecallEffect, self._take_due_retries())
-        if self._states.is_overfull:
+        if states.is_overfull:
             self._evict()
         return effects
 
@@ -863,84 +563,3 @@ class Sequencer:
             self._tails.drop(record[SESSION])
         elif record[KIND] in (FLOOR, EXPIRY):
             self._tails.clear()
-
-    # ------------------------------------------------------------------ retries
-
-    def _answer_retries(self, records: Sequence[tuple[Any, ...]], sources: Sequence[Source]) -> None:
-        """Drop the pending retries of these records, because the records' own acks also answer those retries.
-
-        This applies only to a retry that has the same bodies and came from the same connection as the original.
-        """
-        retries = self._retries
-        for record, source in zip(records, sources, strict=True):
-            if record[KIND] not in (RUN, KEYED):
-                continue
-            _, session, sender_id, first_n, _, _, _, bodies, *_ = record
-            waiting = retries.get((source, session, sender_id, first_n))
-            if waiting is None:
-                continue
-            due, retry = waiting
-            count = min(len(bodies), len(retry.bodies))
-            if retry.bodies[:count] != bodies[:count]:
-                continue
-            del retries[(source, session, sender_id, first_n)]
-            if rest := retry.bodies[count:]:
-                self._put_retry(retry._replace(first_n=first_n + count, bodies=rest), due)
-
-    def _retry(self, retry: Retry) -> list[Effect]:
-        """Resolve the retry once everything numbered so far is committed. Identical retries share one response."""
-        # A sender of mutations can skip numbers, so the log may have no original to compare with.
-        if has_epochs(retry.sender_id):
-            text = "this outbox id is reserved for gateways: use a random one"
-            refusal = RunRefusal(retry.session, retry.sender_id, retry.first_n, len(retry.bodies), Code.INVALID_SENDER, text, 0)
-            return [RefusedEffect(retry.source, [refusal])]
-        if not self._waiting and not self._in_frames:
-            return [RecallEffect(retry)]
-        self._put_retry(retry, self._cut_records + len(self._waiting))
-        return []
-
-    def _take_due_retries(self) -> list[Retry]:
-        """Remove and return the retries whose earlier records are all committed."""
-        due = {key: retry for key, (records, retry) in self._retries.items() if records <= self._committed_records}
-        for key in due:
-            del self._retries[key]
-        return [*due.values()]
-
-    def _put_retry(self, retry: Retry, due: int) -> None:
-        """Schedule the retry to be resolved once `due` records are committed."""
-        key = (retry.source, retry.session, retry.sender_id, retry.first_n)
-        due_before, before = self._retries.get(key, (0, retry))
-        self._retries[key] = max(due, due_before), max(before, retry, key=lambda one: len(one.bodies))
-
-
-def _conflict(run: list[Any], at: int, original: KnownKey) -> RunRefusal | None:
-    """Return the refusal of the run's message `at`, unless it is the same message as the original of its key."""
-    session, sender_id, first_n, _, bodies, keys, *_ = run
-    headers = run[SUBMITTED_HEADERS] if len(run) > SUBMITTED_HEADERS else None
-    if digest_of(bodies[at]) != original.digest:
-        other = "another message"
-    elif headers and drops_headers(headers[at], original.headers) and not is_call(session, bodies[at]):
-        other = "a message with other headers"
-    else:
-        return None
-    text = f"key {keys[at]!r} was used in session {session!r} for {other}: use a new key"
-    return RunRefusal(session, sender_id, first_n + at, 1, Code.CONFLICTING_KEY, text, original.seq)
-
-
-def _unavailable(item: list[Any]) -> RunRefusal:
-    """Return the temporary refusal of a submitted run or an abandoned number."""
-    session, sender_id, n, *_ = item
-    return unavailable(session, sender_id, n, len(item[SUBMITTED_BODIES]) if len(item) >= SUBMITTED_FIELDS else 1)
-
-
-def _group_parked(parked: list[ParkedSubmission]) -> Iterator[tuple[Source, type, list[Any]]]:
-    """Group consecutive waiting items by source and by kind (run, abandoned number or mutation), preserving their order."""
-
-    def source_and_kind(waiting: ParkedSubmission) -> tuple[Source, type]:
-        source, item = waiting.source, waiting.item
-        if isinstance(item, Mutation | Placement):
-            return source, type(item)
-        return source, SubmittedEvent if len(item) >= SUBMITTED_FIELDS else NumbersAbandonedEvent
-
-    for (source, kind), row in groupby(parked, key=source_and_kind):
-        yield source, kind, [one.item for one in row]

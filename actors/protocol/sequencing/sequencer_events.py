@@ -1,15 +1,16 @@
-"""The events and effects of the ``sequencer``, and the validation of submitted runs."""
+"""The events and effects of the ``sequencer``, and the validation of written runs."""
 
-from collections.abc import Hashable
+from collections.abc import Hashable, Sequence
 from typing import Any, Final, NamedTuple
 
+from trilogue import wire
 from trilogue.actors.protocol.errors import InvalidKey, ProtocolError
+from trilogue.actors.protocol.format.blocks import Messages
 from trilogue.actors.protocol.format.headers import check_packed
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey
-from trilogue.actors.protocol.format.records import NO_PROPERTIES, Numbered, Properties, Run, Unnumbered
-from trilogue.actors.protocol.ids import KEY_BYTES_MAX, are_plain, check_key
+from trilogue.actors.protocol.format.records import NO_PROPERTIES, Numbered, Properties, Unnumbered
+from trilogue.actors.protocol.ids import KEY_BYTES_MAX, are_plain, check_key, is_streamed
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.sequencing.mixed_runs import MIXED_FIELDS, check_mixed
 from trilogue.actors.protocol.sequencing.mutations import Mutation, MutationResult
 from trilogue.wire import SessionStateQuery
 
@@ -18,18 +19,18 @@ Source = Hashable
 
 
 class SubmittedEvent(NamedTuple):
-    """A client has submitted runs, in the forms of `wire.Submit`. `check_runs` has validated their shape."""
+    """A client has submitted a batch, which `check_submit` has accepted."""
 
     source: Source
-    runs: list[list[Any]]
+    message: wire.Submit
     now_us: int
 
 
-class NumbersAbandonedEvent(NamedTuple):
-    """Senders have abandoned the messages with these numbers, each [session, sender_id, n]."""
+class WrittenEvent(NamedTuple):
+    """A conditional write has arrived, whose runs `check_runs` has accepted."""
 
     source: Source
-    numbers: list[list[Any]]
+    runs: list[list[Any]]
     now_us: int
 
 
@@ -91,19 +92,35 @@ class RunRefusal(NamedTuple):
     expected_n: int
 
 
-class AckedEffect(NamedTuple):
-    """Acknowledge stored runs, each [session, sender_id, first_n, count, first_seq, duplicate]. A skip has first_seq 0.
+class AnsweredEffect(NamedTuple):
+    """Send the outcomes of a submission's rows (`wire.Acked`). `sessions` is that column of its batch."""
 
-    `duplicate` is false for a new number, true for a number that was stored before, or `REPEATED_KEY`. A mixed run has
-    pairs for `sender_id` and `first_n` (``mixed_runs``).
-    """
+    source: Source
+    id: int
+    sessions: str | list[str]
+    seqs: list[int]
+    notes: list[wire.RowNote]
+
+
+class PostponedEffect(NamedTuple):
+    """Refuse a submission for now (`wire.Refused`)."""
+
+    source: Source
+    id: int
+    code: int
+    text: str
+    last_n: int = 0
+
+
+class AckedEffect(NamedTuple):
+    """Some runs of a conditional write are stored, each [session, sender_id, first_n, count, first_seq, is_duplicate]."""
 
     source: Source
     acks: list[tuple[Any, ...]]
 
 
 class RefusedEffect(NamedTuple):
-    """Notify `source` that these runs were refused and nothing of them was stored."""
+    """Some runs of a conditional write were refused, and nothing of them was stored."""
 
     source: Source
     refusals: list[RunRefusal]
@@ -116,9 +133,9 @@ class RecallEffect(NamedTuple):
 
 
 class ReadableEffect(NamedTuple):
-    """These runs are now visible to readers. They are in seq order within each session."""
+    """These messages are now visible to readers. They are in seq order within each session."""
 
-    runs: list[Run]
+    messages: Messages
 
 
 class LookupEffect(NamedTuple):
@@ -142,9 +159,9 @@ class Retry(NamedTuple):
     session: str
     sender_id: str
     first_n: int
-    bodies: list[bytes] | list[None]  # None if the sender abandoned this message number
+    bodies: Sequence[bytes | None]  # None for a message that was given up.
     is_foreign: bool = False  # True if the write id shows that another call has stored this number.
-    conflicts: tuple[RunRefusal, ...] = ()  # The refusals of those messages whose keys belong to other messages.
+    row_shift: int = 0  # What to add to a number to get its row in a submission.
 
     @property
     def last_n(self) -> int:
@@ -184,7 +201,7 @@ class RevisionChangedEffect(NamedTuple):
 type Event = (
     LogRecordEvent
     | SubmittedEvent
-    | NumbersAbandonedEvent
+    | WrittenEvent
     | FrameCommittedEvent
     | RecalledEvent
     | HeadsRequestedEvent
@@ -192,6 +209,8 @@ type Event = (
 )
 type Effect = (
     RecordCommittedEffect
+    | AnsweredEffect
+    | PostponedEffect
     | AckedEffect
     | RefusedEffect
     | RecallEffect
@@ -202,91 +221,55 @@ type Effect = (
     | RevisionChangedEffect
 )
 
-SUBMITTED_FIELDS: Final = 5
-"""The length of a submitted run without keys or headers. An abandoned number has fewer items."""
-SUBMITTED_TIMES: Final = 3
-SUBMITTED_BODIES: Final = 4
-SUBMITTED_KEYS: Final = 5
-SUBMITTED_HEADERS: Final = 6
-SUBMITTED_AFTER: Final = 7
-"""The positions of a submitted run's items."""
-
-_BYTES = {bytes}
-_INTS = {int}
-_ABSENT: Final = (None, None, None)
-_UNKNOWN_SHAPE = "a submitted run has an unknown shape"
+WRITTEN_TIMES: Final = 3
+WRITTEN_BODIES: Final = 4
+WRITTEN_KEYS: Final = 5
+WRITTEN_HEADERS: Final = 6
+"""The positions of the items in a run of `wire.Write`."""
+_UNKNOWN_SHAPE = "a written run has an unknown shape"
 
 
-def optional_items(run: list[Any]) -> list[Any]:
-    """Return a submitted run's keys, headers and predecessor. Each is None if the run does not have that item."""
-    return [*run, *_ABSENT][SUBMITTED_KEYS : SUBMITTED_AFTER + 1]
+def extras_of(run: list[Any]) -> list[Any]:
+    """Return a written run's keys and headers. Each is None if the run does not have that item."""
+    return [*run, None, None][WRITTEN_KEYS : WRITTEN_HEADERS + 1]
 
 
-def check_runs(runs: list[Any], limits: Limits, *, may_be_mixed: bool = True) -> None:
-    """Validate the shape of submitted runs, but not their names. Raises `ProtocolError`.
+def check_runs(runs: list[Any], limits: Limits) -> None:
+    """Validate the shape of written runs, but not their names. Raises `ProtocolError`.
 
-    This is the hot path, so it makes no call for a run, and checks the columns of all runs together.
+    Every commit passes here, so the columns of all runs are checked together.
     """
-    run_messages_max = limits.run_messages_max
     all_bodies: list[Any] = []
     all_times: list[Any] = []
-    all_keys: list[Any] = []
     all_headers: list[Any] = []
     for run in runs:
-        if type(run) is not list:
+        if type(run) is not list or not WRITTEN_BODIES < len(run) <= WRITTEN_HEADERS + 1:
             raise ProtocolError(_UNKNOWN_SHAPE)
-        if (fields := len(run)) == SUBMITTED_FIELDS:
-            session, sender_id, first_n, sent_at_us, bodies = run
-        elif fields == SUBMITTED_AFTER:
-            session, sender_id, first_n, sent_at_us, bodies, keys, headers = run
-        elif fields == SUBMITTED_HEADERS:
-            session, sender_id, first_n, sent_at_us, bodies, keys = run
-            headers = None
-        elif fields == SUBMITTED_AFTER + 1:
-            session, sender_id, first_n, sent_at_us, bodies, keys, headers, after = run
-            if type(after) is not list or len(after) != 2 or type(after[0]) is not str or type(after[1]) is not int:
-                raise ProtocolError(_UNKNOWN_SHAPE)
-        elif fields == MIXED_FIELDS and may_be_mixed:
-            keys, headers = check_mixed(run, run_messages_max)
-            all_keys += keys
-            all_headers += headers
-            continue
-        else:
-            raise ProtocolError(_UNKNOWN_SHAPE)
+        session, sender_id, first_n, sent_at_us, bodies, *extras = run
         if type(session) is not str or type(sender_id) is not str or type(first_n) is not int or first_n <= 0:
             raise ProtocolError(_UNKNOWN_SHAPE)
-        if type(sent_at_us) is not list or type(bodies) is not list:
+        if type(sent_at_us) is not list or type(bodies) is not list or is_streamed(sender_id):
             raise ProtocolError(_UNKNOWN_SHAPE)
-        if not 0 < (count := len(bodies)) == len(sent_at_us) <= run_messages_max:
+        if not 0 < len(bodies) == len(sent_at_us) <= limits.run_messages_max:
             raise ProtocolError(_UNKNOWN_SHAPE)
         all_bodies += bodies
         all_times += sent_at_us
-        if fields == SUBMITTED_FIELDS:
-            continue
-        if keys is not None:
-            if type(keys) is not list or len(keys) != count or (count > limits.keyed_run_messages_max and any(keys)):
+        if extras:
+            if any(column is not None and (type(column) is not list or len(column) != len(bodies)) for column in extras):
                 raise ProtocolError(_UNKNOWN_SHAPE)
-            all_keys += keys
-        if headers is not None:
-            if type(headers) is not list or len(headers) != count:
-                raise ProtocolError(_UNKNOWN_SHAPE)
-            all_headers += headers
-    if all_bodies and ({*map(type, all_bodies)} != _BYTES or {*map(type, all_times)} != _INTS):
+            keys, headers = extras_of(run)
+            check_keys([key for key in keys or () if key is not None])
+            all_headers += headers or ()
+    if all_bodies and ({*map(type, all_bodies)} != {bytes} or {*map(type, all_times)} != {int}):
         raise ProtocolError(_UNKNOWN_SHAPE)
-    if all_keys:
-        _check_keys(all_keys if all(all_keys) else [key for key in all_keys if key is not None])
     if all_headers:
         check_packed(all_headers)
 
 
-def has_keys(run: list[Any]) -> bool:
-    """Return whether a submitted run uses idempotency keys."""
-    return len(run) > SUBMITTED_KEYS and any(run[SUBMITTED_KEYS] or ())
-
-
-def _check_keys(keys: list[Any]) -> None:
+def check_keys(keys: list[Any]) -> None:
+    """Raise `ProtocolError` unless all are valid idempotency keys."""
     try:
-        if not are_plain(keys, KEY_BYTES_MAX):
+        if keys and not are_plain(keys, KEY_BYTES_MAX):
             for key in keys:
                 check_key(key)
     except InvalidKey as error:

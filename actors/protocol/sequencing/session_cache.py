@@ -1,41 +1,42 @@
 """A bounded cache of the sessions' sequencing state, loaded on demand from a store.
 
-A session is *hot* while its state is cached, and *cold* otherwise. Rules:
+A session is *hot* while its whole state is cached. An evicted session without properties then *rests* as a single number, from
+which it becomes hot again without a store. Any other session is *cold*. The rules are:
 
-1. A session or sender that is not cached may still exist in the log, so a store is asked about it (a *lookup*). Two cases need
-   no lookup. A session is new if the Bloom filter excludes it (``uncached_names``). A sender is new if it is missing from a
-   `whole` state, which is a state that lists all of the session's senders.
-2. The least recently used state is evicted first. A state stays while it has uncommitted records or a request waits for it. If
-   a session has too many senders, the oldest are evicted and the state is no longer whole.
-3. To serve a lookup, a store must have the log up to frame `covers_upto`. All records of evicted sessions and senders lie in
-   those frames. An evicted session's records are usually old, so a lookup need not wait until the newest frames are indexed.
-4. While a session is being looked up, its submissions wait in a queue. A lookup asks for the names that the first of them need.
-   Its result releases them up to the first one that needs more, so the work for a result does not grow with the queue.
-5. A cached state is newer than a lookup's result. For a cached session, the result supplies only the missing senders and keys.
-6. Idempotency keys follow the same rules as senders, with `keys_whole` in place of `whole`. The evicted keys of such a state go
-   into a Bloom filter (``evicted_keys``), so that its new keys still need no lookup. Evicting an expired key changes neither
-   the filter nor `covers_upto`, unless it may be a call's key, which a store can renew. New keys that arrive in bulk *bypass*
-   the cache, and go into the filter. No store knows them before their commit, so a lookup of their session caches them.
-7. At most `states_names_max` names (of sessions, senders and keys) are being looked up at any time. Further names wait, and are
-   then requested together.
+- *Lookups.* A session or sender that is not cached may still exist in the log, so a store is asked about it. Two cases need
+  no lookup. A session is new if the Bloom filter excludes it (``uncached_names``). A sender is new if it is missing from a
+  `whole` state, which lists all senders that have their own numbers in the session.
+- *Eviction.* The least recently used state goes first. A state stays while it has uncommitted records or a request waits for
+  it. If a session has too many senders, the oldest are evicted and the state is no longer whole.
+- *Coverage.* To serve a lookup, a store must have the log up to frame `covers_upto`. The records of evicted sessions and
+  senders lie in those frames. They are usually old, so a lookup need not wait until the newest frames are indexed.
+- *Parking.* While a session is being looked up, its writes wait in a queue. A lookup asks for the names that the first of them
+  need. Its result releases them up to the first one that needs more, so the work for a result does not grow with the queue.
+- *The cache is newer* than a lookup's result. For a cached session, the result supplies only the missing senders and keys.
+- *Keys* follow the same rules as senders, with `keys_whole` in place of `whole`. The evicted keys of such a state go into a
+  Bloom filter (``evicted_keys``), so that its new keys still need no lookup. Evicting an expired key changes neither the filter
+  nor `covers_upto`, unless it may be a call's key, which a store can renew. New keys that arrive in bulk *bypass* the cache,
+  and go into the filter. No store knows them before their commit, so a lookup of their session caches them.
+- At most `states_names_max` names (of sessions, senders and keys) are being looked up at any time. Further names wait, and are
+  then requested together.
 """
 
 from bisect import bisect_left
 from collections import OrderedDict, deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.format.handler_sessions import may_be_actor
 from trilogue.actors.protocol.format.headers import compared_headers
 from trilogue.actors.protocol.format.idempotency_keys import NO_MESSAGE, UNREAD_HEADERS, KnownKey, digest_of
-from trilogue.actors.protocol.format.records import KEYS, NO_PROPERTIES, SESSION
+from trilogue.actors.protocol.format.records import NO_PROPERTIES
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.evicted_keys import EvictedKeys
 from trilogue.actors.protocol.sequencing.sequencer_events import HeadsLoadedEffect, LookupEffect, Source, StoredSessionState
 from trilogue.actors.protocol.sequencing.uncached_names import UncachedNames
-from trilogue.wire import SessionStateQuery
+from trilogue.wire import Batch, SessionStateQuery
 
 EVICTED_DELETIONS_MAX = 16_384
 EXCESS_SHARE = 4
@@ -48,8 +49,10 @@ HOT_PER_NEW_SESSION = 1_024
 time lookups have found `sessions_hot_max` / HOT_PER_NEW_SESSION new sessions."""
 EVICTIONS_KEPT_MAX = 64
 """How many eviction passes remember their `_Committed`. A session stays cached for about 16 passes after its last record."""
-FILTER_WORDS_PER_HOT_KEY = 2
-"""Sets the size of the filter of evicted keys, which grows to 26 MiB by default."""
+FILTER_LINES_PER_HOT_KEY = 4
+"""Sets the size of the filter of evicted keys, which is 32 MiB by default."""
+RESTING_BYTES = 120
+"""The memory of a resting session, without the characters of its name."""
 KEPT_HEADERS_BYTES_MAX = 160
 """A cached key keeps its message's headers up to this size. Longer ones are kept as a digest, which takes 3 µs to compute."""
 
@@ -96,6 +99,34 @@ class SessionState:
         self.held = 0  # the number of waiting requests that need this state; it is not evicted until they finish
 
 
+class _Resting:
+    """The resting sessions, in two generations. A number has the filter's round, the last seq, `whole` and `keys_whole`."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self.has_overflowed = not bytes_max
+        self._generation_bytes_max = bytes_max // 2
+        self._newer: dict[str, int] = {}
+        self._older: dict[str, int] = {}
+        self._newer_bytes = 0
+
+    def add(self, session: str, state: SessionState) -> None:
+        if self._newer_bytes >= self._generation_bytes_max:
+            self.has_overflowed |= bool(self._older)
+            self._older, self._newer, self._newer_bytes = self._newer, {}, 0
+        is_whole = state.whole and not state.last_n
+        self._newer[session] = state.filter_round << 64 | state.last_seq << 2 | is_whole << 1 | state.keys_whole
+        self._newer_bytes += RESTING_BYTES + len(session)
+
+    def take(self, session: str) -> SessionState | None:
+        if (number := self._newer.pop(session, None)) is not None:
+            self._newer_bytes -= RESTING_BYTES + len(session)
+        elif (number := self._older.pop(session, None)) is None:
+            return None
+        state = SessionState(number >> 2 & (1 << 62) - 1, {}, number & 2 > 0, number & 1 > 0)
+        state.filter_round = number >> 64
+        return state
+
+
 class InMemory(NamedTuple):
     """The counts of cached entries. A sender or key counts once for each session that it appears in."""
 
@@ -130,12 +161,19 @@ class ParkedSubmission(NamedTuple):
 class _Awaited:
     """A session whose lookup is queued or in flight."""
 
-    __slots__ = ("parked", "senders", "waiters")
+    __slots__ = ("keys", "parked", "senders", "waiters")
 
     def __init__(self) -> None:
-        self.senders: list[str] = []  # those that the waiters need
+        self.senders: list[str] = []  # These two are those that the waiters need.
+        self.keys: list[str] = []
         self.parked: list[ParkedSubmission] = []
         self.waiters: list[_Waiter] = []
+
+
+def _pairs(rows: Sequence[int], sessions: list[str], keys: list[str | None]) -> Iterable[tuple[str, str | None]]:
+    if len(rows) == len(keys):
+        return zip(sessions, keys, strict=True)
+    return zip(map(sessions.__getitem__, rows), map(keys.__getitem__, rows), strict=True)
 
 
 def _lacking_senders(state: SessionState | None, senders: Sequence[str]) -> Sequence[str]:
@@ -164,18 +202,18 @@ class SessionStates:
         self.full_of_keys: set[str] = set()  # sessions that exceed the key limit
         self.covers_upto = covers_upto
         self.parked_bytes = 0
-        self.eviction_passes = 0
+        self.eviction_passes = 0  # Those that have made sessions cold, as far as the resting ones have had no room.
         self.uncached = UncachedNames(max(1, limits.sessions_hot_max // HOT_PER_NEW_SESSION))
         self._limits = limits
+        self._resting = _Resting(limits.resting_bytes_max)
         self._sessions_max, self._senders_max = (
             most + most // EXCESS_SHARE for most in (limits.sessions_hot_max, limits.senders_hot_max)
         )
         self._senders = 0  # the total across all states
         self._keys = 0  # the total across all states
         self._with_keys = OrderedDict[str, SessionState]()  # the states with cached keys, in the order in which they lose them
-        self._evicted_keys = EvictedKeys(FILTER_WORDS_PER_HOT_KEY * limits.keys_hot_max)
-        # The uncommitted records whose keys have bypassed the cache, in groups, each with its session's `last_record` then.
-        self.bypassed: deque[tuple[int, Sequence[tuple[Any, ...]]]] = deque()
+        self._evicted_keys = EvictedKeys(FILTER_LINES_PER_HOT_KEY * limits.keys_hot_max)
+        self.bypassed: deque[tuple[int, Batch]] = deque()  # The uncommitted batches with such keys, and their positions.
         self._unreleased: dict[str, list[ParkedSubmission]] = {}  # from `told` until `ask_again`
         self._asked: dict[str, int] = {}  # {session: the number of names in its outstanding query}
         self._asked_names = 0
@@ -185,9 +223,14 @@ class SessionStates:
 
     def find(self, session: str) -> SessionState | None:
         """Return the session's cached state, or None. A session that is known to be new is added if the cache has room."""
-        state = self.hot.get(session)
-        if state is None and self.uncached.excludes(session) and session not in self.awaited and self._has_room:
-            state = self.hot[session] = SessionState(0, {}, True, True)
+        if (state := self.hot.get(session)) is not None:
+            return state
+        if not self.uncached.excludes(session):
+            state = self._resting.take(session)
+        elif len(self.hot) <= self._sessions_max and self._senders <= self._senders_max and session not in self.awaited:
+            state = SessionState(0, {}, True, True)
+        if state is not None:
+            self.hot[session] = state
         return state
 
     def admit(self, session: str, sender_id: str) -> SessionState | None:
@@ -225,18 +268,21 @@ class SessionStates:
             state.held += 1
         return []
 
-    def want_senders(self, waiter: Any, senders: dict[str, set[str]]) -> None:
-        """Like `want`, but always look the sessions up, each with these senders."""
-        one = _Waiter(waiter, [*senders])
-        one.missing = len(senders)
-        for session, sender_ids in senders.items():
+    def want_names(self, waiter: Any, senders: Mapping[str, set[str]], keys: Mapping[str, list[str]]) -> None:
+        """Like `want`, but always look the sessions up, each with these senders and with the first of these keys."""
+        one = _Waiter(waiter, [*{**senders, **keys}])
+        one.missing = len(one.sessions)
+        for session in one.sessions:
             awaited = self._await(session)
-            awaited.senders += sorted(sender_ids)
+            awaited.senders += sorted(senders.get(session, ()))
+            awaited.keys += keys.get(session, ())
             awaited.waiters.append(one)
 
     def _await(self, session: str) -> _Awaited:
         awaited = self.awaited.get(session)
         if awaited is None:
+            if (rested := self._resting.take(session)) is not None:
+                self.hot[session] = rested
             awaited = self.awaited[session] = _Awaited()
             self.to_ask.append(session)
             if self.bypassed and (state := self.hot.get(session)) is not None and state.filter_round:
@@ -273,6 +319,9 @@ class SessionStates:
                 keys.update(dict.fromkeys(islice(self.lacking_keys(session, state, one.keys), max(0, room))))
             if len(senders) + len(keys) >= names_max or len(keys) >= keys_max:
                 break
+        if awaited.keys:
+            room = min(names_max - len(senders), keys_max) - len(keys)
+            keys.update(dict.fromkeys(islice(self.lacking_keys(session, state, awaited.keys), max(0, room))))
         return [*senders], [*keys]
 
     # ------------------------------------------------------------------ lookup results
@@ -391,17 +440,6 @@ class SessionStates:
             elif state is None or self._may_be_stored(session, state, key):
                 yield key
 
-    def are_unused(self, session: str, state: SessionState, keys: list[str]) -> bool:
-        """Return True only if no message has used any of these keys, and none of them occurs twice."""
-        known = state.keys
-        for key in keys:
-            if known is not None and key in known:
-                if known[key].seq:
-                    return False
-            elif (state.filter_round or not state.keys_whole) and self._may_be_stored(session, state, key):
-                return False
-        return len(keys) == 1 or len({*keys}) == len(keys)
-
     def _may_be_stored(self, session: str, state: SessionState, key: str) -> bool:
         """Return whether a message may have used a key that is not cached."""
         return not state.keys_whole or (
@@ -418,41 +456,45 @@ class SessionStates:
         if len(state.keys) > self._limits.session_keys_hot_max:
             self.full_of_keys.add(session)
 
-    def note_new_keys(self, state: SessionState, record: tuple[Any, ...], position: int) -> None:
-        """Cache the keys of a KEYED record. They stay cached until `position` records are committed."""
-        _, session, _, _, seq, now_us, _, bodies, keys = record[: KEYS + 1]
-        headers = record[KEYS + 1] if len(record) > KEYS + 1 else None
-        known = state.keys
-        if known is None:
-            known = state.keys = {}
-            self._with_keys[session] = state
-        before = len(known)
-        for at, key in enumerate(keys):
-            if key is not None:
-                packed = headers[at] if headers else b""
-                if len(packed) > KEPT_HEADERS_BYTES_MAX:
-                    packed = compared_headers(packed)
-                known[key] = _new(KnownKey, (seq + at, now_us, digest_of(bodies[at]), position, packed))
-        self._keys += len(known) - before
-        if len(known) > self._limits.session_keys_hot_max:
-            self.full_of_keys.add(session)
+    def note_new_key(
+        self, session: str, state: SessionState, key: str, seq: int, now_us: int, body: bytes, headers: bytes, position: int
+    ) -> None:
+        """Cache the key of a new message. It stays cached until the record at `position` is committed."""
+        if len(headers) > KEPT_HEADERS_BYTES_MAX:
+            headers = compared_headers(headers)
+        self.note_key(session, state, key, _new(KnownKey, (seq, now_us, digest_of(body), position, headers)))
 
-    def may_bypass(self, session: str, state: SessionState, keys: list[str]) -> bool:
-        """Like `are_unused`, but by the filter, which gets the keys. If True, the caller adds their records to `bypassed`."""
-        evicted = self._evicted_keys
-        if not state.keys_whole or state.filter_round not in (0, evicted.round):
-            return False
-        if state.keys and not state.keys.keys().isdisjoint(keys):
-            return False
-        if not evicted.add(session, keys, only_new=True) or state.filter_round not in (0, evicted.round):
-            return False
-        state.filter_round = evicted.round
-        return True
+    def sort_keys(
+        self, rows: Sequence[int], sessions: list[str], keys: list[str | None], found: list[SessionState | None]
+    ) -> tuple[list[int], list[int]]:
+        """Divide a batch's rows with keys into those whose keys may bypass the cache, and the others."""
+        evicted, awaited = self._evicted_keys, self.awaited
+        evicted.make_room()
+        rounds = 0, evicted.round
+        bypassing: list[int] = []
+        others: list[int] = []
+        for row, is_new in zip(rows, evicted.are_new(_pairs(rows, sessions, keys)), strict=True):
+            state = found[row]
+            if is_new and state and state.keys_whole and state.filter_round in rounds:
+                is_new = not (state.keys and keys[row] in state.keys) and not (awaited and sessions[row] in awaited)
+            else:
+                is_new = False
+            (bypassing if is_new else others).append(row)
+        return bypassing, others
+
+    def bypass(self, rows: Sequence[int], sessions: list[str], keys: list[str | None], found: list[SessionState]) -> None:
+        """Add the keys of these rows to the filter. The caller adds their batch to `bypassed`."""
+        self._evicted_keys.add_all(_pairs(rows, sessions, keys))
+        filter_round = self._evicted_keys.round
+        for row in rows:
+            found[row].filter_round = filter_round
 
     def _cache_bypassed(self) -> None:
-        for position, records in self.bypassed:
-            for record in records:
-                self.note_new_keys(self.hot[record[SESSION]], record, position)
+        for position, batch in self.bypassed:
+            for session, _, _, _, seq, now_us, _, body, key, headers in batch.rows():
+                state = self.hot[session]
+                if key is not None and (state.keys or {}).get(key, NO_MESSAGE).last_seq < seq:
+                    self.note_new_key(session, state, key, seq, now_us, body, headers, position)
         self.bypassed.clear()
 
     def release_bypassed(self, committed_records: int, committed_upto: int) -> None:
@@ -505,11 +547,11 @@ class SessionStates:
     ) -> None:
         """Evict the oldest keys, up to the first one of an uncommitted record, until only `kept` remain."""
         known = state.keys
-        if not known or session in self._asked:  # The lookup's result will be merged with the cached keys.
+        if not known or state.held or session in self._asked:  # A lookup's result is merged with the cached keys.
             return
         # Loading the keys of the next submission may take several lookups.
         awaited = self.awaited.get(session)
-        needed = {*awaited.parked[0].keys} if awaited is not None and awaited.parked else ()
+        needed = {*(awaited.parked[0].keys if awaited.parked else ()), *awaited.keys[:2]} if awaited is not None else ()
         expired_us = -1 if may_be_actor(session) else over_us
         old: list[str] = []
         used: list[str] = []
@@ -524,6 +566,8 @@ class SessionStates:
         self._keys -= len(old)
         if used:
             self.covers_upto = max(committed_upto, self.covers_upto)
+            if state.keys_whole:
+                self._evicted_keys.make_room()
             if state.keys_whole and state.filter_round in (0, self._evicted_keys.round):
                 self._evicted_keys.add(session, used)
                 state.filter_round = state.filter_round or self._evicted_keys.round
@@ -585,13 +629,9 @@ class SessionStates:
             or self._keys > limits.keys_hot_max
         )
 
-    @property
-    def _has_room(self) -> bool:
-        return len(self.hot) <= self._sessions_max and self._senders <= self._senders_max
-
-    def evict(self, committed_records: int, committed_upto: int) -> None:
+    def evict(self, committed_records: int, committed_upto: int, over_us: int) -> None:
         """Evict session states until all counts are 1/16 below their limits. The margin keeps evictions rare, and with them the
-        increases of `covers_upto` (rule 3)."""
+        increases of `covers_upto`."""
         limits = self._limits
         hot = self.hot
         sessions = limits.sessions_hot_max - limits.sessions_hot_max // 16
@@ -612,13 +652,17 @@ class SessionStates:
                 if len(self.evicted_deletions) > EVICTED_DELETIONS_MAX:
                     self.evicted_deletions.popitem(last=False)
             self._senders -= len(state.last_n)
+            if state.properties == NO_PROPERTIES and self._limits.resting_bytes_max:
+                if state.keys:
+                    self._drop_keys_of(session, state, 0, committed_records, committed_upto, over_us)
+                self._resting.add(session, state)
             if state.keys is not None:
                 self._keys -= len(state.keys)
                 del self._with_keys[session]
             if state.last_record > last_record:
                 last_record = state.last_record
         self.uncached.add(evicted)
-        self.eviction_passes += 1
+        self.eviction_passes += self._resting.has_overflowed
         evictions = self._evictions
         evictions.append(_Committed(committed_records, committed_upto))
         if last_record:  # A state has changed since it was loaded from a store.

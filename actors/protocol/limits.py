@@ -565,8 +565,6 @@ _CONSTRAINTS: Final[tuple[tuple[str, Callable[[Limits], bool]], ...]] = (
     # Clocks and keys
     ("the clock tolerance is below a key's lifetime", lambda x: x.clock_tolerance_ms < x.key_honoured_ms),
     ("at least two clock jumps are kept, so that they can be merged", lambda x: x.clock_leaps_max >= 2),
-    ("the keys of a run fit in 32 KiB", lambda x: x.keyed_run_messages_max * 256 <= 32 * KIB),
-    ("a session's key cache holds the keys of two runs", lambda x: 2 * x.keyed_run_messages_max <= x.session_keys_hot_max),
     ("a session's keys fit the key cache", lambda x: x.session_keys_hot_max <= x.keys_hot_max),
     # Stores
     ("an index merge combines at least two segments", lambda x: x.index_merge_segments_max >= 2),

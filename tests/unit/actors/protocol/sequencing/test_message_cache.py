@@ -55,7 +55,7 @@ class Partition:
                 self.sequencer.handle(
                     LookupResultEvent(effect.asked, [StoredSessionState(0, {}, True)] * len(effect.asked), NOW_US)
                 )
-        assert self.sequencer.waiting
+        assert self.sequencer.queue
         self.frames += 1
         self.sequencer.cut_frame(self.frames)
         self.sequencer.committed(self.frames)
@@ -69,7 +69,7 @@ class Partition:
         log = self.log[session]
         bodies = [b"%s%d" % (session.encode(), len(log) + k) + b"." * size for k in range(count)]
         self.commit(
-            self.sequencer.submit("client", [[session, SENDER, *run_of(session, len(log) + 1, bodies)[4::2], bodies]], NOW_US)
+            self.sequencer.write("client", [[session, SENDER, *run_of(session, len(log) + 1, bodies)[4::2], bodies]], NOW_US)
         )
         log += [(PLAIN, body) for body in bodies]
 

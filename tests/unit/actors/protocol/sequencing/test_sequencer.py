@@ -1,4 +1,4 @@
-"""The assignment of seqs, rule by rule: G1, G3, G4, G5, G7, G8."""
+"""The assignment of seqs to conditional writes, and the frames of all records."""
 
 from collections import Counter
 from dataclasses import replace
@@ -12,9 +12,9 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from sizes import examples
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.frames import HEADER_BYTES
-from trilogue.actors.protocol.format.records import RUN, SKIP, Record, pack_records, unpack_records
+from trilogue.actors.protocol.format.records import RUN, Record, pack_records, unpack_records
 from trilogue.actors.protocol.format.refusals import Code
-from trilogue.actors.protocol.ids import partition_of
+from trilogue.actors.protocol.ids import partition_of, stream_id_of
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB, Limits, tuned
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
@@ -25,14 +25,12 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
     HeadsRequestedEvent,
     LookupEffect,
     LookupResultEvent,
-    NumbersAbandonedEvent,
-    ReadableEffect,
     RecalledEvent,
     RecallEffect,
     RefusedEffect,
     Retry,
     StoredSessionState,
-    SubmittedEvent,
+    WrittenEvent,
     check_runs,
 )
 
@@ -104,10 +102,7 @@ class Partition:
     def submit(self, first_n: int, *bodies: bytes, session: str = "s", sender: str = ALICE, source: str = "c") -> list[Any]:
         run = [session, sender, first_n, [5] * len(bodies), list(bodies)]
         check_runs([run], SMALL)
-        return self.do(SubmittedEvent(source, [run], self.now_us))
-
-    def give_up(self, n: int, session: str = "s", sender: str = ALICE, source: str = "c") -> list[Any]:
-        return self.do(NumbersAbandonedEvent(source, [[session, sender, n]], self.now_us))
+        return self.do(WrittenEvent(source, [run], self.now_us))
 
     def head(self, session: str) -> int:
         [loaded] = self.do(HeadsRequestedEvent("reader", [session]))
@@ -159,11 +154,11 @@ def refusals(effects: list[Any]) -> list[Any]:
 def test_new_run_is_acked_on_commit_with_the_next_seqs_of_its_session(partition: Partition) -> None:
     assert partition.submit(1, b"a", b"b") == []
     assert partition.submit(1, b"c", sender=BOB) == []
-    assert partition.machine.waiting == 2
+    assert len(partition.machine.queue) == 2
     partition.cut()
     answered, readable = partition.commit()
     assert answered == AckedEffect("c", [("s", ALICE, 1, 2, 1, False), ("s", BOB, 1, 1, 3, False)])
-    assert [(run[3], run[4], run[7]) for run in readable.runs] == [(1, 1, [b"a", b"b"]), (1, 3, [b"c"])]
+    assert [(run[3], run[4], run[7]) for run in readable.messages] == [(1, 1, [b"a", b"b"]), (1, 3, [b"c"])]
 
 
 @pytest.mark.guarantee("G1")
@@ -206,10 +201,9 @@ def test_stored_at_timestamp_never_decreases_even_if_the_clock_does() -> None:
     partition.machine = Sequencer(0, 1, SMALL, 0, 500)
     for now_us in (100, 900, 200):
         partition.now_us = now_us
-        partition.submit(partition.machine.waiting + 1, b"x")
-    partition.give_up(4)
-    records = partition.machine.cut_frame(1)
-    assert [record[5] if record[0] == RUN else record[4] for record in records] == [500, 900, 900, 900]
+        partition.submit(len(partition.machine.queue) + 1, b"x")
+    partition.cut()
+    assert [record.stored_at_us for record in partition.uncommitted[0]] == [500, 900, 900]
 
 
 # ---------------------------------------------------------------------- out of order
@@ -222,14 +216,14 @@ def test_run_that_leaves_a_gap_is_refused_with_the_expected_n(
     partition.store(1, b"a")
     (refusal,) = refusals(partition.submit(3, b"c", b"d"))
     assert (refusal.code, refusal.first_n, refusal.messages, refusal.expected_n) == (Code.OUT_OF_ORDER, 3, 2, 2)
-    assert partition.machine.waiting == 0
+    assert len(partition.machine.queue) == 0
     assert acks(partition.store(2, b"b")) == [("s", ALICE, 2, 1, 2, False)]
 
 
 def test_first_message_of_a_new_sender_must_have_n_1(partition: Partition) -> None:
     (refusal,) = refusals(partition.submit(2, b"b"))
     assert (refusal.code, refusal.expected_n) == (Code.OUT_OF_ORDER, 1)
-    assert partition.machine.waiting == 0
+    assert len(partition.machine.queue) == 0
 
 
 # ---------------------------------------------------------------------- retries
@@ -240,9 +234,9 @@ def test_retry_is_acked_with_the_original_seq(partition: Partition) -> None:
     partition.store(1, b"a", b"b")
     partition.store(1, b"x", sender=BOB)
     assert partition.recall(partition.submit(1, b"a", b"b", source="other")) == [
-        AckedEffect("other", [("s", ALICE, 1, 2, 1, True)])
+        AckedEffect("other", [("s", ALICE, 1, 1, 1, True), ("s", ALICE, 2, 1, 2, True)])
     ]
-    assert partition.machine.waiting == 0
+    assert len(partition.machine.queue) == 0
 
 
 @pytest.mark.guarantee("G1", "G5")
@@ -260,31 +254,12 @@ def test_retry_is_acked_only_when_the_frame_with_the_original_message_commits(pa
         partition.submit(n, b"12345678")
     partition.submit(10, b"12345678", source="again")
     partition.cut()
-    assert partition.machine.waiting > 0, "the retry's original is in a later frame"
+    assert len(partition.machine.queue) > 0, "the retry's original is in a later frame"
     assert [effect for effect in partition.commit() if effect == AckedEffect("again", [("s", ALICE, 10, 1, 10, True)])] == []
-    while partition.machine.waiting:
+    while len(partition.machine.queue):
         partition.cut()
         last = partition.commit()
     assert AckedEffect("again", [("s", ALICE, 10, 1, 10, True)]) in last
-
-
-def test_same_retry_sent_twice_on_one_connection_gets_one_response(partition: Partition) -> None:
-    partition.submit(1, b"a")
-    partition.submit(1, b"a", source="again")
-    partition.submit(1, b"a", source="again")
-    partition.cut()
-    assert len(acks(partition.commit())) == 2
-
-
-def test_uncommitted_message_and_its_retry_on_the_same_connection_share_one_ack(partition: Partition) -> None:
-    partition.submit(1, b"a", b"b")
-    partition.submit(3, b"c")
-    partition.submit(1, b"a", b"b", b"c")
-    partition.cut()
-    partition.frames += partition.uncommitted
-    effects = partition.do(FrameCommittedEvent(1))
-    assert not [effect for effect in effects if isinstance(effect, RecallEffect)]
-    assert acks(effects) == [("s", ALICE, 1, 2, 1, False), ("s", ALICE, 3, 1, 3, False)]
 
 
 @pytest.mark.guarantee("G5")
@@ -294,7 +269,7 @@ def test_retry_before_the_commit_with_a_different_body_is_a_conflict(partition: 
     partition.submit(1, b"a", b"B")
     partition.cut()
     effects = partition.commit()
-    assert acks(effects) == [("s", ALICE, 1, 1, 1, False), ("s", ALICE, 2, 1, 2, False)]
+    assert acks(effects) == [("s", ALICE, 1, 1, 1, False), ("s", ALICE, 2, 1, 2, False), ("s", ALICE, 1, 1, 1, True)]
     assert [(refusal.code, refusal.first_n) for refusal in refusals(effects)] == [(Code.CONFLICTING_RETRY, 2)]
 
 
@@ -314,7 +289,8 @@ def test_retried_messages_get_their_original_seqs_even_if_these_are_not_consecut
     partition.store(2, b"b", b"c")
     assert acks(partition.recall(partition.submit(1, b"a", b"b", b"c"))) == [
         ("s", ALICE, 1, 1, 1, True),
-        ("s", ALICE, 2, 2, 3, True),
+        ("s", ALICE, 2, 1, 3, True),
+        ("s", ALICE, 3, 1, 4, True),
     ]
 
 
@@ -365,16 +341,12 @@ def test_oversized_message_within_a_run_is_refused_before_it_gets_a_seq(partitio
     assert (after.code, after.first_n, after.messages, after.expected_n) == (Code.OUT_OF_ORDER, 4, 2, 3)
     partition.cut()
     assert acks(partition.commit()) == [("s", ALICE, 1, 2, 1, False)]
-    partition.give_up(3)
-    partition.submit(4, b"c")
-    partition.cut()
-    assert acks(partition.commit()) == [("s", ALICE, 3, 1, 0, False), ("s", ALICE, 4, 1, 3, False)]
 
 
 def test_body_one_byte_above_the_limit_is_refused_and_leaves_no_state(partition: Partition) -> None:
     """A body exactly at the limit is accepted."""
     assert len(refusals(partition.submit(1, b"123456789"))) == 1
-    assert partition.machine.waiting == 0
+    assert len(partition.machine.queue) == 0
     assert acks(partition.store(1, b"12345678")) == [("s", ALICE, 1, 1, 1, False)]
 
 
@@ -392,7 +364,7 @@ def test_invalid_names_are_refused_and_leave_no_state(session: str, sender: str,
     partition = Partition()
     assert [r.code for r in refusals(partition.submit(first_n, b"a", session=session, sender=sender))] == [code]
     assert partition.machine.hot_sessions == 0
-    assert partition.machine.waiting == 0
+    assert len(partition.machine.queue) == 0
 
 
 @pytest.mark.parametrize("first_n", [1, 7])
@@ -401,7 +373,6 @@ def test_message_for_another_partition_is_refused_regardless_of_its_n(first_n: i
     partition = Partition(partitions=8, partition=(here + 1) % 8)
     (refusal,) = refusals(partition.submit(first_n, b"a"))
     assert (refusal.code, refusal.text) == (Code.NOT_HERE, f"session 's' belongs to partition {here}")
-    assert refusals(partition.give_up(first_n))[0].code == Code.NOT_HERE
     assert refusals(Partition(partitions=8, partition=here).submit(1, b"a")) == []
 
 
@@ -420,14 +391,14 @@ def test_frame_built_from_the_largest_runs_stays_within_the_frame_limit(session:
     for k in range(2000):
         sender = "ß" * 127 + "/" + f"{k:032x}"
         partition.submit(1, *bodies, session=session, sender=sender)
-        if partition.machine.waiting_bytes > 8 * DEFAULT_LIMITS.frame_bytes_target:
+        if partition.machine.queue.waiting_bytes > 8 * DEFAULT_LIMITS.frame_bytes_target:
             break
     index = 0
-    while partition.machine.waiting:
+    while len(partition.machine.queue):
         index += 1
         size = HEADER_BYTES + 8 + len(pack_records(partition.machine.cut_frame(index)))
         assert size <= DEFAULT_LIMITS.frame_bytes_max
-    assert partition.machine.waiting_bytes == 0
+    assert partition.machine.queue.waiting_bytes == 0
 
 
 @pytest.mark.parametrize(
@@ -438,51 +409,13 @@ def test_frame_built_from_the_largest_runs_stays_within_the_frame_limit(session:
         ["s", None, 1, [1], [b""]], ["s", ALICE, 1, [], []], ["s", ALICE, 1, [1, 2], [b""]], ["s", ALICE, 1, [1], ["text"]],
         ["s", ALICE, 1, ["1"], [b""]], ["s", ALICE, 1, [1], b"x"], ["s", ALICE, 1, [1], [b""], 0],
         ("s", ALICE, 1, [1], [b""]),
+        ["s", "ann/" + stream_id_of("secret"), 1, [1], [b""]],
         ["s", ALICE, 1, [1] * 9, [b""] * 9],
     ],
 )  # fmt: skip
 def test_malformed_run_is_a_protocol_error(run: Any) -> None:
     with pytest.raises(ProtocolError, match="unknown shape"):
         check_runs([run], replace(SMALL, run_messages_max=8))
-
-
-# ---------------------------------------------------------------------- skips
-
-
-@pytest.mark.guarantee("G3")
-def test_abandoned_message_consumes_its_n_but_gets_no_seq(partition: Partition) -> None:
-    partition.submit(1, b"a")
-    partition.give_up(2)
-    partition.submit(3, b"c")
-    partition.cut()
-    assert acks(partition.commit()) == [
-        ("s", ALICE, 1, 1, 1, False),
-        ("s", ALICE, 2, 1, 0, False),
-        ("s", ALICE, 3, 1, 2, False),
-    ]
-    assert partition.log[1][:4] == (SKIP, "s", ALICE, 2)
-
-
-def test_abandoning_a_stored_message_is_acked_with_its_original_seq(partition: Partition) -> None:
-    partition.store(1, b"a")
-    assert acks(partition.recall(partition.give_up(1))) == [("s", ALICE, 1, 1, 1, True)]
-
-
-def test_retry_of_an_abandoned_message_is_acked_without_a_seq(partition: Partition) -> None:
-    partition.store(1, b"a")
-    partition.give_up(2)
-    partition.cut()
-    partition.commit()
-    assert acks(partition.recall(partition.submit(1, b"a", b"late"))) == [
-        ("s", ALICE, 1, 1, 1, True),
-        ("s", ALICE, 2, 1, 0, True),
-    ]
-    assert acks(partition.recall(partition.give_up(2))) == [("s", ALICE, 2, 1, 0, True)]
-
-
-def test_abandoning_an_n_out_of_order_is_refused(partition: Partition) -> None:
-    (refusal,) = refusals(partition.give_up(2))
-    assert (refusal.code, refusal.expected_n) == (Code.OUT_OF_ORDER, 1)
 
 
 # ---------------------------------------------------------------------- frames and rebuilding
@@ -492,10 +425,10 @@ def test_frames_take_waiting_records_in_order_up_to_the_target_size(partition: P
     for n in range(1, 10):
         partition.submit(n, b"12345678")
     sizes = []
-    while partition.machine.waiting:
-        before = partition.machine.waiting
+    while len(partition.machine.queue):
+        before = len(partition.machine.queue)
         partition.cut()
-        sizes.append(before - partition.machine.waiting)
+        sizes.append(before - len(partition.machine.queue))
     assert len(sizes) > 1
     assert [ack[2] for _ in sizes for ack in acks(partition.commit())] == list(range(1, 10))
 
@@ -527,14 +460,14 @@ def test_new_writer_continues_an_existing_session_and_recognizes_its_retries() -
 
 
 TINY = tuned(
-    SMALL, sessions_hot_max=1, senders_hot_max=2, session_senders_hot_max=1, states_names_max=2, loads_at_once_max=1,
-    subscribe_sessions_max=1,
+    SMALL, sessions_hot_max=1, resting_bytes_max=0, senders_hot_max=2, session_senders_hot_max=1, states_names_max=2,
+    loads_at_once_max=1, subscribe_sessions_max=1,
 )  # fmt: skip
 """Limits that cache one session with one sender and look up one at a time, which forces constant eviction and reloading."""
 
 
 class AgainstAModel(RuleBasedStateMachine):
-    """Checks any order of submissions, retries, skips, cuts, commits, lookups and takeovers against one list per session."""
+    """Checks any order of submissions, retries, cuts, commits, lookups and takeovers against one list per session."""
 
     @initialize(whole_max=st.sampled_from((0, 1, 2)), tiny=st.booleans())
     def start(self, whole_max: int, tiny: bool) -> None:
@@ -575,11 +508,6 @@ class AgainstAModel(RuleBasedStateMachine):
         self.refused[session, sender, known + ahead, known + 1] += 1
         self.take(self.partition.submit(known + ahead, b"x", session=session, sender=sender))
 
-    @rule(session=st.sampled_from("stu"), sender=st.sampled_from((ALICE, BOB)))
-    def give_up(self, session: str, sender: str) -> None:
-        n = self._number(session, sender, None)
-        self.take(self.partition.give_up(n, session=session, sender=sender))
-
     @rule(most=st.integers(1, 3))
     def tell(self, most: int) -> None:
         self.take(self.partition.tell(most))
@@ -590,7 +518,7 @@ class AgainstAModel(RuleBasedStateMachine):
 
     @rule()
     def cut(self) -> None:
-        if self.partition.machine.waiting:
+        if self.partition.machine.queue:
             self.partition.cut()
 
     @rule()
@@ -615,7 +543,7 @@ class AgainstAModel(RuleBasedStateMachine):
         if hasattr(self, "partition"):
             while self.partition.asked:
                 self.tell(3)
-            while self.partition.machine.waiting or self.partition.uncommitted:
+            while len(self.partition.machine.queue) or self.partition.uncommitted:
                 self.cut()
                 self.commit()
             assert self.partition.machine.parked_bytes == 0
@@ -656,7 +584,7 @@ class AgainstAModel(RuleBasedStateMachine):
     def memory_is_bounded(self) -> None:
         """Sessions exceed the cache limit only if they have uncommitted records or something is waiting for them."""
         partition = self.partition
-        if self.limits is TINY and not partition.asked and not partition.uncommitted and not partition.machine.waiting:
+        if self.limits is TINY and not partition.asked and not partition.uncommitted and not len(partition.machine.queue):
             assert partition.machine.hot_sessions <= 1
 
 
@@ -672,12 +600,3 @@ def _bodies(record: Record) -> list[bytes]:
 
 TestAgainstAModel = AgainstAModel.TestCase
 TestAgainstAModel.settings = settings(max_examples=examples(150), stateful_step_count=40)
-
-
-@pytest.mark.guarantee("G7")
-def test_only_committed_runs_become_readable(partition: Partition) -> None:
-    partition.submit(1, b"a")
-    partition.give_up(2)
-    partition.cut()
-    effects = partition.commit()
-    assert next(effect for effect in effects if isinstance(effect, ReadableEffect)).runs[0][7] == [b"a"]

@@ -16,18 +16,24 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
     HeadsRequestedEvent,
     LookupEffect,
     LookupResultEvent,
-    NumbersAbandonedEvent,
     RecallEffect,
     RefusedEffect,
     StoredSessionState,
-    SubmittedEvent,
+    WrittenEvent,
 )
 
 pytestmark = pytest.mark.quick
 
 ALICE, BOB, CAROL = (f"{name}/{k:032d}" for k, name in enumerate(("alice", "bob", "carol")))
 NEW = StoredSessionState(0, {}, True)
-FEW = tuned(sessions_hot_max=2, senders_hot_max=8, session_senders_hot_max=2, loads_at_once_max=1, subscribe_sessions_max=2)
+FEW = tuned(
+    resting_bytes_max=0,
+    sessions_hot_max=2,
+    senders_hot_max=8,
+    session_senders_hot_max=2,
+    loads_at_once_max=1,
+    subscribe_sessions_max=2,
+)
 
 
 class Writer:
@@ -44,7 +50,7 @@ class Writer:
         return [effect for effect in effects if not isinstance(effect, LookupEffect)]
 
     def submit(self, *runs: tuple[str, str, int], source: str = "c") -> list[Any]:
-        return self.do(SubmittedEvent(source, [[session, sender, n, [5], [b"x"]] for session, sender, n in runs], 7))
+        return self.do(WrittenEvent(source, [[session, sender, n, [5], [b"x"]] for session, sender, n in runs], 7))
 
     def tell(self, *told: StoredSessionState) -> list[Any]:
         """Respond to the oldest outstanding store query."""
@@ -55,7 +61,7 @@ class Writer:
 
     def commit(self) -> list[Any]:
         self.frame += 1
-        if self.machine.waiting:
+        if self.machine.queue:
             self.machine.cut_frame(self.frame)
         return self.do(FrameCommittedEvent(self.frame))
 
@@ -81,13 +87,13 @@ def refused(effects: list[Any]) -> list[tuple[str, int, Code]]:
     ]
 
 
-# ---------------------------------------------------------------------- 1: uncached states are unknown
+# ---------------------------------------------------------------------- uncached states are unknown
 
 
 @pytest.mark.guarantee("G3", "G5")
 def test_uncached_session_gets_no_seq_before_a_store_reports_its_state(writer: Writer) -> None:
     assert writer.submit(("s", ALICE, 4), ("t", BOB, 1)) == []
-    assert writer.machine.waiting == 0
+    assert len(writer.machine.queue) == 0
     assert writer.machine.parked_bytes > 0
     assert writer.asked == [LookupEffect(10, [("s", [ALICE], []), ("t", [BOB], [])])], (
         "all states that a submission needs are requested together"
@@ -102,7 +108,7 @@ def test_retry_in_an_uncached_session_is_resolved_from_the_log_regardless_of_age
     writer.submit(("s", ALICE, 2))
     (recall,) = writer.tell(StoredSessionState(7, {ALICE: 3}, True))
     assert isinstance(recall, RecallEffect)
-    assert (recall.retry.first_n, writer.machine.waiting) == (2, 0)
+    assert (recall.retry.first_n, len(writer.machine.queue)) == (2, 0)
 
 
 @pytest.mark.guarantee("G4")
@@ -112,19 +118,11 @@ def test_uncached_session_refuses_an_n_that_leaves_a_gap(writer: Writer) -> None
     assert [(r.code, r.expected_n) for r in effect.refusals] == [(Code.OUT_OF_ORDER, 4)]
 
 
-@pytest.mark.guarantee("G3")
-def test_abandoning_an_n_in_an_uncached_session_waits_for_the_session_lookup(writer: Writer) -> None:
-    assert writer.do(NumbersAbandonedEvent("c", [["s", ALICE, 4]], 7)) == []
-    writer.submit(("s", ALICE, 5))
-    assert writer.tell(StoredSessionState(7, {ALICE: 3}, True)) == []
-    assert acked(writer.commit()) == [("s", ALICE, 4, 0), ("s", ALICE, 5, 8)]
-
-
 @pytest.mark.guarantee("G5")
 def test_new_sender_needs_no_lookup_only_if_all_senders_of_the_session_are_cached(writer: Writer) -> None:
     writer.store("s")
     assert writer.submit(("s", BOB, 1)) == []
-    assert (writer.machine.waiting, writer.asked) == (1, []), "all senders of a new session are known"
+    assert (len(writer.machine.queue), writer.asked) == (1, []), "all senders of a new session are known"
     writer.store("t", ALICE, StoredSessionState(7, {ALICE: 3}, False))
     writer.submit(("t", BOB, 1))
     assert writer.asked == [LookupEffect(10, [("t", [BOB], [])])]
@@ -143,7 +141,7 @@ def test_invalid_names_are_not_looked_up(writer: Writer, session: str, sender: s
     assert writer.asked == []
 
 
-# ---------------------------------------------------------------------- 2: eviction
+# ---------------------------------------------------------------------- eviction
 
 
 @pytest.mark.guarantee("G3")
@@ -239,7 +237,7 @@ def test_sender_with_uncommitted_records_is_not_evicted(writer: Writer) -> None:
     assert writer.asked == []
 
 
-# ---------------------------------------------------------------------- 3: the frames that a lookup must cover
+# ---------------------------------------------------------------------- the frames that a lookup must cover
 
 
 def test_lookups_need_a_store_with_newer_frames_only_after_a_modified_session_is_evicted(writer: Writer) -> None:
@@ -263,7 +261,7 @@ def test_lookups_need_no_store_with_newer_frames_after_an_unmodified_session_is_
     assert writer.asked[-1].upto == 10
 
 
-# ---------------------------------------------------------------------- 4 and 5: ordering and stale results
+# ---------------------------------------------------------------------- ordering and stale results
 
 
 @pytest.mark.guarantee("G4")
@@ -287,7 +285,7 @@ def test_run_of_a_cached_sender_waits_behind_an_earlier_run_whose_sender_is_bein
     writer.submit(("s", ALICE, 5))
     writer.submit(("s", BOB, 1))
     writer.submit(("s", ALICE, 6))
-    assert writer.machine.waiting == 1
+    assert len(writer.machine.queue) == 1
     writer.tell(StoredSessionState(7, {ALICE: 3, BOB: 0}, True))
     assert acked(writer.commit()) == [("s", ALICE, 5, 9), ("s", BOB, 1, 10), ("s", ALICE, 6, 11)], "the lookup result is stale"
 
@@ -295,16 +293,16 @@ def test_run_of_a_cached_sender_waits_behind_an_earlier_run_whose_sender_is_bein
 @pytest.mark.guarantee("G8")
 def test_failed_lookup_refuses_the_waiting_runs_in_order_as_unavailable(writer: Writer) -> None:
     writer.submit(("s", ALICE, 1), ("s", ALICE, 2))
-    writer.do(NumbersAbandonedEvent("c", [["s", BOB, 1]], 7))
+    writer.submit(("s", BOB, 1))
     writer.do(HeadsRequestedEvent("reader", ["s"]))
     effects = writer.do(LookupResultEvent(writer.asked.pop().asked, None, 7))
     assert refused(effects) == [("s", 1, Code.UNAVAILABLE), ("s", 2, Code.UNAVAILABLE), ("s", 1, Code.UNAVAILABLE)]
     assert [effect for effect in effects if isinstance(effect, HeadsLoadedEffect)] == [HeadsLoadedEffect("reader", None)]
-    assert (writer.machine.waiting, writer.machine.parked_bytes) == (0, 0)
+    assert (len(writer.machine.queue), writer.machine.parked_bytes) == (0, 0)
     writer.store("s")
 
 
-# ---------------------------------------------------------------------- 6: the size of lookups
+# ---------------------------------------------------------------------- the size of lookups
 
 
 def test_sessions_beyond_the_lookup_limit_wait_for_the_next_lookup() -> None:
@@ -420,3 +418,14 @@ def test_a_burst_of_new_sessions_needs_no_lookup_when_the_cache_is_full() -> Non
         assert writer.asked == []
         assert len(acked(writer.commit())) == 16
         assert writer.machine.count().sessions <= 64
+
+
+@pytest.mark.guarantee("G5")
+def test_a_resting_session_has_lost_its_senders_and_looks_them_up() -> None:
+    writer = Writer(tuned(FEW, resting_bytes_max=10_000))
+    for session in "stu":
+        writer.store(session)
+    assert writer.do(HeadsRequestedEvent("r", ["s"])) == [HeadsLoadedEffect("r", [1])]
+    writer.submit(("s", ALICE, 1))
+    [recall] = writer.tell(StoredSessionState(1, {ALICE: 1}, True))
+    assert isinstance(recall, RecallEffect)

@@ -274,3 +274,6 @@ def check_keys(keys: list[Any]) -> None:
                 check_key(key)
     except InvalidKey as error:
         raise ProtocolError(str(error)) from None
+
+
+SUBMITTED_AFTER, SUBMITTED_BODIES, has_keys = 7, 4, bool

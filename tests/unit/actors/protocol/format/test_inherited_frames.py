@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from trilogue.actors.protocol.format.compacted_frame import compact_frame, payload_of_records
 from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.format.inherited_frames import ChildFilter, counted_runs, ending_of, marker_in
-from trilogue.actors.protocol.format.records import Run, unpack_records
+from trilogue.actors.protocol.format.records import Run, unpack_items, unpack_records
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.layout import Layout, Layouts
 from trilogue.commits.commit import GroupSessionNames
@@ -30,7 +30,7 @@ def frame_of(payload, count=0):
 def children_of(records, layout):
     """Return each child's records, without the first."""
     frame = frame_of(records)
-    return [msgpack.unpackb(ChildFilter(layout, child).inherit(frame)[0])[1:] for child in range(layout.partitions)]
+    return [unpack_items(ChildFilter(layout, child).inherit(frame)[0])[1:] for child in range(layout.partitions)]
 
 
 @pytest.mark.parametrize("session", ["Cart/1", "a~1", "Zoë/李 🫖", LONG, "line\nbreak"])

@@ -32,7 +32,7 @@ from trilogue.actors.protocol.format.records import (
     unpack_records,
 )
 from trilogue.actors.protocol.format.spans import Link, clipped
-from trilogue.actors.protocol.ids import EPOCH_NUMBERS, follows
+from trilogue.actors.protocol.ids import EPOCH_NUMBERS, follows, is_streamed
 from trilogue.actors.protocol.messages import Edit
 from trilogue.cluster.files import ClusterRecord, store_names
 from trilogue.cluster.verify.stopped_system import ScannedStore, chain_of, copies_of, scan_store
@@ -144,6 +144,8 @@ class _Gaps:
         return [[GONE, session, UNKNOWN_SENDER, n + 1, last + 1, 0, upto - last, []]]
 
     def _numbers(self, session: str, sender_id: str, first_n: int, count: int) -> list[list[Any]]:
+        if is_streamed(sender_id):  # Its numbers have gaps anyway.
+            return []
         last = self._last_n.get((session, sender_id), 0)
         self._last_n[session, sender_id] = max(last, first_n + count - 1)
         epoch_start = first_n - (first_n - 1) % EPOCH_NUMBERS

@@ -27,8 +27,10 @@ from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from typing import Any, NamedTuple
 
+import msgspec
+
 from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.actors.protocol.format.compacted_frame import header_of, payload_of_records
+from trilogue.actors.protocol.format.compacted_frame import header_of, is_compacted, payload_of_records
 from trilogue.actors.protocol.format.frames import Header
 from trilogue.actors.protocol.format.handler_sessions import may_be_actor
 from trilogue.actors.protocol.format.idempotency_keys import ERASED_DIGEST, digest_of
@@ -63,6 +65,8 @@ from trilogue.actors.protocol.timing.log_clock import Times, ago
 from trilogue.cluster.verify.fold_checker import FoldChecker, UnfoldedGap
 
 PROBLEMS_KEPT_MAX = 1_000
+
+_decode_raw = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
 class Problem(NamedTuple):
@@ -255,8 +259,9 @@ class PartitionChecker:
         except ProtocolError as error:
             self.findings.add("record", where, str(error))
             return False
-        if len(records) != header.count and not any(isinstance(record, Omitted) for record in records):
-            self.findings.add("record", where, f"it has {len(records)} records, but its header says {header.count}")
+        # Compaction may group the runs into other blocks.
+        if not is_compacted(frame) and (count := len(_decode_raw(payload_of_records(frame)))) != header.count:
+            self.findings.add("record", where, f"it has {count} records, but its header says {header.count}")
         for record, item in zip(records, items, strict=True):
             self._check_record(where, index, record)
             if isinstance(record, Run) and (keys := keys_of(item)):

@@ -30,6 +30,7 @@ from trilogue.actors.protocol.ids import (
     has_epochs,
     is_handler_id,
     is_imported_id,
+    is_streamed,
     partition_of,
     sender_id_of,
     sender_of,
@@ -331,12 +332,12 @@ def _ids_of(sender_id: str, is_whole: bool) -> tuple[str, str]:
 
     No live sender uses the first, and readers and workers take it for one of the same kind.
     """
-    producer_id = sender_id if is_whole and has_epochs(sender_id) else ""
+    producer_id = sender_id if is_whole and (has_epochs(sender_id) or is_streamed(sender_id)) else ""
     if sender_id.endswith(SHARED_ID):
         return sender_id, producer_id
-    if not is_whole or producer_id or is_imported_id(sender_id):
+    if not is_whole or has_epochs(sender_id) or is_imported_id(sender_id):
         return "", producer_id
-    return sender_id_of(sender_of(sender_id), MOVED_HANDLER_ID if is_handler_id(sender_id) else MOVED_ID), ""
+    return sender_id_of(sender_of(sender_id), MOVED_HANDLER_ID if is_handler_id(sender_id) else MOVED_ID), producer_id
 
 
 def _imported_id(sender_id: str, body: bytes | None, headers: bytes) -> str:

@@ -1,10 +1,11 @@
-"""Copies (`Copy`): the messages that a move stores in its target, with their seqs, stored times and keys. Pure. Rules:
+"""Copies (`Copy`): the messages that a move stores in its target, with their seqs, stored times and keys. Pure.
 
-1. Nobody else writes to a target (``move_states``), so a seq that the session has is already copied, and is passed over.
-2. The seqs between the session's end and a copy were trimmed in the source. One record accounts for them.
-3. A trimmed message whose key is still valid is copied as such a record too, with the key and the digest of its body.
-4. The messages of a producer keep its sender id and their numbers, so that its retries are recognized. If the numbers before
-   them are missing, they are stored like any other imported messages (``placements``).
+Nobody else writes to a target (``move_states``), so a seq that the session has is already copied, and is passed over. The seqs
+between the session's end and a copy were trimmed in the source, and one record accounts for them. A trimmed message whose key
+is still valid is copied as such a record too, with the key and the digest of its body.
+
+The messages of a stream or an HTTP producer keep their sender ids and numbers, so that their retries are recognized. If a
+producer's earlier numbers are missing, its messages are stored like any other imported ones (``placements``).
 """
 
 from collections.abc import Mapping, Sequence
@@ -23,6 +24,7 @@ from trilogue.actors.protocol.ids import (
     check_writable,
     follows,
     has_epochs,
+    is_streamed,
     sender_id_of,
 )
 from trilogue.actors.protocol.limits import TIME_END_US, Limits
@@ -49,7 +51,7 @@ class Copy(NamedTuple):
     messages: list[PlacedMessage]
     keys: list[str | None]  # One for each message, or nothing if none has a key.
     digest: bytes = b""  # Of the body of such a trimmed message.
-    producer_id: str = ""  # A producer's messages keep its sender id, so that its retries are recognized.
+    producer_id: str = ""  # The sender id of a stream or an HTTP producer, if the messages keep that.
     first_n: int = 0
 
     @property
@@ -59,6 +61,8 @@ class Copy(NamedTuple):
     @property
     def sender_ids(self) -> set[str]:
         """The senders whose last numbers are needed to decide the copy."""
+        if is_streamed(self.producer_id):
+            return {GAP_SENDER_ID}
         return {GAP_SENDER_ID, self.producer_id or GAP_SENDER_ID, *map(itemgetter(0), self.messages)}
 
     @property
@@ -78,13 +82,13 @@ def copies_of(items: Sequence[wire.CopyFields], limits: Limits) -> list[Copy]:
         has_its_keys = len(keys) in (0, len(messages)) if messages else len(keys) == 1 and all(keys)
         if not (has_its_keys and 0 < first_seq <= copy.last_seq <= PLACED_SEQ_MAX and 0 <= stored_at_us < TIME_END_US):
             raise ProtocolError("a copy has invalid keys, seqs or times")
-        if producer_id and (producer_id == GAP_SENDER_ID or not has_epochs(producer_id)):
+        if producer_id and (producer_id == GAP_SENDER_ID or not (has_epochs(producer_id) or is_streamed(producer_id))):
             raise ProtocolError("a copy has an invalid producer")
         if len(messages) > 1 and size_of(messages[:-1]) > limits.submit_bytes_max:
             raise ProtocolError("a copy is too large")
         copies.append(copy)
     sender_ids = {*map(itemgetter(0), placed)}
-    if any(map(has_epochs, sender_ids)):
+    if any(map(has_epochs, sender_ids)) or any(map(is_streamed, sender_ids)):
         raise ProtocolError("a copy has an invalid message")
     try:
         for session in {one.session for one in copies}:
@@ -124,6 +128,8 @@ def decide_copy(copy: Copy, head: int, last_n: Mapping[str, int], properties: Pr
         messages = [one._replace(sender_id=producer_id) for one in messages]
         numbers[producer_id] = first_n - 1
     placed, properties = records_of_messages(session, first_seq, messages, last_n, numbers, properties, now_us)
+    if is_streamed(producer_id):
+        numbers.pop(producer_id, None)  # A session's state has no numbers of streams.
     if not keys:
         return CopyDecision(records + placed, numbers, properties, {})
     records += (_with_keys(one, keys[one[FIRST_SEQ] - first_seq :]) if one[KIND] == RUN else one for one in placed)

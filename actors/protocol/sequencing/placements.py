@@ -27,7 +27,7 @@ from trilogue import wire
 from trilogue.actors.protocol.errors import ProtocolError, UsageError
 from trilogue.actors.protocol.format.headers import check_packed, with_import_mark
 from trilogue.actors.protocol.format.records import CLEARED, EDIT, GONE, REVISED, RUN, SKIP, TRIM, Properties
-from trilogue.actors.protocol.ids import check_sender_id, check_writable, has_epochs
+from trilogue.actors.protocol.ids import check_sender_id, check_writable, has_epochs, is_streamed
 from trilogue.actors.protocol.limits import CONTENT_TYPE_BYTES_MAX, TIME_END_US, Limits
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.actors.protocol.sequencing.mutations import MutationOutcome, MutationResult
@@ -151,7 +151,7 @@ def placement_of(fields: wire.PlacementFields, limits: Limits) -> Placement:
         check_writable(session)
         # The marker must look like a mutation's sender id, because the sequencer refuses resubmitted runs from such ids.
         # Otherwise, a run sent under the marker would count as a retry, and be compared with every seq that the import skipped.
-        if any(has_epochs(check_sender_id(sender_id)) != (sender_id in markers) for sender_id in placement.sender_ids):
+        if any(has_epochs(check_sender_id(one)) != (one in markers) or is_streamed(one) for one in placement.sender_ids):
             raise ProtocolError("a placement has an invalid outbox id")
     except UsageError as error:
         raise ProtocolError(str(error)) from None

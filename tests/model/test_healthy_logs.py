@@ -47,7 +47,7 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.mutations import APPEND, CREATE, DELETE, REPLACE, Mutation, number_of
 from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER, Origin, PlacedMessage, Placement
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
-from trilogue.actors.protocol.sequencing.sequencer_events import LogRecordEvent, NumbersAbandonedEvent
+from trilogue.actors.protocol.sequencing.sequencer_events import LogRecordEvent, LookupResultEvent, StoredSessionState
 from trilogue.actors.protocol.timing.log_clock import ago
 from trilogue.cluster.verify.log_checker import Findings, PartitionChecker
 from trimmed_store import LOG_ID, SMALL
@@ -55,7 +55,7 @@ from trimmed_store import LOG_ID, SMALL
 PLANTED_SEED = 2
 HOUR_US = 3_600_000_000
 SESSIONS = ["room-1", "room-2", "room-" + "long" * 50, "last-1", "kept"]
-SENDERS = [f"{name}/{number:032x}" for number, name in enumerate(["ann", "bob"], 1)]
+SENDERS = ["ann", "bob"]
 PRODUCER = "web/" + RELAYED.ljust(32, "0")
 WEIGHTS = {
     "send": 20, "send_with_keys": 30, "abandon": 2, "edit": 3, "erase": 6, "trim": 2, "delete": 3, "clear": 2, "close": 1,
@@ -81,7 +81,7 @@ class History:
             self.live()
 
     def commit(self):
-        while self.sequencer.waiting:
+        while self.sequencer.queue:
             self.append(self.sequencer.cut_frame(self.log.last + 1))
             self.sequencer.committed(self.log.last)
 
@@ -142,13 +142,12 @@ class History:
             effects = self.sequencer.mutate(None, Mutation(session), self.now_us)
         return effects[0].answer
 
-    def submit(self, session, bodies, *keys):
-        if self.look(session).properties.closed:
-            return
-        sender_id = self.rng.choice(SENDERS)
-        run = [session, sender_id, self.last_n[session, sender_id] + 1, [1] * len(bodies), bodies, *keys]
-        assert self.sequencer.submit(None, [run], self.now_us) == []
-        self.last_n[session, sender_id] += len(bodies)
+    def submit(self, session, bodies, keys=None, given_up=()):
+        sender = self.rng.choice(SENDERS)
+        batch = wire.Batch(session, sender, "", self.last_n[sender] + 3, 0, 0, 1, bodies, keys)
+        self.last_n[sender] += 2 + len(bodies)
+        for lookup in self.sequencer.submit(sender, wire.Submit(self.last_n[sender], batch, sender, 0, given_up), self.now_us):
+            self.sequencer.handle(LookupResultEvent(lookup.asked, [StoredSessionState(0, {}, False)], self.now_us))
 
     def send(self, session):
         self.submit(session, [bytes(2000)] * self.rng.choice([1, 3]))
@@ -158,10 +157,7 @@ class History:
         self.submit(session, [key.encode() * 2000 for key in keys], keys)
 
     def abandon(self, session):
-        self.last_n[session, SENDERS[0]] += 1
-        self.sequencer.handle(
-            NumbersAbandonedEvent(None, [[session, SENDERS[0], self.last_n[session, SENDERS[0]]]], self.now_us)
-        )
+        self.submit(session, [b""], given_up=[0])
 
     def mutate(self, session, action, **fields):
         self.epochs += 1

@@ -25,6 +25,7 @@ from trilogue.actors.protocol.format.records import (
     TrimmedRun,
     TrimRecord,
     Unnumbered,
+    pack_records,
     unpack_items,
 )
 from trilogue.actors.protocol.format.setbacks import NO_SETBACKS
@@ -147,13 +148,13 @@ class Partition(PartitionAccess):
         self.feeds = Feeds(self._place[0], self._world.limits)
 
     def _store(self, records: list[Any]) -> None:
-        self.records.append(records)
+        self.records.append(unpack_items(pack_records(records)))
         self._log.append(records)
         self._index.catch_up(len(self.records), self._log.frame)
 
     async def write(self, run: list[Any], answer: Answer) -> None:
         self._unanswered.append(answer)
-        self._do(self._sequencer.submit(PendingWrite(answer, 0, [run]), [run], self._world.now_us))
+        self._do(self._sequencer.write(PendingWrite(answer, 0, [run]), [run], self._world.now_us))
 
     async def write_new(self, session: str, number: int, *bodies: bytes) -> int:
         outcomes = [await self._world.write(session, WRITER, n, [body]) for n, body in enumerate(bodies, number)]
@@ -187,7 +188,7 @@ class Partition(PartitionAccess):
                     for one in found
                 ]
                 self._do(sequencer.handle(submissions.RecalledEvent(retry, found)))
-        if sequencer.waiting:
+        if sequencer.queue:
             self._proposed.append(sequencer.cut_frame(len(self.records) + len(self._proposed) + 1))
             self._world.spawn(self._commit(sequencer))
 

@@ -9,7 +9,7 @@ from real_shells.gateways import WithoutPrograms
 from real_shells.seeded_run import FAULTS_END_S, PATIENCE_S, SystemRun, play
 from real_shells.system import PORT, TOKEN
 from real_shells.world import BEGIN_S, Process
-from trilogue.actors.protocol.format.records import Run, part_of
+from trilogue.actors.protocol.format.records import RUN, Run, part_of
 from trilogue.actors.protocol.limits import KIB
 from trilogue.actors.protocol.sequencing import sequencer
 from trilogue.actors.protocol.sequencing.mutations import decide
@@ -44,13 +44,16 @@ class BatchesRun(SystemRun):
 
 def _in_separate_frames(self: sequencer.Sequencer, index: int, cut: Any = sequencer.Sequencer.cut_frame) -> list[Any]:
     """Log the first message of a batch in a frame of its own."""
-    if len(self._waiting) == 1 and self._waiting_from[0] is sequencer._MUTATION:
-        run = Run(*self._waiting[0])
-        if len(run.bodies) > 1:
-            self._waiting[:] = [part_of(run, run.first_seq, 1), part_of(run, run.first_seq + 1, len(run.bodies) - 1)]
-            self._waiting_from *= 2
-            self._waiting_sizes[:] = [self._limits.frame_bytes_target, 1]
-            self.waiting_bytes = sum(self._waiting_sizes)
+    queue = self.queue
+    record, source = queue._waiting[0]
+    if len(queue) == 1 and source is None and record[0] == RUN and len(record[7]) > 1:
+        run = Run(*record)
+        queue._waiting[:] = [
+            (part_of(run, run.first_seq, 1), None),
+            (part_of(run, run.first_seq + 1, len(run.bodies) - 1), None),
+        ]
+        queue._sizes[:] = [self._limits.frame_bytes_target, 1]
+        queue.waiting_bytes = sum(queue._sizes)
     return cut(self, index)
 
 

@@ -5,6 +5,7 @@ import itertools
 from collections import defaultdict
 from pathlib import Path
 
+from msgspec import structs
 from planting import first_detection
 
 from real_shells.gateways import WithoutPrograms
@@ -14,7 +15,6 @@ from real_shells.system import PORT, TOKEN
 from real_shells.world import BEGIN_S, Process
 from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.protocol.sequencing.evicted_keys import EvictedKeys
-from trilogue.actors.protocol.sequencing.mixed_runs import unmixed
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.session_cache import SessionStates
 from trilogue.client import Client, ConflictingKey
@@ -62,7 +62,7 @@ class TrafficRun(SystemRun):
         expected, keyed, outcomes = defaultdict(list), [], []
         open_sessions = ["room", *(f"order-{next(numbers)}" for _ in range(8))]
         while self.world.now < BEGIN_S + FAULTS_END_S + 1:
-            keyed_share = rng.choice((0, 0.75, 1))  # In a mixed run, all messages have keys, or none.
+            keyed_share = rng.choice((0, 0.75, 1))
             for _ in range(rng.choice((1, 3, 30))):
                 sender, body = rng.choice(SENDERS), b"%d" % next(numbers)
                 if keyed_share and keyed and rng.random() < 0.1:
@@ -85,14 +85,14 @@ class TrafficRun(SystemRun):
         return expected, outcomes
 
 
-def _without_predecessors(self, source, runs, now_us, submit=Sequencer.submit):
-    return submit(self, source, [run[:7] for run in unmixed(runs)], now_us)
+def _after_nothing(self, source, message, *more, submit=Sequencer.submit):
+    return submit(self, source, structs.replace(message, after=0), *more)
 
 
 TRAFFIC_BUGS = {
     "evicted keys are forgotten": (EvictedKeys, "may_have", lambda *_: False),
     "a lookup misses uncommitted keys": (SessionStates, "_cache_bypassed", lambda _: None),
-    "a run may overtake its predecessor": (Sequencer, "submit", _without_predecessors),
+    "a batch may overtake its predecessor": (Sequencer, "submit", _after_nothing),
 }
 
 

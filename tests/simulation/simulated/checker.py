@@ -63,7 +63,7 @@ def read_log(frames: list[bytes]) -> Log:
     over: set[tuple[str, int]] = set()
     jumps: list[list[int]] = []
     for index, thin, payload in _payloads(frames, wrong):
-        for record in msgpack.unpackb(payload):
+        for record in (one for stored in msgpack.unpackb(payload) for one in _runs_of(stored)):
             if record[0] in (2, 4, 5, 13):  # Skips, low watermarks and trims also carry the log time (seed 4506).
                 now_us = record[-1]
             if record[0] in (4, 13):
@@ -112,6 +112,21 @@ def read_log(frames: list[bytes]) -> Log:
     log.old.update(number for number, stored_us in gone_at.items() if _age_us(jumps, stored_us, now_us) >= KEY_HONOURED_US)
     _find_beginnings(log, runs, before_seq, expiries)
     return log
+
+
+def _runs_of(record: list[Any]) -> list[list[Any]]:
+    """Return a keyed run for each row of a batch, or else the record itself."""
+    if record[0] != 19:
+        return [record]
+    _, *columns, bodies, keys, _ = record
+    runs = []
+    for row, body in enumerate(bodies):
+        session, sender, origin, n, seq, stored_us, sent_us = (
+            column[row] if type(column) is list else column + row if at in (3, 4) else column
+            for at, column in enumerate(columns)
+        )
+        runs.append([6, session, sender + origin, n, seq, stored_us, [sent_us], [body], [keys and keys[row]]])
+    return runs
 
 
 def _payloads(frames: list[bytes], wrong: list[str]) -> Iterator[tuple[int, bool, bytes]]:

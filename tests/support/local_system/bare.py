@@ -153,25 +153,26 @@ class BareSystem:
     async def retried(
         self, owner: str, handed_over: Iterable[tuple[Ack, bytes]]
     ) -> dict[tuple[str, str, int], tuple[int, bool]]:
-        """Resubmit these messages as their original senders. Return {(session, sender_id, n): (seq, duplicate)}."""
-        runs = [[ack.session, ack.sender_id, ack.n, [0], [body]] for ack, body in handed_over]
+        """Probe for these messages under their original numbers. Return {(session, sender_id, n): (seq, duplicate)}."""
+        handed_over = [*handed_over]
         found: dict[tuple[str, str, int], tuple[int, bool]] = {}
         opened, done = asyncio.Event(), asyncio.Event()
 
         def heard(_: Any, message: wire.Message) -> None:
             if isinstance(message, wire.Open):
                 opened.set()
-            elif isinstance(message, wire.Acked):
-                for session, sender_id, first_n, messages, first_seq, duplicate in message.runs:
-                    found.update({(session, sender_id, first_n + k): (first_seq + k, duplicate) for k in range(messages)})
-                if len(found) == len(runs):
+            elif isinstance(message, wire.Acked) and message.id:
+                ack, _ = handed_over[message.id - 1]
+                found[ack.session, ack.sender_id, ack.n] = message.seqs[0], message.notes[0].number
+                if len(found) == len(handed_over):
                     done.set()
 
         async with asyncio.timeout(PATIENCE_S):
             connection = await connect(self.address_of(owner), TOKEN, on_message=heard, on_closed=_nothing)
             await opened.wait()
-            for run in runs:
-                connection.send(wire.Submit([run]))
+            for number, (ack, body) in enumerate(handed_over, 1):
+                origin = ack.sender_id.removeprefix(ack.sender)
+                connection.send(wire.Submit(number, wire.Batch(ack.session, ack.sender, origin, ack.n, 0, 0, 0, [body]), ""))
             await done.wait()
             connection.close()
         return found

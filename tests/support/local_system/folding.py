@@ -46,12 +46,10 @@ class Numbered(NamedTuple):
     body: bytes = b""
     key: str | None = None
 
-    @property
-    def on_the_wire(self) -> wire.Message:
-        if not self.body:
-            return wire.GiveUp([[self.session, self.sender_id, self.n]])
-        keys = [[self.key]] if self.key else []
-        return wire.Submit([[self.session, self.sender_id, self.n, [0], [self.body], *keys]])
+    def submit(self, number: int) -> wire.Submit:
+        """Each sender has a stream in each session, whose numbers have gaps."""
+        batch = wire.Batch(self.session, self.sender_id, "", 2 * self.n, 0, 0, 0, [self.body], [self.key])
+        return wire.Submit(number, batch, f"{self.sender_id} {self.session}", 2 * self.n - 2, [] if self.body else [0])
 
 
 class Ledger:
@@ -137,19 +135,18 @@ class Ledger:
         connection = await connect(
             address, self._token, on_message=lambda _, one: heard.put_nowait(one), on_closed=lambda *_: heard.put_nowait(None)
         )
+        sent = [*waiting.values()]
         with contextlib.closing(connection):
             while waiting and (message := await asyncio.wait_for(heard.get(), 10)):
                 if isinstance(message, wire.Open):
-                    for one in waiting.values():
-                        connection.send(one.on_the_wire)
+                    for number, one in enumerate(sent, 1):
+                        connection.send(one.submit(number))
                 elif isinstance(message, wire.Acked):
-                    for session, sender_id, first_n, count, first_seq, _ in message.runs:
-                        for k in range(count):
-                            if one := waiting.pop((session, sender_id, first_n + k), None):
-                                seqs[one] = first_seq and first_seq + k
+                    if message.id and (one := waiting.pop(sent[message.id - 1][:3], None)):
+                        assert not any(note.code for note in message.notes), message
+                        [seqs[one]] = message.seqs
                 elif isinstance(message, wire.Refused):
-                    *_, code, _, _ = message.runs[0]
-                    assert code == Code.UNAVAILABLE, message
+                    assert message.code == Code.UNAVAILABLE, message
                     return
 
 

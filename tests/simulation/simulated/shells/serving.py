@@ -20,6 +20,7 @@ from trilogue.actors.protocol.delivery.fan_out import (
     ReadPage,
     SubscribedEvent,
 )
+from trilogue.actors.protocol.format.blocks import runs_in
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey
 from trilogue.actors.protocol.format.records import TRIM, Run, TrimRecord, Unnumbered, run_of, unpack_record
 from trilogue.actors.protocol.format.refusals import Code
@@ -27,23 +28,22 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.replication.writer_events import FramesRefusedEvent, FramesStoredEvent
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.sequencer_events import (
-    AckedEffect,
+    AnsweredEffect,
     HeadsLoadedEffect,
     HeadsRequestedEvent,
     LogRecordEvent,
     LookupEffect,
     LookupResultEvent,
-    NumbersAbandonedEvent,
+    PostponedEffect,
     ReadableEffect,
     RecalledEvent,
     RecallEffect,
     RecordCommittedEffect,
-    RefusedEffect,
     Retry,
     StoredSessionState,
     SubmittedEvent,
-    check_runs,
 )
+from trilogue.actors.protocol.sequencing.submissions import check_submit
 from trilogue.actors.protocol.timing.log_clock import ClockReading, LogClock
 
 AGAIN_MS = 20
@@ -124,16 +124,10 @@ class Serving(Process):
                 self._feed(FramesStoredEvent(link.info.key, epoch, index, crc))
             case wire.NotStored(_, epoch, code, text):
                 self._feed(FramesRefusedEvent(link.info.key, epoch, Code(code), text))
-            case wire.Submit(runs):
-                check_runs(runs, self.limits)
+            case wire.Submit():
+                check_submit(message)
                 if self.open:
-                    self._decide(SubmittedEvent(link, runs, self.log_time_us()))
-                    self._plan_cut()
-                else:
-                    link.close(self)
-            case wire.GiveUp(numbers):
-                if self.open:
-                    self._decide(NumbersAbandonedEvent(link, [*map(list, numbers)], self.log_time_us()))
+                    self._decide(SubmittedEvent(link, message, self.log_time_us()))
                     self._plan_cut()
                 else:
                     link.close(self)
@@ -272,13 +266,13 @@ class Serving(Process):
     def _decide(self, event: Any) -> None:
         """Pass an event to the sequencer, and track the effect on its cached session states."""
         states = self.sequencer._states
-        hot, senders, parked = set(states.hot), states._senders, states.parked_bytes
+        hot, senders, parked = set(states.hot), states._senders, self.sequencer.parked_bytes
         effects = self.sequencer.handle(event)
         gone = hot - set(states.hot)
         self.world.count("states: a session was evicted", len(gone))
         if not gone and states._senders < senders:
             self.world.count("states: some senders of a session were evicted")
-        if states.parked_bytes > parked:
+        if self.sequencer.parked_bytes > parked:
             self.world.count("states: a run waits for a look-up")
         self._run(effects)
 
@@ -317,17 +311,16 @@ class Serving(Process):
         assert self.log is not None
         for effect in effects:
             match effect:
-                case AckedEffect(source, acks):
-                    self._answer(source, wire.Acked(self.log.epoch, self.log.copies, acks, 1))
-                case ReadableEffect(runs):
+                case AnsweredEffect(source, number, _, seqs, notes):
+                    self._answer(source, wire.Acked(number, self.log.epoch, self.log.copies, 1, seqs, notes))
+                case ReadableEffect(messages):
                     followed: dict[str, list[Run]] = {}
-                    for run in runs:
-                        if self.subscriptions.follows(run[1]):
-                            followed.setdefault(run[1], []).append(run_of(run))
+                    for run in runs_in(messages, self.subscriptions.sessions):
+                        followed.setdefault(run[1], []).append(run_of(run))
                     for of_session in followed.values():
                         self._send_effects(self.subscriptions.handle(subscriptions.RunsCommittedEvent(of_session)))
-                case RefusedEffect(source, refusals):
-                    self._answer(source, wire.Refused(self.log.epoch, refusals))
+                case PostponedEffect(source, number, code, text, last_n):
+                    self._answer(source, wire.Refused(number, self.log.epoch, code, text, last_n))
                 case RecallEffect(retry):
                     self._recall(retry)
                 case LookupEffect():
@@ -346,6 +339,7 @@ class Serving(Process):
         def then(page: Any) -> None:
             records = None if page is None else [unpack_record(item) for item in page]
             self._decide(RecalledEvent(retry, records))
+            self._plan_cut()
 
         self._ask(
             then, wire.Recall(retry.session, retry.sender_id, retry.first_n, retry.last_n).at(PARTITION, self.log.committed)

@@ -395,7 +395,7 @@ class SessionProcess(Serving):
         self._cut_is_due = False
         log = self.log
         assert log is not None
-        while self.alive and self.sequencer.waiting and log.has_room:
+        while self.alive and self.sequencer.queue and log.has_room:
             records = self.sequencer.cut_frame(log.last_index + 1)
             self._feed(PayloadProposedEvent(pack_records(records), len(records)))
 
@@ -406,7 +406,7 @@ class SessionProcess(Serving):
 
     def _idle(self) -> None:
         self._idle_is_due = False
-        if self.log is not None and not self.sequencer.waiting and self.log.has_room:
+        if self.log is not None and not self.sequencer.queue and self.log.has_room:
             self._feed(IdleEvent())
 
 

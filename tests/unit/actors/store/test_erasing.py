@@ -23,6 +23,7 @@ from trilogue.actors.protocol.format.records import (
     Properties,
     messages_of,
     pack_records,
+    unpack_items,
 )
 from trilogue.actors.protocol.ids import producer_id_of
 from trilogue.actors.protocol.limits import MIB, tuned
@@ -203,7 +204,7 @@ def test_mutation_gets_its_response_only_after_its_records_are_committed() -> No
     [look_up] = sequencer.mutate("first", last, 5)
     assert sequencer.handle(LookupResultEvent(look_up.asked, [StoredSessionState(7, {}, True)], 5)) == []
     assert sequencer.mutate("second", last._replace(n=2), 5) == sequencer.mutate("reader", Mutation("s"), 5) == []
-    assert [record[0] for record in sequencer.cut_frame(1)] == [RUN, REVISED]
+    assert [record[0] for record in unpack_items(pack_records(sequencer.cut_frame(1)))] == [RUN, REVISED]
     answers = [
         (one.source, one.answer.outcome, one.answer.head)
         for one in sequencer.committed(1)

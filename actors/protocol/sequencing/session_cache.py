@@ -108,11 +108,22 @@ class _Resting:
         self._newer: dict[str, int] = {}
         self._older: dict[str, int] = {}
         self._newer_bytes = 0
+        self._unlisted: list[str] = []  # The names of the older generation that `uncached` still lacks.
 
-    def add(self, session: str, state: SessionState) -> None:
+    def __contains__(self, session: str) -> bool:
+        return session in self._newer or session in self._older
+
+    def list_older(self, count: int, uncached: UncachedNames) -> None:
+        """Add some of the older generation to the filter, once its end is near. All at once would stall the partition."""
+        if count and 2 * self._newer_bytes > self._generation_bytes_max:
+            uncached.add(self._unlisted[-count:])
+            del self._unlisted[-count:]
+
+    def add(self, session: str, state: SessionState, uncached: UncachedNames) -> None:
         if self._newer_bytes >= self._generation_bytes_max:
+            uncached.add(self._unlisted)
             self.has_overflowed |= bool(self._older)
-            self._older, self._newer, self._newer_bytes = self._newer, {}, 0
+            self._older, self._newer, self._newer_bytes, self._unlisted = self._newer, {}, 0, [*self._newer]
         is_whole = state.whole and not state.last_n
         self._newer[session] = state.filter_round << 64 | state.last_seq << 2 | is_whole << 1 | state.keys_whole
         self._newer_bytes += RESTING_BYTES + len(session)
@@ -225,12 +236,12 @@ class SessionStates:
         """Return the session's cached state, or None. A session that is known to be new is added if the cache has room."""
         if (state := self.hot.get(session)) is not None:
             return state
-        if not self.uncached.excludes(session):
-            state = self._resting.take(session)
-        elif len(self.hot) <= self._sessions_max and self._senders <= self._senders_max and session not in self.awaited:
+        if (state := self._resting.take(session)) is None:
+            has_room = len(self.hot) <= self._sessions_max and self._senders <= self._senders_max
+            if not has_room or not self.uncached.excludes(session) or session in self.awaited:
+                return None
             state = SessionState(0, {}, True, True)
-        if state is not None:
-            self.hot[session] = state
+        self.hot[session] = state
         return state
 
     def admit(self, session: str, sender_id: str) -> SessionState | None:
@@ -246,7 +257,9 @@ class SessionStates:
 
     def is_new(self, session: str) -> bool:
         """Return True only if the session has no record. Unlike `find`, this caches nothing."""
-        return session not in self.hot and session not in self.awaited and self.uncached.excludes(session)
+        return not (session in self.hot or session in self.awaited or session in self._resting) and self.uncached.excludes(
+            session
+        )
 
     def park(self, session: str, one: ParkedSubmission) -> None:
         """Hold a submission until the session has been looked up, together with the submission's senders and keys."""
@@ -636,7 +649,8 @@ class SessionStates:
         hot = self.hot
         sessions = limits.sessions_hot_max - limits.sessions_hot_max // 16
         senders = limits.senders_hot_max - limits.senders_hot_max // 16
-        evicted: list[str] = []
+        cold: list[str] = []
+        count = 0
         passes = min(PINNED_AT_ONCE, len(hot))
         last_record = 0  # the newest record of any evicted state
         while passes and (len(hot) > sessions or self._senders > senders):
@@ -645,7 +659,7 @@ class SessionStates:
                 hot[session] = state
                 passes -= 1
                 continue
-            evicted.append(session)
+            count += 1
             if state.deleted_upto:
                 self.evicted_deletions[session] = state.deleted_upto
                 self.evicted_deletions.move_to_end(session)
@@ -655,13 +669,16 @@ class SessionStates:
             if state.properties == NO_PROPERTIES and self._limits.resting_bytes_max:
                 if state.keys:
                     self._drop_keys_of(session, state, 0, committed_records, committed_upto, over_us)
-                self._resting.add(session, state)
+                self._resting.add(session, state, self.uncached)
+            else:
+                cold.append(session)
             if state.keys is not None:
                 self._keys -= len(state.keys)
                 del self._with_keys[session]
             if state.last_record > last_record:
                 last_record = state.last_record
-        self.uncached.add(evicted)
+        self.uncached.add(cold)
+        self._resting.list_older(2 * count, self.uncached)
         self.eviction_passes += self._resting.has_overflowed
         evictions = self._evictions
         evictions.append(_Committed(committed_records, committed_upto))

@@ -1,13 +1,9 @@
 """A Bloom filter of a partition's uncached sessions, which shows that a session is new without querying a store.
 
-Pure. Rules:
-
-1. The filter gets the name of every session that is evicted from the cache, and of every session from before the takeover (the
-   *inherited* names).
-2. The inherited names are read from a store in pages. One page is read each time a few lookups have found new sessions. A
-   takeover therefore does not wait for the names. Reading a page costs about as much as the lookups that triggered it.
-3. Until the last page has arrived, the filter cannot show that any session is new.
-4. The filter has a fixed size. Beyond a few million names, its false positives grow, so more new sessions need a lookup.
+Pure. The filter gets the name of every session before the cache forgets it, and of every session from before the takeover.
+Those *inherited* names are read from a store in pages, one each time a few lookups have found new sessions, so a takeover does
+not wait for them. Until the last page has arrived, the filter cannot show that any session is new. Its size is fixed, so beyond
+a few million names, more new sessions need a lookup.
 
 Each name sets bits in only one word of the filter, so a check reads one number (Putze, Sanders & Singler, Cache-, Hash- and
 Space-Efficient Bloom Filters, 2007).
@@ -24,7 +20,7 @@ FILTER_WORDS: Final = 1 << 18
 class UncachedNames:
     """One writer's Bloom filter of session names.
 
-    It asks for the next page of inherited names each time lookups have found `new_per_page` new sessions (rule 2).
+    It asks for the next page of inherited names each time lookups have found `new_per_page` new sessions.
     """
 
     def __init__(self, new_per_page: int) -> None:
@@ -35,7 +31,7 @@ class UncachedNames:
         self._is_reading = False
 
     def excludes(self, session: str) -> bool:
-        """Return True only if the session did not exist before the takeover and was never evicted from the cache."""
+        """Return True only if the session did not exist before the takeover and was never added."""
         if self._next_start is not None:
             return False
         if not self._words:

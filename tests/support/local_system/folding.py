@@ -28,7 +28,7 @@ FOLDS_SOON = tuned(PATIENT, key_honoured_ms=1_500, clock_tolerance_ms=1_000, era
 ROOMS = ("room-a", "room-b", "room-" + "c" * 200)
 KEPT = "kept"
 """A session that is never trimmed."""
-SENDERS = tuple(f"{name}/{k:032x}" for k, name in enumerate(("ann", "bob", "cy"), 0xF01D))
+SENDERS = "ann", "bob", "cy"
 BODY_BYTES = 300
 RECORDS_PER_ROUND = 12
 """In each room."""

@@ -59,12 +59,21 @@ from trilogue.client.direct.batches import bodies_of
 from trilogue.client.direct.erasing_senders import erase_sent_by
 from trilogue.client.direct.unread_counts import UnreadCount
 from trilogue.client.handler_writes import check_write, running_handler
-from trilogue.client.outbox.bulk_input import Keys, Messages, Senders, read_messages
+from trilogue.client.outbox.bulk_input import (
+    Keys,
+    ManyMessages,
+    Messages,
+    Senders,
+    as_bytes,
+    check_size,
+    read_messages,
+    with_headers,
+)
 from trilogue.client.outbox.bulk_posts import Waiter
 from trilogue.client.outbox.deadlines import Deadlines, check_deadline
 from trilogue.client.outbox.failures import AnyFuture, error_in, is_seen, mark_seen
-from trilogue.client.outbox.outbox import ManyMessages, Outbox, as_bytes, check_size, with_headers
-from trilogue.client.outbox.session_queue import SessionQueue
+from trilogue.client.outbox.outbox import Outbox
+from trilogue.client.outbox.partition_flow import PartitionFlow
 from trilogue.client.outbox.sqlite_file import OutboxOnDisk
 from trilogue.client.outbox.submit_pacing import Pacer
 from trilogue.client.ownership import CLOSED, LOOP_ENDED, NOT_OPEN, ClientOwner, new_loop
@@ -105,8 +114,7 @@ class Client:
         sender: The default sender name for `send` and `post`.
         outbox: A file that keeps unacked messages across crashes of this process (G10). By default they are kept in memory.
             The file belongs to the first system that it is used with, and refuses any other.
-        outbox_moved_to: The id of the system to which the file's system has moved. The file then belongs to that system. A
-            waiting message that the old system had stored without an ack is stored again, unless it has a key.
+        outbox_moved_to: The id of the system to which the file's system has moved. The file then belongs to that system.
         address: "host:port", or several separated by commas. By default the client tries the environment, this process's Ray
             cluster and the file that `trilogue up` wrote, in that order.
         token: The token, or a `Path` to its file, which is reread if the token is refused. The default is found like `address`.
@@ -208,14 +216,14 @@ class Client:
             key = check_key(key)
         content = body if headers is None else with_headers(body, headers)
         if tracer.spans is None:
-            queue = self._outbox.enqueue(session, content, sender, future, time_ns() // 1000, key)
+            flow = self._outbox.enqueue(session, content, sender, future, time_ns() // 1000, key)
         else:
             with tracer.spans.sending_until(
                 future, session, with_headers(body, headers), self._limits.body_bytes_max
             ) as traced:
-                queue = self._outbox.enqueue(session, traced, sender, future, time_ns() // 1000, key)
+                flow = self._outbox.enqueue(session, traced, sender, future, time_ns() // 1000, key)
         if deadline_s is not None:
-            self._watch(queue, deadline_s)
+            self._watch(flow, deadline_s)
         return future
 
     async def send(
@@ -238,14 +246,14 @@ class Client:
             key = check_key(key)
         content = body if headers is None else with_headers(body, headers)
         if tracer.spans is None:
-            queue = self._outbox.enqueue(session, content, sender, future, time_ns() // 1000, key, True)
+            flow = self._outbox.enqueue(session, content, sender, future, time_ns() // 1000, key, True)
         else:
             with tracer.spans.sending_until(
                 future, session, with_headers(body, headers), self._limits.body_bytes_max
             ) as traced:
-                queue = self._outbox.enqueue(session, traced, sender, future, time_ns() // 1000, key, True)
+                flow = self._outbox.enqueue(session, traced, sender, future, time_ns() // 1000, key, True)
         if deadline_s is not None:
-            self._watch(queue, deadline_s)
+            self._watch(flow, deadline_s)
         return await future
 
     def post_many(
@@ -281,7 +289,7 @@ class Client:
         self._owner.check_open()
         if deadline_s is not None:
             deadline_s = check_deadline(deadline_s)
-        many = read_messages(messages, sender, keys, headers, self._limits)
+        many = self._outbox.check_names(read_messages(messages, sender, keys, headers, self._limits))
         future: asyncio.Future[Sequence[Ack]] = self._loop.create_future()
         if tracer.spans is None:
             self._enqueue_many(many, future, deadline_s)
@@ -1075,7 +1083,7 @@ class Client:
             self._end_error = error
         finally:
             self._deadlines.close()
-            if (left := outbox.messages - outbox.given_up) and not outbox.durable:
+            if (left := outbox.messages - len(outbox.refusals)) and not outbox.durable:
                 self._end_error = Unsent(left)
             self._left = outbox.fail_rest(cause)
             self._stop_timers()
@@ -1101,7 +1109,6 @@ class Client:
 
     def _poll(self, added_before: int, calls_before: int) -> None:
         """Ask the pacers that have had a response whether the last iteration of the event loop has ended their delay."""
-        self._outbox.save()
         added, calls = self._outbox.last_ticket, self._outbox.bulk_calls
         polled = self._polled
         self._polled = [
@@ -1131,19 +1138,20 @@ class Client:
             await asyncio.sleep(0)  # Let the tasks that await the failed messages retrieve their errors.
         return error
 
-    def _watch(self, queue: SessionQueue, deadline_s: float, passed_s: float = 0.0) -> None:
-        """Give up the queue's newest message after `deadline_s` seconds, of which `passed_s` have already elapsed."""
+    def _watch(self, flow: PartitionFlow, deadline_s: float, passed_s: float = 0.0) -> None:
+        """Give up the newest message, which is in this flow, after `deadline_s` seconds, of which `passed_s` have elapsed."""
+        flow.hurry()
+        self._watch_all(range(self._outbox.last_ticket, self._outbox.last_ticket + 1), deadline_s, passed_s)
+
+    def _watch_all(self, tickets: range, deadline_s: float, passed_s: float) -> None:
         due = self._loop.time() + deadline_s - passed_s
-        self._deadlines.watch(queue, queue.last_ticket, due, deadline_s)
+        self._deadlines.watch(tickets, due, deadline_s)
         self._due.at(due)
 
     def _enqueue_many(self, many: ManyMessages, future: Waiter, deadline_s: float | None, passed_s: float = 0.0) -> None:
-        watch = None
-        if deadline_s is not None:  # All messages are due at the same time, so none is sent after an earlier one was given up.
-            due = self._loop.time() + deadline_s - passed_s
-            watch = partial(self._deadlines.watch, due=due, deadline_s=deadline_s)
-            self._due.at(due)
-        self._outbox.enqueue_many(many, future, time_ns() // 1000, watch)
+        tickets = self._outbox.enqueue_many(many, future, time_ns() // 1000, is_urgent=deadline_s is not None)
+        if tickets and deadline_s is not None:
+            self._watch_all(tickets, deadline_s, passed_s)
 
     def _expire(self) -> None:
         due = self._deadlines.expire(self._loop.time())

@@ -43,10 +43,9 @@ from trilogue.client.connection.state import ClientState
 from trilogue.client.direct.batches import bodies_of
 from trilogue.client.direct.unread_counts import UnreadCount
 from trilogue.client.handler_writes import check_write, running_handler
-from trilogue.client.outbox.bulk_input import Keys, Messages, Senders, read_messages
+from trilogue.client.outbox.bulk_input import Keys, ManyMessages, Messages, Senders, read_messages, with_headers
 from trilogue.client.outbox.deadlines import check_deadline
 from trilogue.client.outbox.failures import PostFuture
-from trilogue.client.outbox.outbox import ManyMessages, with_headers
 from trilogue.client.outbox.submit_pacing import PIPELINE_MESSAGES_MIN
 from trilogue.client.outbox.thread_future import ThreadFuture, start_thread
 from trilogue.client.ownership import CLOSED, new_loop
@@ -163,8 +162,7 @@ class SyncClient:
         loop = self._running()
         if deadline_s is not None:
             deadline_s = check_deadline(deadline_s)
-        many = read_messages(messages, sender, keys, headers, self._client._limits)
-        self._client._outbox.check_names(many)
+        many = self._client._outbox.check_names(read_messages(messages, sender, keys, headers, self._client._limits))
         future: Future[Sequence[Ack]] = PostFuture()
         if tracer.spans is None:
             self._locked(self._queue, loop, "", many, None, future, None, deadline_s)
@@ -650,12 +648,12 @@ class SyncClient:
                     if isinstance(body, ManyMessages):
                         self._client._enqueue_many(body, future, deadline_s, monotonic() - at)
                         continue
-                    queue = self._client._outbox.enqueue(session, body, sender, future, time_ns() // 1000, key)
-                    if is_awaited and queue.flow is not None:
-                        queue.flow.pacer.awaited = queue.flow.pacer.awaited or 1
-                        queue.mark_urgent()
+                    flow = self._client._outbox.enqueue(session, body, sender, future, time_ns() // 1000, key)
+                    if is_awaited:
+                        flow.pacer.awaited = flow.pacer.awaited or 1
+                        flow.hurry()
                     if deadline_s is not None:
-                        self._client._watch(queue, deadline_s, monotonic() - at)
+                        self._client._watch(flow, deadline_s, monotonic() - at)
                 except Exception as error:
                     where = "a call of post_many" if isinstance(body, ManyMessages) else f"a message in session {session!r}"
                     self._client._outbox.failures.fail_as(where, future, error)

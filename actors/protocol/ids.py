@@ -82,8 +82,16 @@ def check_key(key: object) -> str:
 
 
 def are_plain(names: Collection[Any], bytes_max: int) -> bool:
-    """Return whether all names are ASCII text of a valid length. This takes no call for each, and others may be valid too."""
-    return {*map(type, names)} == {str} and all(names) and max(map(len, names)) <= bytes_max and "".join(names).isascii()
+    """Return whether all names are plain `str` objects with 1 to `bytes_max` bytes of UTF-8. This takes no call for each."""
+    if {*map(type, names)} != {str} or not all(names) or (longest := max(map(len, names))) > bytes_max:
+        return False
+    if (text := "".join(names)).isascii():
+        return True
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        return False
+    return 4 * longest <= bytes_max or max(map(len, map(str.encode, names))) <= bytes_max
 
 
 def _checked(text: object, what: str, bytes_max: int, refusal: type[UsageError]) -> str:

@@ -26,7 +26,6 @@ OUTBOX_LOCK_AGAIN_S = 0.05  # maximum delay between attempts to lock an outbox f
 OUTBOX_DISK_TRIES = 4  # how many times a transaction may fail on a full disk before its messages are refused
 OUTBOX_DELETABLE_MAX = 16_384  # how many acked or refused messages may await deletion from the outbox file
 HEADS_KEPT_MAX = 131_072  # how many sessions' last seqs a client caches
-ANSWERS_KEPT_MAX = 4_096  # how many response times a client remembers per partition, to schedule retries
 ADDRESSES_MAX = 4_096  # how many actor addresses a client remembers
 WHERE_AT_ONCE = 3  # how many actors a client queries initially when it looks up the partitions' writers
 WINDOW_MESSAGES = 8_192  # maximum messages per subscription that are in flight or buffered for its reader
@@ -413,14 +412,13 @@ class Limits(FixedLimits):
     submit_bytes_max: int = 1 * MIB
     run_messages_max: int = 4096  # Maximum number of messages in a run.
     keyed_run_messages_max: int = 128  # Maximum number of messages in a run with idempotency keys.
-    turn_runs_max: int = 4_096  # Maximum number of runs in one submission.
+    turn_runs_max: int = 4_096  # Maximum number of messages in one submission.
     in_flight_messages_max: int = 16_384  # Maximum number of submitted messages without a response, per partition.
     in_flight_bytes_max: int = 16 * MIB  # Maximum size of the submitted messages without a response, per partition.
     writes_at_once_max: int = 8  # Concurrent WRITE requests to one partition.
     outbox_commit_bytes_max: int = 4 * MIB  # Target total size of the messages in one outbox file transaction.
     outbox_tidy_ms: int = 1_000  # An idle outbox deletes acked and refused messages from its file after this delay.
-    # Number of pairs of a sender and a session whose message numbers an outbox tracks, before it evicts the idle pairs.
-    lanes_max: int = 131_072
+    lanes_max: int = 131_072  # Number of sessions, and of senders, whose checked names an outbox caches.
 
     # Reading
     history_messages_max: int = 10_000  # Maximum number of messages in a page of history.
@@ -590,7 +588,6 @@ _CONSTRAINTS: Final[tuple[tuple[str, Callable[[Limits], bool]], ...]] = (
     ("a connection outlives the query that it was opened for", lambda x: x.where_timeout_ms <= x.questions_kept_ms),
     ("the messages in flight fit the outbox", lambda x: x.in_flight_messages_max <= x.outbox_messages_max),
     ("the bytes in flight fit the outbox", lambda x: x.in_flight_bytes_max <= x.outbox_bytes_max),
-    ("an outbox at its queue limit has idle queues to evict", lambda x: x.outbox_messages_max < x.lanes_max),
     ("a full submission fits the limit on bytes in flight", lambda x: x.submit_bytes_max <= x.in_flight_bytes_max),
     ("a machine that returns with a new address gets no new stores", lambda x: x.machine_joined_ms >= x.ray_notice_ms),
     # A writer and its stores

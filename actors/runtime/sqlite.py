@@ -74,6 +74,13 @@ def open_sqlite(
     return database
 
 
+def format_in_header(path: str) -> int:
+    """Return the format that the file's header has, without opening the database. A WAL or a journal may have another."""
+    with open(path, "rb") as file:
+        header = file.read(64)
+    return int.from_bytes(header[60:]) if header.startswith(b"SQLite format 3") else 0
+
+
 def _format_of(database: sqlite3.Connection, kind: FileKind, path: Path | str | None) -> int:
     """Return the database's format, or 0 if it is empty. Raises `OtherFile` or `NewerFormat`."""
     (application_id,) = database.execute("PRAGMA application_id").fetchone()

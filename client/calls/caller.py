@@ -46,8 +46,9 @@ from trilogue.client.calls.stalls import StallWatchers, stalled_error
 from trilogue.client.calls.transfers import NOTICE, NOTICE_BYTES, Transfers
 from trilogue.client.connection.links import Links, PartitionLink
 from trilogue.client.connection.queries import History
-from trilogue.client.outbox.outbox import Outbox, check_size
-from trilogue.client.outbox.session_queue import SessionQueue
+from trilogue.client.outbox.bulk_input import check_size
+from trilogue.client.outbox.outbox import Outbox
+from trilogue.client.outbox.partition_flow import PartitionFlow
 from trilogue.commits.calls.call_messages import OutgoingSignal, unpack_call
 from trilogue.commits.calls.continuations import Choice, resumed_text
 from trilogue.commits.calls.large_values import LargeValue, large_value
@@ -118,13 +119,13 @@ class _Wait:
     __slots__ = (
         "_caller",
         "began_s",
+        "flow",
         "future",
         "group",
         "is_listed",
         "is_patient",
         "is_repeat",
         "original",
-        "queue",
         "round",
         "seq",
         "session",
@@ -146,7 +147,7 @@ class _Wait:
         self.is_patient = False  # True if a stall does not end it.
         self.stall: tuple[float, Stall] | None = None  # With the time at which that ends it.
         self.is_listed = False  # True once a reminder has listed the call (rule 3).
-        self.queue: SessionQueue | None = None  # Set if this client has sent the call.
+        self.flow: PartitionFlow | None = None  # Set if this client has sent the call.
         self.original: OriginalCall | None = None  # Set if the call has a key.
         self.round = 0  # Identifies the group of calls in which the `Pacer` counts this call's result as outstanding.
 
@@ -157,8 +158,8 @@ class _Wait:
         if self.wants_outcome:
             self.is_repeat = ack.duplicate
             self._caller.expect(self, ack.seq)
-            if self.queue is not None and self.queue.flow is not None:
-                self.round = self.queue.flow.pacer.expects_result(self._caller.loop.time())
+            if self.flow is not None:
+                self.round = self.flow.pacer.expects_result(self._caller.loop.time())
         else:
             self.future.set_result(ack)
 
@@ -428,8 +429,8 @@ class Caller:
                     if not self.may_read(session):
                         why = f"it is another caller's, or {why}"
                     wait.future.set_exception(NoResult(f"call {seq} to {session!r} has no result: {why}"))
-                if wait.queue is not None and (flow := wait.queue.flow) is not None:
-                    flow.pacer.got_result(wait.round, has_waiting=bool(flow.waiting))
+                if (flow := wait.flow) is not None:
+                    flow.pacer.got_result(wait.round, has_waiting=flow.waiting)
 
     def stalled(self, session: str, seq: int, stall: tuple[str, str, str, bool] | None) -> None:
         """Note that a call has got or lost a stall, which ends its waits a little later, and tell the watchers."""
@@ -535,26 +536,27 @@ class Caller:
         wait = _Wait(self, group, session, timeout_s, waits)
         if key is None:
             if attachment is None:
-                wait.queue = self._outbox.enqueue(session, body, sender, wait, time_ns() // 1000, None, True)
+                wait.flow = self._outbox.enqueue(session, body, sender, wait, time_ns() // 1000, None, True)
             else:
-                wait.queue = self._outbox.enqueue_attached(attachment, session, body, sender, wait, time_ns() // 1000, None)
+                wait.flow = self._outbox.enqueue_attached(attachment, session, body, sender, wait, time_ns() // 1000, None)
             return wait
         identity = CallIdentity(group, session, sender, key, body_in(body))
-        original = self.originals.find(identity)
+        original = self.originals.find(identity, self._outbox.refusals)
         has_joined = original is not None
         if original is None:
             # JSON comes from other programs, which may get the result elsewhere and then expect the key to be free.
             original = OriginalCall(self.originals, identity, keeps_outcome=method is not None)
             if attachment is None:
-                original.queue = self._outbox.enqueue(session, body, sender, original, time_ns() // 1000, key, True)
+                original.flow = self._outbox.enqueue(session, body, sender, original, time_ns() // 1000, key, True)
             else:
-                original.queue = self._outbox.enqueue_attached(
+                original.flow = self._outbox.enqueue_attached(
                     attachment, session, body, sender, original, time_ns() // 1000, key
                 )
+            original.ticket = self._outbox.last_ticket
             original.requested_s = wait.began_s if waits else -math.inf
             self.originals.calls[identity] = original
         wait.original = original
-        wait.queue = original.queue
+        wait.flow = original.flow
         if original.ack is None:
             original.waits[wait] = has_joined
         else:

@@ -31,7 +31,7 @@ from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.connection.links import Links
 from trilogue.client.outbox.outbox import Outbox
-from trilogue.client.outbox.session_queue import Attachment, SessionQueue
+from trilogue.client.outbox.parcels import Attachment, PendingMessage
 from trilogue.commits.calls.call_messages import Arguments, CallMessage, pack_call, unpack_call
 from trilogue.commits.calls.large_values import (
     LARGE_ARGUMENTS,
@@ -101,6 +101,7 @@ class LargeCalls:
     def __init__(self, links: Links, outbox: Outbox, values: StoredValues, tasks: Tasks) -> None:
         self.troubles: dict[str, str] = {}  # Why a call's arguments are not written yet, by session.
         self._links = links
+        self._outbox = outbox
         self._values = values
         self._tasks = tasks
         self._bytes_max = links.limits.body_bytes_max
@@ -161,28 +162,24 @@ class LargeCalls:
         arguments = await self._values.read_arguments(session, ref)
         return None if arguments is None else call._replace(arguments=arguments)
 
-    def _prepare(self, queue: SessionQueue, ticket: int) -> bool:
+    def _prepare(self, message: PendingMessage, attachment: Attachment) -> bool:
         """Implement `Outbox.prepare`. It uses the wall clock, which also runs while the machine is suspended."""
-        assert queue.attachments is not None
-        attachment = queue.attachments[ticket]
         if abs(wall_us() - attachment.written_us) < FRESH_US:
             return True
         if not attachment.is_being_written:
             attachment.is_being_written = True
-            message = queue.find(ticket)
-            ref = message and ref_of_body(message.body)
+            ref = ref_of_body(message.body)
             assert ref is not None
-            self._tasks.spawn(self._write(queue, ticket, attachment, ref), "trilogue-arguments")
+            self._tasks.spawn(self._write(message, attachment, ref), "trilogue-arguments")
         return False
 
-    async def _write(self, queue: SessionQueue, ticket: int, attachment: Attachment, ref: ValueRef) -> None:
-        session = queue.session
+    async def _write(self, message: PendingMessage, attachment: Attachment, ref: ValueRef) -> None:
+        session = message.session
 
         async def once() -> None:
             async with self._writing:
                 await self._values.write_arguments(session, LargeValue(ref, attachment.parts))
 
-        assert queue.flow is not None
         self.troubles[session] = "large arguments are still being sent"
         try:
             await retry_until(math.inf, once, lambda error: self.troubles.update({session: str(error)}))
@@ -190,10 +187,9 @@ class LargeCalls:
         except ProofOfLoss:
             return  # The client closes itself, and an outbox file keeps the call.
         except TrilogueError as error:
-            if ticket in (queue.attachments or ()):
-                queue.flow.give_up(queue, [ticket], error.with_traceback(None))
+            if message.ticket in self._outbox.attachments:
+                self._outbox.refusals.setdefault(message.ticket, error.with_traceback(None))
         finally:
             self.troubles.pop(session, None)
         attachment.is_being_written = False
-        queue.flow.ready(queue)
         self._links.pump()

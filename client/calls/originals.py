@@ -13,14 +13,14 @@ A repeat that finds no original is sent, and the SessionActor recognizes it.
 import copy
 import math
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.outbox.bulk_posts import Waiter
-from trilogue.client.outbox.session_queue import SessionQueue
+from trilogue.client.outbox.partition_flow import PartitionFlow
 
 
 class CallIdentity(NamedTuple):
@@ -36,14 +36,26 @@ class CallIdentity(NamedTuple):
 class OriginalCall:
     """A call with a key. The outbox uses it as the message's `Waiter`."""
 
-    __slots__ = ("_originals", "ack", "identity", "keeps_outcome", "kept_us", "outcome", "queue", "requested_s", "waits")
+    __slots__ = (
+        "_originals",
+        "ack",
+        "flow",
+        "identity",
+        "keeps_outcome",
+        "kept_us",
+        "outcome",
+        "requested_s",
+        "ticket",
+        "waits",
+    )
 
     def __init__(self, originals: Originals, identity: CallIdentity, keeps_outcome: bool) -> None:
         self._originals = originals
         self.identity = identity
         self.keeps_outcome = keeps_outcome
         self.waits: dict[Waiter, bool] = {}  # {a caller that waits for the ack: whether it has joined}
-        self.queue: SessionQueue | None = None  # Set while the message is in the outbox.
+        self.flow: PartitionFlow | None = None  # Set while the message is in the outbox.
+        self.ticket = 0
         self.ack: Ack | None = None
         self.outcome = b""
         self.requested_s = -math.inf  # When the SessionActor was last asked for the result, in event loop time.
@@ -51,7 +63,7 @@ class OriginalCall:
 
     def done(self) -> bool:
         """Return whether the message was acked or refused."""
-        return self.queue is None
+        return self.flow is None
 
     def set_result(self, ack: Ack, /) -> None:
         """Pass the ack to all callers."""
@@ -70,7 +82,7 @@ class OriginalCall:
             wait.set_exception(copy.copy(error))
 
     def _settle(self) -> dict[Waiter, bool]:
-        self.queue = None
+        self.flow = None
         if self._originals.calls.get(self.identity) is self:
             del self._originals.calls[self.identity]
         waits, self.waits = self.waits, {}
@@ -89,12 +101,12 @@ class Originals:
         self._kept_bytes = 0
         self._is_closed = False
 
-    def find(self, identity: CallIdentity) -> OriginalCall | None:
-        """Return the original that a call can join."""
+    def find(self, identity: CallIdentity, given_up: Container[int]) -> OriginalCall | None:
+        """Return the original that a call can join. `given_up` has the tickets of the outbox's given-up messages."""
         if (original := self.calls.get(identity)) is None or self._is_closed:
             return None
-        if (queue := original.queue) is not None:  # A message that is about to fail must not fail its repeat.
-            return None if queue.refusals or queue.conflicted else original
+        if original.flow is not None:  # A message that is about to fail must not fail its repeat.
+            return None if original.ticket in given_up else original
         return original if abs(wall_us() - original.kept_us) < self._kept_us else None
 
     def keep(self, original: OriginalCall) -> None:

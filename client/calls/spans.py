@@ -23,8 +23,8 @@ from trilogue.actors.protocol.errors import InvalidHeaders
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, body_in, content_of, pack_headers, unpack_headers
 from trilogue.actors.protocol.ids import plain_text
 from trilogue.actors.protocol.messages import Ack
+from trilogue.client.outbox.bulk_input import ManyMessages
 from trilogue.client.outbox.failures import error_in
-from trilogue.client.outbox.outbox import ManyMessages
 from trilogue.commits.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, CallMessage, pack_call, unpack_call
 from trilogue.commits.calls.outcomes import MESSAGE_CHARACTERS_MAX, Failure, failure_behind, failure_in
 from trilogue.values.exceptions import text_of

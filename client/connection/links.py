@@ -9,7 +9,7 @@ and delivered messages back to subscribers. Rules:
    if no newer writer appears for a while. A hanging connection attempt is abandoned when the partition has moved.
 3. A quiet connection is pinged, and is closed if there is no reply. This takes at most 6 s while a response is due, and at most
    14 s on an idle connection. The timer restarts if this process was itself stopped or busy. A SessionActor that is too busy
-   to read the ping sends acks without runs instead.
+   to read the ping sends empty acks instead.
 4. While a response is due and nothing arrives, the link looks up the partition's writer every 300 ms. If the partition has
    moved, the link closes the connection. While the SessionActor reports that it is waiting for a store, the link also looks up
    the writer with each ping. The first look-up comes later if recent responses were slow (``protocol.timing.response_time``).
@@ -49,7 +49,6 @@ from trilogue.client.connection.routes import Divided, Route, Routes
 from trilogue.client.connection.state import ClientStateTracker
 from trilogue.client.outbox.outbox import Outbox
 from trilogue.client.outbox.partition_flow import PartitionFlow
-from trilogue.client.outbox.session_queue import SessionQueue
 
 logger = logging.getLogger(__name__)
 
@@ -200,28 +199,22 @@ class PartitionLink:
                     self._draining = True
                     self._tasks.spawn(self._pump_when_drained(connection), "trilogue-drain")
                 break
-            taken = flow.take(self._loop.time())
-            if taken is None:
+            if (submit := flow.take(self._loop.time())) is None:
                 break
-            runs, given_up = taken
-            if runs:
-                connection.send_packed(pack_large(wire.Submit(runs)))
-            if given_up:
-                connection.send(wire.GiveUp([*map(tuple, given_up)]))
+            connection.send_packed(pack_large(submit))
             if self._window.is_on:  # The other partitions get their turns first.
                 break
         if not self._is_watched:
             self._watch()
 
-    def _submit_now(self, queue: SessionQueue) -> bool:
+    def _submit_now(self) -> bool:
         """Submit the client's only pending message directly. Return False if it must take the normal path through `pump`."""
         connection = self.connection
         if connection is None or not connection.writable:
             return False
-        runs = self.flow.take_alone(queue, self._loop.time())
-        if runs is None:
+        if (submit := self.flow.take_alone(self._loop.time())) is None:
             return False
-        connection.send(wire.Submit(runs))
+        connection.send(submit)
         if not self._is_watched:
             self._watch()
         return True
@@ -496,8 +489,7 @@ class PartitionLink:
         now = self._heard_at = self._loop.time()
         try:
             if type(message) is wire.Acked:  # The hot paths avoid `match`.
-                self.flow.pacer.pace_s = message.pace_us / 1_000_000
-                self.flow.acked(now, message.epoch, message.copies, message.runs, message.machines)
+                self.flow.acked(now, message)
                 self._proven = True
                 if self._window.is_on:
                     self._links.pump()
@@ -524,8 +516,8 @@ class PartitionLink:
                     self.readers[number].delivered_batch(packed)
             case wire.Asked() if self.on_asked is not None:
                 self.on_asked(connection, message)
-            case wire.Refused(epoch, runs):
-                if self.flow.refused(self._heard_at, epoch, runs):
+            case wire.Refused():
+                if self.flow.refused(self._heard_at, message):
                     self.leave(connection, f"{connection.peer} does not have partition {self.partition} any more")
                 self.pump()
             case wire.Ended(number, code, text, trimmed):

@@ -8,7 +8,6 @@
 """
 
 import asyncio
-import contextlib
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Set
 from itertools import islice
@@ -23,7 +22,6 @@ from trilogue.actors.protocol.errors import (
     InvalidSession,
     MessageTooLarge,
     SessionClosed,
-    TrilogueError,
     Unavailable,
     UnexpectedSeq,
 )
@@ -53,7 +51,8 @@ from trilogue.client.calls import tracer
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.queries import SEQ_MAX, check_count
 from trilogue.client.direct.mutation_requests import Channel, MutationSender
-from trilogue.client.outbox.outbox import Outbox, as_bytes
+from trilogue.client.outbox.bulk_input import as_bytes
+from trilogue.client.outbox.outbox import Outbox
 
 UNANSWERED_BATCHES_MAX: Final = 1_024
 """The maximum number of keyless batches that a client remembers because they got no response (rule 3)."""
@@ -159,16 +158,15 @@ class Batches:
         return result.outcome == MutationOutcome.DONE
 
     async def _await_earlier_posts(self, session: str) -> None:
-        queue = self._outbox.queues.get(session)
-        if queue is None or not queue.messages:
-            return
-        if self._links.trouble and len(queue.refusals) == queue.messages:
-            return  # These are given up, and never sent again. A full system logs that only after a deletion has made room.
-        settled: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._outbox.flush(settled, [queue])
+        outbox = self._outbox
+        last_ticket, deadline = outbox.last_ticket, self._links.deadline()
         try:
-            with contextlib.suppress(TrilogueError):  # A refused message reports its error through its own future.
-                async with asyncio.timeout_at(self._links.deadline()):
+            while outbox.messages and (earlier := [*filter(last_ticket.__ge__, outbox.flow_of(session).tickets_of(session))]):
+                if self._links.trouble and outbox.refusals.keys() >= {*earlier}:
+                    return  # These are never sent again. A full system logs that only after a deletion has made room.
+                settled: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+                outbox.watch(session, max(earlier), settled)
+                async with asyncio.timeout_at(deadline):
                     await settled
         except TimeoutError:
             text = f"earlier messages to session {session!r} are not acked yet, so this call sent nothing"

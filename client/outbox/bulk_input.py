@@ -1,22 +1,29 @@
-"""Reads and validates the arguments of `post_many`, in the caller's thread. Pure. Rules:
+"""Validates bodies and headers, and reads the arguments of `post_many`, in the caller's thread. Pure.
 
-1. Each message gets the checks of `post`, and an error names the message's position.
-2. A body is copied as soon as it is read, because a generator may reuse its buffer.
-3. Counts and lengths are checked before anything is copied, and an input is read only as far as an empty outbox could hold it.
-   So an oversized call fails at once, and an endless generator gets an error.
+A body is copied as soon as it is read, because a generator may reuse its buffer. Counts and lengths are checked before anything
+is copied, and an input is read only as far as an empty outbox could hold it. So an oversized call fails at once, and an endless
+generator gets an error.
 """
 
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from contextlib import suppress
 from operator import add
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from trilogue.actors.protocol.errors import InvalidHeaders, InvalidKey, InvalidSender, TrilogueError, UsageError
-from trilogue.actors.protocol.format.headers import BatchHeaders, pack_headers, pack_plain_headers
+from trilogue.actors.protocol.errors import (
+    InvalidBatch,
+    InvalidHeaders,
+    InvalidKey,
+    InvalidSender,
+    MessageTooLarge,
+    TrilogueError,
+    UsageError,
+)
+from trilogue.actors.protocol.format.headers import BatchHeaders, Content, Headers, content_of, pack_headers, pack_plain_headers
 from trilogue.actors.protocol.ids import KEY_BYTES_MAX, are_plain, check_key, check_sender, plain_text
 from trilogue.actors.protocol.limits import Limits
-from trilogue.client.outbox.outbox import ManyMessages, as_bytes, at_position, check_capacity, check_size
+from trilogue.client.outbox.parcels import MESSAGE_OVERHEAD_BYTES
 
 if TYPE_CHECKING:
     import pyarrow
@@ -30,6 +37,56 @@ type Keys = Sequence[str | None] | None
 """A list with the idempotency key of each message, or None for a message that has none."""
 
 PACKED_AT_ONCE_MESSAGES: Final = 1024
+
+
+class ManyMessages(NamedTuple):
+    """The messages of one `post_many`, as parallel lists. A list that would have only defaults is None."""
+
+    sessions: Sequence[str]
+    sender: str | None  # For each message that has none in `senders`.
+    senders: Sequence[str | None] | None
+    bodies: Sequence[bytes]
+    headers: Sequence[bytes] | None  # Packed.
+    keys: Sequence[str | None] | None
+    sizes: Sequence[int]  # Of each body with its headers and its key.
+    size_bytes: int  # The sum of `sizes`.
+
+
+def check_size(body_bytes: int, limits: Limits) -> None:
+    """Raise `MessageTooLarge` if the body exceeds the size limit."""
+    if body_bytes > limits.body_bytes_max:
+        text = f"the body has {body_bytes} bytes, but may have {limits.body_bytes_max} at most"
+        raise MessageTooLarge(f"{text} (any headers count too); send it in parts or keep it elsewhere")
+
+
+def check_capacity(messages: int, size_bytes: int, limits: Limits) -> None:
+    """Raise `InvalidBatch` if not even an empty outbox can hold this many messages, of this total size."""
+    if messages > limits.outbox_messages_max:
+        excess = f"{limits.outbox_messages_max:,} messages (outbox_messages_max)"
+    elif size_bytes + messages * MESSAGE_OVERHEAD_BYTES > limits.outbox_bytes_max:
+        excess = f"{limits.outbox_bytes_max:,} bytes (outbox_bytes_max)"
+    else:
+        return
+    raise InvalidBatch(f"the call has more than {excess}, which the outbox can never hold: divide it into smaller calls")
+
+
+def at_position(position: int, error: Exception) -> Exception:
+    """Return an error of the same class that names the message of a `post_many` which has caused it."""
+    return type(error)(f"messages[{position}]: {error}")
+
+
+def with_headers(body: object, headers: Headers | None) -> Content:
+    """Validate a body and its headers, and return them as one item. Raises `TypeError` or `InvalidHeaders`."""
+    return content_of(as_bytes(body), pack_headers(headers))
+
+
+def as_bytes(body: object) -> bytes:
+    """Convert a bytes-like body to bytes. Raises `TypeError` for any other type."""
+    if isinstance(body, bytes | bytearray | memoryview):
+        return bytes(body)
+    if isinstance(body, str):
+        raise TypeError("a body must be bytes, not str: call body.encode()")
+    raise TypeError(f"a body must be bytes, not {type(body).__name__}: encode it first")
 
 
 def read_messages(messages: Messages, sender: Senders, keys: Keys, headers: BatchHeaders, limits: Limits) -> ManyMessages:
@@ -59,7 +116,7 @@ def read_messages(messages: Messages, sender: Senders, keys: Keys, headers: Batc
     if keys is not None:
         _check_length("keys", keys, len(bodies), InvalidKey)
         keys = [*keys] if (is_plain := are_plain(keys, KEY_BYTES_MAX)) else [*map(plain_text, keys)]
-        sizes = [*map(add, sizes, map(len, keys) if is_plain else _each(_key_bytes, keys))]  # type: ignore[arg-type]
+        sizes = [*map(add, sizes, map(len, map(str.encode, keys)) if is_plain else _each(_key_bytes, keys))]  # type: ignore[arg-type]
     return ManyMessages(sessions, default, senders, bodies, packed, keys, sizes, sum(sizes))
 
 

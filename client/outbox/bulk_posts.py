@@ -1,18 +1,16 @@
-"""Collects the outcomes of the messages of one `post_many`, and reports them through one future. Pure. Rules:
+"""Gives acked messages their acks, and collects those of a `post_many` for its one future. Pure.
 
-1. The messages have consecutive tickets (``session_queue``), so a ticket gives a message's position in the call.
-2. Wherever a message does not simply get its ack, it has its own `Waiter`, and the rules of `post` apply to it.
-3. The future is resolved when the last message has its outcome. If any outcome is an error, it fails with `PostsFailed`.
-4. The messages that one response simply acks stay runs, which their calls share. Their acks are built on first use.
+The messages of a call have consecutive tickets (``parcels``), so a ticket gives a message's position in the call. Most programs
+never look at these acks, so they are built on first use. A message that does not simply get its ack has a `PositionWaiter`, and
+is treated like that of a `post`.
 """
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from itertools import count
+from itertools import repeat
 from typing import Any, NamedTuple, Protocol, overload
 
 from trilogue.actors.protocol.errors import PostsFailed, TrilogueError
-from trilogue.actors.protocol.ids import sender_of
 from trilogue.actors.protocol.messages import Ack
 
 _new = tuple.__new__  # Builds an `Ack` without the Python-level call of its constructor.
@@ -31,62 +29,58 @@ class Waiter(Protocol):
         """Fail the future with the error."""
 
 
-type StoredRun = tuple[str, int, int, Any, Any]
-"""Acked messages: the session, first seq, count, sender id and first number. A mixed run has lists in place of the last two."""
-
-
-def report_stored(runs: list[StoredRun], waiters: list[Any], tickets: list[int], details: tuple[int, int, int]) -> None:
-    """Give the messages of these runs their acks. `tickets` may be empty if no waiter is a `BulkPost`.
-
-    `details` are the copies, the epoch and the machines.
-    """
-    if tickets and BulkPost in map(type, waiters):
-        stored = StoredMessages(runs, tickets, details)
-        others = len(waiters)
-        for post, messages in Counter(waiters).items():
-            if type(post) is BulkPost:
-                post.acks.parts.append(stored)
-                post.count(messages)
-                others -= messages
-        if not others:
-            return
-        waiters = [None if type(waiter) is BulkPost else waiter for waiter in waiters]
-    waiters.reverse()
-    for ack in _acks_of(runs, details):
-        waiter = waiters.pop()  # A future that nobody holds is freed at once, which spares garbage collections.
-        if waiter is not None and not waiter.done():
-            waiter.set_result(ack)
-
-
-def _acks_of(runs: list[StoredRun], details: tuple[int, int, int]) -> Iterator[Ack]:
-    copies, epoch, machines = details
-    known_id = sender = None
-    for session, first_seq, messages, sender_id, n in runs:
-        if type(sender_id) is not str:
-            for seq, own_id, own_n in zip(count(first_seq), sender_id, n):
-                yield _new(Ack, (session, seq, sender_of(own_id), own_id, own_n, copies, epoch, False, machines))
-            continue
-        if sender_id is not known_id:
-            known_id, sender = sender_id, sender_of(sender_id)
-        for seq in range(first_seq, first_seq + messages):
-            yield _new(Ack, (session, seq, sender, sender_id, n, copies, epoch, False, machines))
-            n += 1
-
-
 class StoredMessages:
-    """The messages that one response has acked, whose acks are built when one of their calls first needs them."""
+    """The messages that one response has simply acked. `details` are their origin, the copies, the epoch and the machines."""
 
-    __slots__ = ("_acks", "_details", "_runs", "_tickets")
+    __slots__ = ("_by_ticket", "_columns", "_details", "_tickets")
 
-    def __init__(self, runs: list[StoredRun], tickets: list[int], details: tuple[int, int, int]) -> None:
-        self._runs = runs
+    def __init__(
+        self,
+        tickets: list[int],
+        sessions: list[str],
+        seqs: list[int],
+        senders: list[str],
+        ns: list[int],
+        details: tuple[str, int, int, int],
+    ) -> None:
         self._tickets = tickets
+        self._columns = sessions, seqs, senders, ns
         self._details = details
-        self._acks: dict[int, Ack] = {}  # By ticket.
+        self._by_ticket: dict[int, Ack] = {}
+
+    def report(self, owners: list[Any]) -> None:
+        """Give each message's waiter its ack, and tell each `BulkPost` of its messages."""
+        if len(owners) == 1 and type(waiter := owners[0]) is not BulkPost:  # Iterators would cost a lone `send` more.
+            [session], [seq], [sender], [n] = self._columns
+            origin, copies, epoch, machines = self._details
+            if waiter is not None and not waiter.done():
+                waiter.set_result(_new(Ack, (session, seq, sender, sender + origin, n, copies, epoch, False, machines)))
+            return
+        if BulkPost in map(type, owners):
+            posts = [(post, messages) for post, messages in Counter(owners).items() if type(post) is BulkPost]
+            for post, messages in posts:
+                post.acks.parts.append(self)
+                post.count(messages)
+            if sum(messages for _, messages in posts) == len(owners):
+                return
+            owners = [None if type(owner) is BulkPost else owner for owner in owners]
+        owners.reverse()
+        for ack in self._acks():
+            waiter = owners.pop()  # A future that nobody holds is freed at once, which spares garbage collections.
+            if waiter is not None and not waiter.done():
+                waiter.set_result(ack)
+
+    def _acks(self) -> Iterator[Ack]:
+        sessions, seqs, senders, ns = self._columns
+        origin, copies, epoch, machines = self._details
+        is_shared = senders[0] == senders[-1] and senders.count(senders[0]) == len(senders)
+        sender_ids = repeat(senders[0] + origin) if is_shared else map(str.__add__, senders, repeat(origin))
+        details = map(repeat, (copies, epoch, False, machines))
+        return map(_new, repeat(Ack), zip(sessions, seqs, senders, sender_ids, ns, *details, strict=False))
 
     def fill(self, acks: list[Any], first_ticket: int) -> None:
         """Put the acks of one call's messages at their positions."""
-        known = self._acks = self._acks or dict(zip(self._tickets, _acks_of(self._runs, self._details), strict=True))
+        known = self._by_ticket = self._by_ticket or dict(zip(self._tickets, self._acks(), strict=True))
         tickets = range(first_ticket, first_ticket + len(acks))
         for ticket in filter(tickets.__contains__, known) if len(known) < len(tickets) else filter(known.__contains__, tickets):
             acks[ticket - first_ticket] = known[ticket]
@@ -188,8 +182,3 @@ def future_of(waiter: Waiter | BulkPost) -> Waiter:
     if isinstance(waiter, BulkPost):
         return waiter.future
     return waiter.post.future if isinstance(waiter, PositionWaiter) else waiter
-
-
-def messages_of(waiter: Waiter) -> int:
-    """Return how many messages share the future of this waiter."""
-    return len(waiter.post.acks) if type(waiter) is PositionWaiter else 1

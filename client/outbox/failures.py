@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import counted
 from trilogue.client.outbox.bulk_posts import BulkPost, Waiter, future_of
-from trilogue.client.outbox.session_queue import PendingMessage
+from trilogue.client.outbox.parcels import PendingMessage
 from trilogue.client.outbox.thread_future import ThreadFuture
 
 logger = logging.getLogger(__name__)
@@ -101,9 +101,7 @@ class PostFailures:
 
     def fail(self, message: PendingMessage, error: Exception) -> None:
         """Give the message's waiter its error, and keep the failure."""
-        self.fail_as(
-            f"a message of {message.numbering.sender!r} in session {message.numbering.session!r}", message.waiter, error
-        )
+        self.fail_as(f"a message of {message.sender!r} in session {message.session!r}", message.waiter, error)
 
     def fail_as(self, where: str, waiter: Waiter | None, error: Exception) -> None:
         """Like `fail`. `where` names the message."""

@@ -9,8 +9,7 @@ from trilogue.actors.protocol.limits import HEADS_KEPT_MAX
 class Heads:
     """A cache of the highest seq that this client has seen in each session, used to reject stale responses.
 
-    The cache has two generations, which together hold at least the `sessions_max / 2` latest sessions. Hot paths write to
-    `recent` directly, and then call `bound`.
+    The cache has two generations, which together hold at least the `sessions_max / 2` latest sessions.
     """
 
     __slots__ = ("_older", "half", "recent")
@@ -34,6 +33,14 @@ class Heads:
         if seq > self.recent.get(session, 0):
             self.recent[session] = seq
             self.bound()
+
+    def note_all(self, sessions: list[str], seqs: list[int]) -> None:
+        """Like `note`, for each pair."""
+        recent = self.recent
+        for session, seq in dict(zip(sessions, seqs, strict=True)).items():
+            if seq > recent.get(session, 0):
+                recent[session] = seq
+        self.bound()
 
     def forget_internal(self) -> None:
         """Forget the internal sessions, because a division has renamed them."""

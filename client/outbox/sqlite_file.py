@@ -1,38 +1,27 @@
 """The outbox file, which is an SQLite database in WAL mode, and its I/O thread.
 
 `OutboxFile` has the schema, the lock and all SQL. Its methods block, and only one thread calls them. `OutboxOnDisk` owns that
-thread and executes the commits that ``durable`` prepares. Rules:
+thread and executes the commits that ``durable`` prepares. A commit is one transaction, and returns after SQLite's fsync.
 
-1. A commit is one transaction, with one row in `batches` for its new messages. It returns after SQLite's fsync (WAL,
-   ``synchronous=FULL``).
-2. The table `lanes` has a `next_n` for each numbering. Its messages below that number are settled. A batch can be
-   deleted once all its messages are settled.
-3. A `retired` numbering is never continued. Its row stays for as long as a batch may hold one of its messages.
-4. One process holds the file, through a lock on its own descriptor. The lock is released when the process exits, is not
-   inherited by a forked child, and also excludes other SQLite programs. SQLite's own lock is not used, because the process
-   would lose it whenever any of its code reads the file, as for an archive of the folder.
-5. A batch's CRC is checked before its messages are used.
-6. Only `close` closes a connection. If garbage collection closed it in a forked child, the parent's WAL (``FILE-wal``) would be
-   truncated.
-7. If the file or its WAL is removed, the next commit recreates it. A clean close takes the file out of WAL mode. So if a file
-   is opened in WAL mode and ``FILE-wal`` is missing, the last commits may be lost. Those commits may have used further message
-   numbers, so no existing numbering is continued. The table `log_is_lost` records this until the old numberings are gone from
-   the file.
-8. After a failed fsync the disk contents are unknown, so the outbox accepts nothing more. On a full disk, the outbox waits for
-   space.
-9. A file in an earlier format is migrated when it is opened (``actors.migrations.outbox``).
-10. Settled messages are wiped from disk: deleted batches are zeroed, and a *scrub* empties the WAL within `SCRUB_S`.
-    A batch that still has pending messages is rewritten without its settled ones (``durable``, rule 8).
-11. A new file has format 3, and format 4 is read like it. The first attachment switches it to format 5 (``attachment_table``).
+    batches      id, payload: a `SavedBatch` in msgpack, crc: its crc32
+    streams      one row: `SavedStreams` in msgpack
+    attachments  n, app, size, crc, piece: a row has one piece of a value, so that SQLite never copies a whole value.
+                 Its CRC also covers the earlier pieces.
+    cursors      (name, session) -> seq: the last seq that the named reader has confirmed
+    system       one row with the file's system, once that is known
+    log_is_lost  no rows: the table exists only from the loss of the WAL until new streams are saved
 
-    outbox   one row: the outbox id for new numberings
-    system   one row: the file's system; the table is missing until that is known
-    lanes    (session, sender, outbox_id) -> next_n, retired
-    cursors  (name, session) -> seq: the last seq that the named reader has confirmed
-    given_up (session, sender, outbox_id, n): a number that no process may send again
-    log_is_lost   no rows: the table exists only after the WAL was lost (rule 7)
-    batches  id, payload: msgpack [[session, sender, outbox_id, first_n, [sent_at_us ...], [body ...]] ...], crc: its crc32
-             a run may have a seventh item: [key or None ...], and an eighth: [packed headers ...]
+**One process** holds the file, through a lock on its own descriptor. The lock is released when the process exits, is not
+inherited by a forked child, and also excludes other SQLite programs. SQLite's own lock is not used, because the process would
+lose it whenever any of its code reads the file, as for an archive of the folder. Only `close` closes a connection: if garbage
+collection closed it in a forked child, the parent's WAL (``FILE-wal``) would be truncated.
+
+**A removed file or WAL** is recreated by the next commit. A clean close takes the file out of WAL mode. So if a file is opened
+in WAL mode and ``FILE-wal`` is missing, the last commits may be lost.
+
+**Settled messages are wiped:** deleted and rewritten batches are zeroed, and a *scrub* empties the WAL within `SCRUB_S`.
+
+A file in an earlier format is migrated when it is opened (``actors.migrations.outbox``).
 """
 
 import asyncio
@@ -46,10 +35,10 @@ import sqlite3
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
-import msgpack
+from msgspec import msgpack
 from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.protocol.errors import NewerFormat, OutboxDiskFull, OutboxInUse, OutboxUnusable, TrilogueError, counted
@@ -59,22 +48,15 @@ from trilogue.actors.runtime import system_calls
 from trilogue.actors.runtime.green_threads import require_running_threads
 from trilogue.actors.runtime.locks import DirectoryLock, holder_of, lock_file
 from trilogue.actors.runtime.private_files import create_file
-from trilogue.actors.runtime.sqlite import FileKind, OlderFormat, OtherFile, open_sqlite
+from trilogue.actors.runtime.sqlite import FileKind, OlderFormat, OtherFile, format_in_header, open_sqlite
 from trilogue.actors.runtime.tasks import Timer, settle
-from trilogue.client.outbox.attachment_table import (
-    ATTACHMENTS_FORMAT,
-    delete_settled_attachments,
-    has_attachments,
-    insert_attachments,
-    load_attachments,
-)
-from trilogue.client.outbox.durable import FileOutbox, OutboxCommit, OutboxContents, QueueRow, StoredRun
+from trilogue.client.outbox.durable import AttachmentRow, FileOutbox, OutboxCommit, OutboxContents, SavedBatch, SavedStreams
 
 logger = logging.getLogger(__name__)
 
 PAGE_BYTES = 16_384
 CHECKPOINT_PAGES = 1024
-UPSERT_ROWS = (512, 64, 8, 1)
+PIECE_BYTES_MAX = 1 << 20
 SCRUB_S = 4.0
 """The minimum interval between scrubs.
 
@@ -84,7 +66,7 @@ Frequent scrubs would hurt, because commits are slower while an emptied WAL grow
 
 _KIND = FileKind(
     0x74726C67,  # "trlg"
-    3,
+    6,
     (
         "locking_mode = EXCLUSIVE",
         f"page_size = {PAGE_BYTES}",
@@ -94,23 +76,17 @@ _KIND = FileKind(
         f"journal_size_limit = {2 * CHECKPOINT_PAGES * PAGE_BYTES}",
     ),
     (
-        "CREATE TABLE outbox (outbox_id TEXT NOT NULL)",
-        "CREATE TABLE lanes (session TEXT NOT NULL, sender TEXT NOT NULL, outbox_id TEXT NOT NULL, next_n INTEGER NOT NULL,"
-        " retired INTEGER NOT NULL, PRIMARY KEY (session, sender, outbox_id)) WITHOUT ROWID",
+        "CREATE TABLE streams (state BLOB NOT NULL)",
         "CREATE TABLE batches (id INTEGER PRIMARY KEY, payload BLOB NOT NULL, crc INTEGER NOT NULL)",
         "CREATE TABLE cursors (name TEXT NOT NULL, session TEXT NOT NULL, seq INTEGER NOT NULL, PRIMARY KEY (name, session))"
         " WITHOUT ROWID",
-        "CREATE TABLE given_up (session TEXT NOT NULL, sender TEXT NOT NULL, outbox_id TEXT NOT NULL, n INTEGER NOT NULL,"
-        " PRIMARY KEY (session, sender, outbox_id, n)) WITHOUT ROWID",
+        "CREATE TABLE attachments (n INTEGER NOT NULL, app TEXT NOT NULL, size INTEGER NOT NULL, crc INTEGER NOT NULL,"
+        " piece BLOB NOT NULL)",
+        "CREATE TABLE system (id TEXT NOT NULL)",
     ),
-    keeps_journal_mode=True,  # rule 7
-    extended_format=ATTACHMENTS_FORMAT,  # rule 11
+    keeps_journal_mode=True,  # So that a missing WAL is noticed.
 )
-_SETTLE = "DELETE FROM given_up WHERE session = ? AND sender = ? AND outbox_id = ? AND n < ?"
-_NEXT_N = "SELECT next_n FROM lanes WHERE session = ? AND sender = ? AND outbox_id = ?"
 _CONFIRM = "INSERT INTO cursors VALUES (?, ?, ?) ON CONFLICT (name, session) DO UPDATE SET seq = max(seq, excluded.seq)"
-
-_pack = msgpack.Packer(use_bin_type=True, autoreset=True).pack
 
 type _FileId = tuple[int, int]  # device and inode
 _open_files: dict[_FileId, int] = {}  # The pid that opened each file, so that a forked child recognizes its parent's files.
@@ -119,17 +95,16 @@ _open_files: dict[_FileId, int] = {}  # The pid that opened each file, so that a
 class OutboxFile:
     """An open outbox file. Only the thread that created the object may use it, but any thread may read `path`."""
 
-    def __init__(self, path: str, fresh_id: Callable[[], str]) -> None:
+    def __init__(self, path: str) -> None:
         """Open or create the outbox. Raises `OutboxInUse` or `OutboxUnusable`."""
         self.path = os.path.realpath(path)
         if os.path.isdir(self.path):
             raise OutboxUnusable(f"the outbox {self.path} is a directory: name a file, which is created if it does not exist")
         self._log = f"{self.path}-wal"
         self._pid = os.getpid()
+        self._log_is_lost = False
         self._locks: list[DirectoryLock] = []  # One more for each time that the file was recreated.
-        log_is_lost = self._open(fresh_id())
-        self._may_have_attachments = has_attachments(self._database)  # Spares other files a query in each commit.
-        if log_is_lost:
+        if self._open(msgpack.encode(SavedStreams())):
             try:
                 self._database.execute("CREATE TABLE IF NOT EXISTS log_is_lost (yes)")
             except sqlite3.Error as error:
@@ -138,7 +113,9 @@ class OutboxFile:
 
     def load(self) -> OutboxContents:
         """Read the whole file. Raises `OutboxUnusable` if it is damaged."""
-        return _load(self.path, self._database)
+        contents = _load(self.path, self._database)
+        self._log_is_lost = contents.log_is_lost
+        return contents
 
     def commit(self, commit: OutboxCommit) -> None:
         """Apply `commit` atomically and durably.
@@ -148,34 +125,24 @@ class OutboxFile:
         """
         self._check_path()
         execute = self._database.execute
+        # The thread must reacquire the GIL after each statement, so a commit has few.
+        payloads = {number: msgpack.encode(batch) for number, batch in commit.batches.items()}
         try:
             execute("BEGIN IMMEDIATE")
-            if commit.queues:
-                self._upsert(commit.queues)
             if commit.delete:
-                numbers = ",".join(map(str, commit.delete))
-                execute("DELETE FROM batches WHERE id IN (SELECT value FROM json_each(?))", (f"[{numbers}]",))
-            for number in commit.prune:
-                self._prune(number)
-            if self._may_have_attachments and (commit.delete or commit.prune):
-                delete_settled_attachments(self._database)
-            if commit.batch_id:  # Insert after the deletes, so that freed pages are reused instead of zeroed.
-                self._put_batch(commit.batch_id, commit.runs, "INSERT")
-                if commit.attachments:
-                    self._may_have_attachments = True
-                    insert_attachments(self._database, commit.batch_id, commit.attachments)
-            if commit.forget_retired:
-                execute("DELETE FROM lanes WHERE retired = 1")
-                execute("DROP TABLE IF EXISTS log_is_lost")
-            if commit.outbox_id is not None:
-                execute("UPDATE outbox SET outbox_id = ?", (commit.outbox_id,))
+                execute("DELETE FROM batches WHERE id IN (SELECT value FROM json_each(?))", (str([*commit.delete]),))
+            if commit.detach:
+                execute("DELETE FROM attachments WHERE n IN (SELECT value FROM json_each(?))", (str([*commit.detach]),))
+            for number, payload in payloads.items():  # After the deletes, so that freed pages are reused instead of zeroed.
+                execute("REPLACE INTO batches VALUES (?, ?, ?)", (number, payload, crc32(payload)))
+            if commit.attachments:
+                self._database.executemany("INSERT INTO attachments VALUES (?, ?, ?, ?, ?)", _pieces_of(commit.attachments))
+            if commit.streams is not None:
+                execute("REPLACE INTO streams (rowid, state) VALUES (1, ?)", (msgpack.encode(commit.streams),))
+                if self._log_is_lost:
+                    execute("DROP TABLE IF EXISTS log_is_lost")
             if commit.system is not None:
-                execute("CREATE TABLE IF NOT EXISTS system (id TEXT NOT NULL)")
                 execute("REPLACE INTO system (rowid, id) VALUES (1, ?)", (commit.system,))
-            if commit.given_up:
-                self._database.executemany("INSERT OR REPLACE INTO given_up VALUES (?, ?, ?, ?)", commit.given_up)
-            if commit.settled:
-                self._database.executemany(_SETTLE, commit.settled)
             if commit.cursors:
                 self._database.executemany(_CONFIRM, commit.cursors)
             execute("COMMIT")
@@ -183,23 +150,6 @@ class OutboxFile:
             with contextlib.suppress(sqlite3.Error):
                 execute("ROLLBACK")
             raise _unusable(self.path, error) from error
-
-    def _put_batch(self, number: int, runs: list[StoredRun], verb: str) -> None:
-        payload = _pack(runs)
-        self._database.execute(f"{verb} INTO batches VALUES (?, ?, ?)", (number, payload, crc32(payload)))
-
-    def _prune(self, number: int) -> None:
-        """Remove a batch's settled messages, which are those below their queue's `next_n` in `lanes` (rule 2)."""
-        execute = self._database.execute
-        left: list[StoredRun] = []
-        for payload, crc in execute("SELECT payload, crc FROM batches WHERE id = ?", (number,)).fetchall():
-            if crc32(payload) != crc:
-                return  # The next `load` reports the damage.
-            for session, sender, outbox_id, first_n, times, *more in _runs(self.path, number, payload, crc):
-                (next_n,) = execute(_NEXT_N, (session, sender, outbox_id)).fetchone() or (1,)
-                if (settled := max(0, next_n - first_n)) < len(times):
-                    left.append([session, sender, outbox_id, first_n + settled, *(one[settled:] for one in (times, *more))])
-            self._put_batch(number, left, "REPLACE")
 
     def scrub(self) -> None:
         """Merge the WAL into the file and empty it, which removes the old versions of all pages. Raises `OutboxUnusable`."""
@@ -241,9 +191,9 @@ class OutboxFile:
         # Keep the old connection open: closing it would remove the new WAL.
         self._open(None)
 
-    def _open(self, outbox_id: str | None) -> bool:
+    def _open(self, streams: bytes | None) -> bool:
         """Open and register the file, and return whether its WAL is lost. Only `close` may close the connection."""
-        self._database, lock, log_is_lost = _opened(self.path, self._log, outbox_id)
+        self._database, lock, log_is_lost = _opened(self.path, self._log, streams)
         self._locks.append(lock)
         self._file_id = _file_id_of(self.path)
         _open_files[self._file_id] = self._pid
@@ -289,15 +239,6 @@ class OutboxFile:
             return False
         return True
 
-    def _upsert(self, rows: list[QueueRow]) -> None:
-        """Write the rows in few statements, because the thread must reacquire the GIL after each statement."""
-        at = 0
-        for size in UPSERT_ROWS:
-            statement = f"INSERT OR REPLACE INTO lanes VALUES {','.join(['(?,?,?,?,?)'] * size)}"
-            while len(rows) - at >= size:
-                self._database.execute(statement, [value for row in rows[at : at + size] for value in row])
-                at += size
-
 
 def _unusable(path: str, error: Exception) -> OutboxUnusable:
     code = getattr(error, "sqlite_errorcode", None)
@@ -320,10 +261,10 @@ def _file_id_of(path: str) -> _FileId:
     return seen.st_dev, seen.st_ino
 
 
-def _opened(path: str, log: str, outbox_id: str | None) -> tuple[sqlite3.Connection, DirectoryLock, bool]:
+def _opened(path: str, log: str, streams: bytes | None) -> tuple[sqlite3.Connection, DirectoryLock, bool]:
     """Open and lock the file. Return the connection, the lock, and whether the file's WAL is lost.
 
-    A missing file is created with `outbox_id`. Pass None if the file must exist: creating it then fails a `NOT NULL` check.
+    A missing file is created with `streams`. Pass None if the file must exist: creating it then fails a `NOT NULL` check.
     """
     parent = _open_files.get(_file_id_of(path))
     if parent is not None and parent != os.getpid():
@@ -334,7 +275,7 @@ def _opened(path: str, log: str, outbox_id: str | None) -> tuple[sqlite3.Connect
             if _file_id_of(path) in _open_files:  # Opening it again would end the lock that names this process.
                 raise BlockingIOError
             has_log = os.path.exists(log)
-            database, lock = _open_current(path, outbox_id)
+            database, lock = _open_current(path, streams)
             try:
                 was_open = database.execute("PRAGMA journal_mode").fetchone() == ("wal",)
             except BaseException:
@@ -363,17 +304,18 @@ def _opened(path: str, log: str, outbox_id: str | None) -> tuple[sqlite3.Connect
     raise OutboxInUse(f"the outbox {path} is in use by {holder_of(path)}: close it there, or use another file")
 
 
-def _open_current(path: str, outbox_id: str | None) -> tuple[sqlite3.Connection, DirectoryLock]:
+def _open_current(path: str, streams: bytes | None) -> tuple[sqlite3.Connection, DirectoryLock]:
     def connect() -> tuple[sqlite3.Connection, DirectoryLock]:
         lock = lock_file(path)
         try:
-            return open_sqlite(path, _KIND, ("INSERT INTO outbox VALUES (?)", (outbox_id,)), is_locked=True), lock
+            return open_sqlite(path, _KIND, ("INSERT INTO streams VALUES (?)", (streams,)), is_locked=True), lock
         except BaseException:
             lock.release()
             raise
 
-    # If FILE-shm exists, a program with another kind of lock may have the file open. `migrate` checks that lock.
-    if not (os.path.exists(f"{path}-shm") and os.path.exists(path)):
+    # If FILE-shm exists, a program with another kind of lock may have the file open. `migrate` checks that lock. It must also
+    # be the first to open a file of an earlier format, because closing that would remove its WAL.
+    if not os.path.exists(path) or not (os.path.exists(f"{path}-shm") or 0 < format_in_header(path) < _KIND.format):
         with contextlib.suppress(OlderFormat):
             return connect()
     from trilogue.actors.migrations.outbox import migrate
@@ -384,31 +326,49 @@ def _open_current(path: str, outbox_id: str | None) -> tuple[sqlite3.Connection,
 
 def _load(path: str, database: sqlite3.Connection) -> OutboxContents:
     try:
-        (outbox_id,) = database.execute("SELECT outbox_id FROM outbox").fetchone()
-        queues = database.execute("SELECT session, sender, outbox_id, next_n, retired FROM lanes").fetchall()
+        (streams,) = database.execute("SELECT state FROM streams").fetchone()
         rows = database.execute("SELECT id, payload, crc FROM batches ORDER BY id")
-        batches = [(number, _runs(path, number, payload, crc)) for number, payload, crc in rows]
-        given_up = database.execute("SELECT * FROM given_up").fetchall()
+        batches = {number: _batch_in(path, number, payload, crc) for number, payload, crc in rows}
+        attachments = [*_attachments_in(database.execute("SELECT * FROM attachments ORDER BY rowid"))]
+        (system,) = database.execute("SELECT id FROM system").fetchone() or ("",)
         log_is_lost = bool(database.execute("SELECT 1 FROM sqlite_master WHERE name = 'log_is_lost'").fetchone())
-        attachments = load_attachments(database)
-        has_system = database.execute("SELECT 1 FROM sqlite_master WHERE name = 'system'").fetchone()
-        (system,) = database.execute("SELECT id FROM system").fetchone() if has_system else ("",)
+        return OutboxContents(msgpack.decode(streams, type=SavedStreams), batches, attachments, system, log_is_lost)
     except (sqlite3.Error, TypeError, ValueError) as error:
         raise _unusable(path, error) from error
-    return OutboxContents(outbox_id, queues, batches, tuple(given_up), log_is_lost, attachments, system)
 
 
-def _runs(path: str, number: int, payload: bytes, crc: int) -> list[StoredRun]:
+def _batch_in(path: str, number: int, payload: bytes, crc: int) -> SavedBatch:
     if crc32(payload) != crc:
         text = f"the outbox {path} is damaged: batch {number} fails its CRC"
         raise OutboxUnusable(f"{text}; restore the file, or use another one (this one is left as it is)")
-    runs = msgpack.unpackb(payload, use_list=True, raw=False)
-    for session, sender, outbox_id, first_n, times, bodies, *more in runs:
-        names = {type(session), type(sender), type(outbox_id)} == {str}
-        lengths = {len(one) for one in (times, bodies, *more)}
-        if not names or type(first_n) is not int or len(lengths) > 1 or len(more) > 2 or not bodies:
-            raise ValueError(f"batch {number} has an unknown shape")
-    return runs  # type: ignore[no-any-return]
+    batch = msgpack.decode(payload, type=SavedBatch)
+    batch.messages.check()
+    return batch
+
+
+type _Piece = tuple[int, str, int, int, bytes]
+
+
+def _pieces_of(attachments: Iterable[AttachmentRow]) -> Iterator[_Piece]:
+    for n, group, parts in attachments:
+        crc, size = 0, sum(map(len, parts))
+        for piece in (part[at : at + PIECE_BYTES_MAX] for part in parts for at in range(0, len(part), PIECE_BYTES_MAX)):
+            crc = crc32(piece, crc)
+            yield n, group, size, crc, piece
+
+
+def _attachments_in(rows: Iterable[_Piece]) -> Iterator[AttachmentRow]:
+    pieces: list[bytes] = []
+    crc = 0
+    for n, group, size, stored_crc, piece in rows:
+        if (crc := crc32(piece, crc)) != stored_crc:
+            raise ValueError(f"the arguments of its call {n} fail their CRC")
+        pieces.append(piece)
+        if sum(map(len, pieces)) == size:
+            yield AttachmentRow(n, group, pieces)
+            pieces, crc = [], 0
+    if pieces:
+        raise ValueError("the arguments of its last call are incomplete")
 
 
 class OutboxOnDisk:
@@ -423,7 +383,6 @@ class OutboxOnDisk:
         sender: str | None,
     ) -> None:
         self._loop = asyncio.get_running_loop()
-        self._fresh_id = fresh_id
         self._on_saved = on_saved
         self._tidying = Timer(lambda: self.outbox.tidy())
         self._retrying = Timer(lambda: self.outbox.retry())
@@ -484,8 +443,7 @@ class OutboxOnDisk:
                 if self._retrying.is_set:
                     self._retrying.stop()
                     outbox.retry()
-                outbox.save()
-                outbox.tidy()
+                outbox.tidy(is_closing=True)
                 await self._closing_commit
         finally:
             self._tidying.stop()
@@ -502,13 +460,13 @@ class OutboxOnDisk:
             self._jobs.put(None)
 
     def _commit(self, commit: OutboxCommit) -> None:
-        self._has_remains |= bool(commit.delete or commit.prune)
+        self._has_remains |= commit.streams is not None  # Each deletion and each rewrite saves the streams.
         self._submit(lambda: self._opened.commit(commit), lambda _, error: self._committed(error))
         if not self._scrubbing.is_set:
             self._scrubbing.after(SCRUB_S)
 
     def _scrub(self) -> None:
-        """Empty the WAL to wipe deleted messages (rule 10). The I/O thread does so after all earlier commits."""
+        """Empty the WAL to wipe deleted messages. The I/O thread does so after all earlier commits."""
         outbox = self.outbox
         if outbox.failed is not None:
             return
@@ -529,9 +487,9 @@ class OutboxOnDisk:
         if error is not None and not isinstance(error, TrilogueError):
             error = OutboxUnusable(f"the outbox {outbox.path} failed: {type(error).__name__}: {error}; check its disk")
         outbox.committed(error)
-        if outbox.disk_tries and self._closing_commit is not None:
+        if isinstance(error, OutboxDiskFull) and self._closing_commit is not None:
             self._refused_at_end = outbox.give_up_disk()
-        elif outbox.disk_tries:
+        elif isinstance(error, OutboxDiskFull):
             self._retrying.after(retry_after_s(outbox.disk_tries - 1))
         self._on_saved()
         if self._closing_commit is not None and not self._closing_commit.done():
@@ -571,7 +529,7 @@ class OutboxOnDisk:
             del job  # It may refer to large attachments.
 
     def _open(self, path: str) -> tuple[str, OutboxContents]:
-        self._file = OutboxFile(path, self._fresh_id)
+        self._file = OutboxFile(path)
         return self._file.path, self._file.load()
 
     @property

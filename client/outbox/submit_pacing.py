@@ -110,11 +110,11 @@ class Pacer:
         self._counted = 0  # The waiting messages when the submission's growth was last checked.
         self._extended_until = -inf  # When to check again whether rule 9 extends the delay.
 
-    def sessions_max(self, *, is_idle: bool) -> float:
-        """Return the maximum number of sessions in the next submission. `is_idle` means that no message is in flight."""
+    def messages_max(self, *, is_idle: bool) -> int | None:
+        """Return the next submission's limit, if its callers form two groups. `is_idle` means that nothing is in flight."""
         if is_idle and self.awaited >= 2 * GROUP_CALLERS_MIN and self._post_linger_s and not self.pace_s:
             return self.awaited // 2
-        return inf
+        return None
 
     def delays(self, now: float) -> bool:
         """Return whether waiting messages must be held back for now. If so, schedule another attempt to submit them."""
@@ -177,17 +177,17 @@ class Pacer:
             self._had_only_posts = self._is_idle_for_sends = False
         return True
 
-    def responded(self, runs: int, *, has_waiting: bool, is_outbox_empty: bool = True) -> None:
-        """Record that the SessionActor has acked `runs` runs, and that their callers were woken."""
+    def responded(self, messages: int, *, has_waiting: bool, is_outbox_empty: bool = True) -> None:
+        """Record that the SessionActor has acked this many messages, and that their callers were woken."""
         if self._results_due:
             self._submitted_at = -inf
             if has_waiting:
                 self._submit_at(self._results_until)
         elif has_waiting or is_outbox_empty or not self._had_only_posts:
-            self._wake(runs, has_waiting)
+            self._wake(messages, has_waiting)
         else:
             self._is_idle_for_sends = True
-            self._wake(runs, True)
+            self._wake(messages, True)
 
     def expects_result(self, now: float) -> int:
         """Record that an acked message is a call whose caller still waits. Pass the return value to `got_result`."""

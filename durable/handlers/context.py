@@ -25,7 +25,7 @@ from trilogue.client.calls.interface import ActorInterface
 from trilogue.client.calls.references import OneWayRef
 from trilogue.client.calls.unfinished import Expressions
 from trilogue.client.connection.queries import check_count
-from trilogue.client.outbox.outbox import as_bytes, with_headers
+from trilogue.client.outbox.bulk_input import as_bytes, with_headers
 from trilogue.commits.calls.call_messages import (
     SCHEDULE,
     SEND,

@@ -17,8 +17,8 @@ a stream (``client.outbox.durable``). Format 4 is read like 3, and only 5 has `a
 - The tables `cursors` and `given_up` exist only after their first use. Format 1 has no idempotency keys and no `given_up`.
 - A client locks the separate file ``FILE.lock`` with `flock`, and SQLite keeps the index of its write-ahead log in
   ``FILE-shm``.
-- A closed file stays in WAL mode, so a missing ``FILE-wal`` is normal. From format 3 on, closing ends WAL mode, so a file in WAL
-  mode without ``FILE-wal`` has lost its write-ahead log.
+- A closed file stays in WAL mode, so a missing ``FILE-wal`` is normal. From format 3 on, closing ends WAL mode, so a file in
+  WAL mode without ``FILE-wal`` has lost its write-ahead log.
 
 All steps run in one transaction. It is committed only after the client's usual code for reading an outbox has read the
 converted data. A process that is killed at any point therefore leaves either the earlier format or the current one, with the

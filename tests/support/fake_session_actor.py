@@ -1,6 +1,6 @@
 """An in-memory fake SessionActor for client tests.
 
-It honours sender numbers and credit, and injects faults on request: it can report WAITING, withhold acks, refuse requests,
+It honours streams and credit, and injects faults on request: it can report WAITING, withhold acks, refuse requests,
 disconnect, lose its partition or lose data. One instance is one process with one partition; several share a `Cluster`.
 """
 
@@ -18,6 +18,7 @@ from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import Server
 from trilogue.actors.protocol.delivery.fan_out import MESSAGE_COST_BYTES
 from trilogue.actors.protocol.format.refusals import Code
+from trilogue.actors.protocol.ids import partition_of, stream_id_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.client import Client, SyncClient
 from trilogue.wire import REPEATED_KEY
@@ -106,18 +107,6 @@ def opened(actor: FakeSessionActor, **settings: Any) -> SyncClient:
     return SyncClient("ann", address=actor.server.address, token=TOKEN, **settings)
 
 
-def single_runs(runs: list[list[Any]]) -> Iterator[list[Any]]:
-    """Yield the runs, with one for each message of a mixed run."""
-    for run in runs:
-        if len(run) > 4:
-            yield run
-            continue
-        session, columns, _, after = run
-        for sender_id, n, sent_at_us, body, *keys in zip(*columns, strict=True):
-            yield [session, sender_id, n, [sent_at_us], [body], keys or None, None, after]
-            after = sender_id, n
-
-
 class Cluster:
     """State shared by all fake actors: each partition's writer and the stored messages."""
 
@@ -130,11 +119,11 @@ class Cluster:
         self.aliases: dict[tuple[str, str, int], int] = {}  # -> seq
         self.trimmed: dict[str, int] = {}  # session -> first seq that is not trimmed
 
-    def numbers(self, session: str, sender_id: str) -> dict[int, int]:
-        """Return the sender's mapping from n to seq. A skipped n maps to 0."""
-        found = {n: seq for seq, (i, n, _) in enumerate(self.sessions.get(session, []), 1) if i == sender_id}
-        aliases = {n: seq for (s, i, n), seq in self.aliases.items() if (s, i) == (session, sender_id)}
-        return found | aliases | {n: 0 for s, i, n in self.skips if (s, i) == (session, sender_id)}
+    def records(self, partition: int) -> dict[tuple[str, str, int], int]:
+        """Return the seq of each (session, sender_id, n) in a partition. A skipped number has 0."""
+        found = {(name, i, n): seq for name, own in self.sessions.items() for seq, (i, n, _) in enumerate(own, 1)}
+        found |= self.aliases | dict.fromkeys(self.skips, 0)
+        return {name: seq for name, seq in found.items() if partition_of(name[0], self.partitions) == partition}
 
     def first(self, session: str) -> int:
         """The first seq that can be read."""
@@ -160,6 +149,7 @@ class FakeSessionActor:
         self.waiting_text: str | None = None  # If set, the actor reports WAITING instead of OPEN.
         self.holding = False  # If true, acks are withheld until `release`.
         self.silent = False  # If true, the actor never responds.
+        # For a message, returns the (code, text, number) that refuses it. A temporary code refuses its whole submission.
         self.refuse: Callable[[str, str, int], tuple[int, str, int] | None] = lambda session, sender_id, n: None
         self.refuse_requests: list[tuple[int, str]] = []  # The refusals to return for the next requests.
         self.has_light_user = False  # The response to BULK.
@@ -170,6 +160,7 @@ class FakeSessionActor:
         # (subscription id, session) -> (connection, position)
         self.subscriptions: dict[tuple[int, str], tuple[Connection, int]] = {}
         self.credit: dict[int, list[int]] = {}  # Remaining credit per subscription: [messages, bytes].
+        self.spoiled: set[str] = set()  # The secrets of the streams that have had a conflict.
         self._held: list[tuple[Connection, wire.Message]] = []
         info = {"role": "session", "name": f"session-{partition}", "cluster": "test"}
         self.server = Server(TOKEN, info, self._on_message, self._on_opened, lambda connection, reason: None, limits)
@@ -238,6 +229,10 @@ class FakeSessionActor:
         """Return all received messages of type `what`."""
         return [message for message in self.heard if type(message) is what]
 
+    def submitted(self) -> list[list[tuple[str, int, bytes]]]:
+        """Return the session, the number and the body of each message in each SUBMIT."""
+        return [[(row[0], row[3], row[7]) for row in one.batch.rows()] for one in self.received(wire.Submit)]
+
     # ------------------------------------------------------------------ internals
 
     def _on_opened(self, connection: Connection) -> None:
@@ -253,14 +248,9 @@ class FakeSessionActor:
         if self.silent:
             return
         match message:
-            case wire.Submit(runs):
+            case wire.Submit():
                 self.submitter = connection
-                self.submit(connection, runs)
-            case wire.GiveUp(numbers):
-                known = {(s, i, n): self.cluster.numbers(s, i).get(n) for s, i, n in numbers}
-                self.cluster.skips |= {number for number, seq in known.items() if seq is None}
-                acks = [[*number, 1, seq or 0, seq is not None] for number, seq in known.items()]
-                self._answer(connection, wire.Acked(self.epoch, 3, acks, 1))
+                self.submit(connection, message)
             case wire.Credit(number, messages, size):
                 if number in self.credit:
                     self._give(number, messages, size)
@@ -341,44 +331,59 @@ class FakeSessionActor:
     def _head(self, session: str) -> int:
         return self.answer_head(session, len(self.cluster.sessions.get(session, [])))
 
-    def submit(self, connection: Connection, runs: list[list[Any]]) -> None:
-        acks: list[list[Any]] = []
-        refusals: list[list[Any]] = []
-        for session, sender_id, first_n, _, bodies, *optional in single_runs(runs):
-            keys, _, after, *_ = *optional, None, None, None
-            for n, body in enumerate(bodies, first_n):
-                key = keys[n - first_n] if keys else None
-                original = self.cluster.keys.get((session, key), 0) if key is not None else 0
-                numbers = self.cluster.numbers(session, sender_id)
-                next_n = len(numbers) + 1
-                refused = self.refuse(session, sender_id, n)
-                if n in numbers and refused is None:
-                    acks.append([session, sender_id, n, 1, numbers[n], self._repeats(session, sender_id, n)])
-                elif refused is None and (n > next_n or (after and after[1] not in self.cluster.numbers(session, after[0]))):
-                    refused = (Code.OUT_OF_ORDER, f"number {next_n} is next", next_n)
-                elif refused is None and original and self.cluster.bodies(session)[original - 1] != body:
-                    refused = (Code.CONFLICTING_KEY, "this key was used for another message", n)
-                    self.cluster.skips.add((session, sender_id, n))
-                    acks.append([session, sender_id, n, 1, 0, False])
-                elif refused is None and original:
-                    self.cluster.aliases[session, sender_id, n] = original
-                    acks.append([session, sender_id, n, 1, original, REPEATED_KEY])
-                elif refused is None:
-                    entries = self.cluster.sessions.setdefault(session, [])
-                    entries.append((sender_id, n, body))
-                    acks.append([session, sender_id, n, 1, len(entries), False])
-                    if key is not None:
-                        self.cluster.keys[session, key] = len(entries)
-                if refused is not None:
-                    refusals.append([session, sender_id, n, 1, *refused])
-        if refusals:
-            connection.send(wire.Refused(self.epoch, refusals))
-        if acks:
-            self._answer(connection, wire.Acked(self.epoch, 3, acks, 1))
+    def submit(self, connection: Connection, submit: wire.Submit) -> None:
+        response = self.response_to(submit)
+        if isinstance(response, wire.Refused):
+            connection.send(response)
+        else:
+            self._answer(connection, response)
         self._feed()
 
-    def _repeats(self, *number: Any) -> int:
-        return REPEATED_KEY if number in self.cluster.aliases else True
+    def response_to(self, submit: wire.Submit) -> wire.Acked | wire.Refused:
+        """Store what is new in a SUBMIT."""
+        cluster, secret = self.cluster, submit.secret
+        records, stream_id = cluster.records(self.partition), stream_id_of(secret)
+        last_n = max((n for _, sender_id, n in records if sender_id.endswith(stream_id)), default=0)
+        if submit.after > last_n and secret not in self.spoiled:
+            return wire.Refused(submit.id, self.epoch, Code.OUT_OF_ORDER, "a number is missing", last_n)
+        seqs, notes = [], []
+        for row, (session, sender, origin, n, _, _, _, body, key, _) in enumerate(submit.batch.rows()):
+            name = session, f"{sender}/{stream_id}" if secret else sender + origin, n
+            refusal, original = self.refuse(*name), cluster.keys.get((session, key), 0)
+            seq, note = 0, None
+            if refusal is not None and refusal[0] < Code.CONFLICTING_RETRY:
+                return wire.Refused(submit.id, self.epoch, *refusal[:2], last_n)
+            if refusal is not None:
+                note = refusal
+                if refusal[0] in (Code.CLOSED, Code.MESSAGE_TOO_LARGE, Code.NOT_A_CALL):
+                    cluster.skips.add(name)
+            elif name in records:
+                seq = records[name]
+                if seq and row not in submit.given_up and cluster.bodies(session)[seq - 1] != body:
+                    seq, note = 0, (Code.CONFLICTING_RETRY, "this number has another body", 0)
+                elif seq:
+                    note = Code.OK, "", REPEATED_KEY if name in cluster.aliases else 1
+            elif n <= last_n or not secret or secret in self.spoiled:
+                note = Code.OUT_OF_ORDER, "use another stream", 0
+            elif row in submit.given_up:
+                cluster.skips.add(name)
+            elif original and cluster.bodies(session)[original - 1] != body:
+                note = Code.CONFLICTING_KEY, "this key was used for another message", original
+                cluster.skips.add(name)
+            elif original:
+                seq = cluster.aliases[name] = original
+                note = Code.OK, "", REPEATED_KEY
+            else:
+                (entries := cluster.sessions.setdefault(session, [])).append((name[1], n, body))
+                seq = len(entries)
+                if key is not None:
+                    cluster.keys[session, key] = seq
+            if note is not None:
+                notes.append(wire.RowNote(row, *note))
+                if note[0] in (Code.OUT_OF_ORDER, Code.CONFLICTING_RETRY):
+                    self.spoiled.add(secret)
+            seqs.append(seq)
+        return wire.Acked(submit.id, self.epoch, 3, 1, seqs, notes)
 
     def _answer(self, connection: Connection, message: wire.Message) -> None:
         if self.holding:

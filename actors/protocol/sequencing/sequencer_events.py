@@ -274,6 +274,3 @@ def check_keys(keys: list[Any]) -> None:
                 check_key(key)
     except InvalidKey as error:
         raise ProtocolError(str(error)) from None
-
-
-SUBMITTED_AFTER, SUBMITTED_BODIES, has_keys = 7, 4, bool

@@ -44,7 +44,6 @@ from trilogue.actors.protocol.errors import (
     UsageError,
     VersionMismatch,
 )
-from trilogue.actors.protocol.format.records import messages_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.protocol.replication.disk_space import full_disk_in
@@ -641,9 +640,8 @@ class Gateway:
         if (limit := min(limit, state.head - after)) <= 0:
             return StreamPage(state, after)
         if followed is None or not (messages := followed.after(after, limit)):
-            read = partial(self._parts.history.page, session, after, limit, self._limits.page_bytes_max)
-            runs, _ = await self._tasks.share(f"{after} {limit} {state.properties.revision} {session}", read)
-            messages = [message for run in runs for message in messages_of(run)]
+            read = partial(self._parts.history.messages, session, after, limit, self._limits.page_bytes_max)
+            messages, _ = await self._tasks.share(f"{after} {limit} {state.properties.revision} {session}", read)
         return StreamPage(state, after + len(messages), messages)
 
     @contextlib.contextmanager

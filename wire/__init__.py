@@ -7,6 +7,7 @@
 
 from trilogue.wire.batches import *
 from trilogue.wire.messages import *
+from trilogue.wire.pattern_pages import *
 from trilogue.wire.to_clients import *
 from trilogue.wire.to_session_actors import *
 from trilogue.wire.to_stores import *

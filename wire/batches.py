@@ -136,7 +136,30 @@ class ReaderBatch(Batch, tag=BATCH):
     @classmethod
     def of(cls, batch: Batch, edits: int | list[int] = 0) -> Self:
         """Return a stored batch without its keys."""
-        return cls(*_columns_of(batch)[:8], None, batch.headers, edits)  # type: ignore[call-arg, arg-type]
+        return cls(*_columns_of(batch)[:8], None, batch.headers, edits)  # type: ignore[call-arg]
+
+    # A page of a history has consecutive messages of one session, which these describe.
+
+    @property
+    def session(self) -> str:
+        return self.sessions if isinstance(self.sessions, str) else self.sessions[0]
+
+    @property
+    def first_seq(self) -> int:
+        return self.seqs if isinstance(self.seqs, int) else self.seqs[0]
+
+    @property
+    def last_seq(self) -> int:
+        return self.seqs + len(self.bodies) - 1 if isinstance(self.seqs, int) else self.seqs[-1]
+
+    def check_page(self, session: str) -> None:
+        """Like `check`, and also raise `ValueError` unless the batch has consecutive messages of this session."""
+        self.check()
+        names, seqs = self.sessions, self.seqs
+        if (_shared(names) if type(names) is list else names) != session or not self.bodies or self.first_seq <= 0:
+            raise ValueError(f"a page is not of session {session!r}")
+        if type(seqs) is list and type(_first_if_consecutive(seqs)) is list:
+            raise ValueError(f"a page of session {session!r} has a gap")
 
 
 def concatenated[Same: Batch](batches: Sequence[Same]) -> Same:

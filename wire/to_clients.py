@@ -1,8 +1,9 @@
 """What a SessionActor sends to clients, workers and gateways, besides replies."""
 
 from collections.abc import Sequence
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from trilogue.wire.batches import ReaderBatch
 from trilogue.wire.messages import Count, Message
 
 REPEATED_KEY: Final = 2
@@ -70,17 +71,17 @@ class Refused(Message, tag=14):
 
 
 class Deliver(Message, tag=15):
-    """Committed runs of one session, in seq order."""
+    """Consecutive committed messages of one session."""
 
     subscriptions: list[int]
-    runs: list[Any]
+    batch: ReaderBatch
 
 
 class DeliverBatch(Message, tag=197):
-    """Committed runs of many sessions, as a packed array. Those of one session are adjacent, and in seq order."""
+    """Committed messages of many sessions. Those of one session are adjacent and consecutive."""
 
     subscription: int
-    runs: bytes
+    batch: ReaderBatch
 
 
 class Ended(Message, tag=16):

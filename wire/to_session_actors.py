@@ -5,13 +5,16 @@ from typing import Annotated, Any, Final, NamedTuple
 
 from msgspec import Meta
 
-from trilogue.wire.batches import Batch
+from trilogue.wire.batches import Batch, ReaderBatch
 from trilogue.wire.messages import Addresses, Count, Message, Ordinal, Positive, Request, Right
+from trilogue.wire.pattern_pages import PageQueryFields, PatternPageFields
 from trilogue.wire.to_clients import Question
 
 SIGNAL_BYTES_MAX: Final = 1024
 CONCURRENCY_MAX: Final = 1_000_000
 
+type HistoryPage = ReaderBatch | int | None
+"""Consecutive messages of one session, or its first available seq if the first requested one was trimmed, or nothing."""
 type RunsOrFirst = list[Any] | int
 """Runs in seq order (``records``), or the first available seq if the first requested message was trimmed."""
 type LogMark = tuple[Count, Count]  # `Mark` in ``marks``
@@ -28,10 +31,6 @@ type MutationResultFields = tuple[int, int, int, int, PropertiesFields, tuple[in
 type PlacedMessages = Sequence[tuple[str, int, bytes | None, bytes]]
 type PlacementFields = tuple[str, str, int, int, PlacedMessages, tuple[PropertiesFields, list[str]] | None]
 type CopyFields = tuple[str, int, int, PlacedMessages, list[str | None], bytes, str, int]
-type _ChangePosition = tuple[Ordinal, Ordinal, Ordinal, Ordinal, Ordinal]
-type PageQueryFields = tuple[
-    tuple[Ordinal, Ordinal], Sequence[Sequence[str]], Ordinal, _ChangePosition | None, tuple[Count, Count] | None
-]
 
 # ---------------------------------------------------------------- writing
 
@@ -90,7 +89,7 @@ class Bulk(Request[bool], tag=180):
 # ---------------------------------------------------------------- reading
 
 
-class History(Request[tuple[RunsOrFirst, int]], tag=23):
+class History(Request[tuple[HistoryPage, int]], tag=23):
     """Returns a page, and the session's last seq."""
 
     right = Right.READ
@@ -100,7 +99,7 @@ class History(Request[tuple[RunsOrFirst, int]], tag=23):
     size_bytes: Count | None = None  # An approximate limit, or `NO_BODIES`
 
 
-class Newest(Request[tuple[RunsOrFirst, int]], tag=24):
+class Newest(Request[tuple[HistoryPage, int]], tag=24):
     right = Right.READ
     session: str
     last: int
@@ -149,11 +148,11 @@ class Seek(Request[tuple[int, SeqsAtTime]], tag=114):
     with_gone: bool
 
 
-class Follow(Request[list[Any]], tag=118):
-    """A pattern reader's long poll. Returns the last committed frame with records, and a page (``pattern_pages``).
+class Follow(Request[tuple[int, PatternPageFields | None, LogMark | None, int]], tag=118):
+    """A pattern reader's long poll. Returns the last committed frame with records, a page, a mark, and the log time.
 
-    The page is None if the reader must ask a store. If `known` is given, it is checked, and the reply ends with the mark of the
-    last committed frame. Otherwise the reply to a query of size 0 ends with the log time.
+    The page is None if the reader must ask a store, or has asked for 0 bytes. If `known` is given, it is checked, and the mark
+    is that of the last committed frame.
     """
 
     right = Right.READ_SOME
@@ -220,7 +219,7 @@ class Await(Message, tag=102):
         return (session for session, _, _ in self.calls)
 
 
-class OwnCall(Request[bytes | tuple[RunsOrFirst, int] | dict[str, Any] | None], tag=110):
+class OwnCall(Request[bytes | tuple[HistoryPage, int] | dict[str, Any] | None], tag=110):
     """Returns the call's body, or with a `group`, a HISTORY of its events. It is None unless the call is the token's own.
 
     With a `limit` of None, it returns the call's `Standing` as a map, which a token that may read the actor gets for any call.

@@ -6,7 +6,8 @@ from typing import Annotated, Any, Final, NamedTuple, Self
 from msgspec import Meta, structs
 
 from trilogue.wire.messages import Count, Message, Ordinal, Positive, Request, Right
-from trilogue.wire.to_session_actors import PageQueryFields, RunsOrFirst, SeqsAtTime, SessionInfos
+from trilogue.wire.pattern_pages import PageQueryFields, PatternPageFields
+from trilogue.wire.to_session_actors import RunsOrFirst, SeqsAtTime, SessionInfos
 
 RELEASE_BASE: Final = (1, 1)
 """The `first` and `prev_crc` of a JOIN by which a store gives up all its frames of a log.
@@ -375,7 +376,7 @@ class Origin(LogRead[tuple[int, list[int]]], tag=120):
     right = Right.READ_SOME
 
 
-class Scan(LogRead[list[Any]], tag=119):
+class Scan(LogRead[PatternPageFields], tag=119):
     """Returns a page as FOLLOW does, from the frames up to `last` (``pattern_scan``)."""
 
     right = Right.READ_SOME

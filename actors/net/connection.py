@@ -25,7 +25,7 @@ from trilogue.actors.net.authentication import Authentication
 from trilogue.actors.net.byte_stream import ByteStream
 from trilogue.actors.net.frame_reader import FrameReader
 from trilogue.actors.net.frame_writer import FrameWriter
-from trilogue.actors.net.framing import NO_MESSAGE_TYPE, pack, pack_item, pack_large, pack_parts, unpack_array
+from trilogue.actors.net.framing import NO_MESSAGE_TYPE, pack, pack_item, pack_large, unpack_array
 from trilogue.actors.net.handshake import Handshake
 from trilogue.actors.net.pending_requests import PendingRequests
 from trilogue.actors.net.read_buffers import read_buffers
@@ -195,11 +195,6 @@ class Connection(asyncio.BufferedProtocol):
         """Send a response that `owes` has counted. It shares one write with those that the same event completes."""
         send = self.send_soon if self._reader.owed > 1 else self._writer.write
         send(pack_large(wire.Reply(request_id, 0, value)))
-
-    def reply_packed(self, request_id: int, *parts: bytes) -> None:
-        """Send a response whose value is already serialized, as the concatenation of `parts`."""
-        send = self._writer.add_to_batch if self._writer.batches_responses else self._writer.write
-        send(pack_parts(pack_item(wire.Reply(request_id, 0, None))[:-1], *parts))  # [:-1] drops the None placeholder
 
     def refuse(self, request_id: int, code: Code, text: str) -> None:
         """Respond to a request with a refusal."""

@@ -246,7 +246,6 @@ class FixedLimits:
     # Interval at which a SessionActor checks its feed for timeouts. A paused worker sends heartbeats at the same interval.
     feed_tick_ms: int = 500
     feed_commits_behind_max: int = 4_096  # A pattern reader that lags by more batches of frames reads from a store.
-    feed_chunk_runs_max: int = 256  # Maximum number of runs that are packed together for pattern readers.
 
     # A handler worker, per partition
     call_ms: int = 20  # After running this long, a handler call takes no further messages and commits its work.

@@ -18,7 +18,6 @@ from trilogue.actors.protocol.format.handler_sessions import (
     is_handled,
     name_in_partition,
 )
-from trilogue.actors.protocol.format.records import run_of
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.session.open_partition import OpenPartition
@@ -88,7 +87,6 @@ class ClassNames:
             if not isinstance(page, int):  # Otherwise a newer message may just have replaced it.
                 if not page:
                     raise Unavailable(f"a store did not return message {head} of session {session!r}")
-                run = run_of(page[0])
-                return head, run.bodies[head - run.first_seq]
+                return head, page.bodies[0]
             seen = head
         return head, b""

@@ -28,10 +28,10 @@ from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import respond_later
 from trilogue.actors.protocol.delivery.pattern_index import PatternIndex
 from trilogue.actors.protocol.delivery.pattern_pages import FilterKey, PageBuilder, PageQuery
-from trilogue.actors.protocol.delivery.slotted_runs import SlottedCache
 from trilogue.actors.protocol.errors import InvalidRange, Unavailable
+from trilogue.actors.protocol.format.blocks import Messages, sessions_in
 from trilogue.actors.protocol.format.marks import Mark
-from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, KIND, SESSION, TRIM, Run
+from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, KIND, SESSION, TRIM
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     Effect,
@@ -71,9 +71,9 @@ class _Turns:
         self._worked_s += worked_s
 
 
-def _extended_sessions(runs: list[Run], effects: list[Effect]) -> Iterator[str]:
+def _extended_sessions(messages: Messages, effects: list[Effect]) -> Iterator[str]:
     """Yield the sessions to which a commit has added messages or a gap."""
-    yield from [run[SESSION] for run in runs]
+    yield from sessions_in(messages)
     for effect in effects:
         if isinstance(effect, RevisionChangedEffect) and effect.is_gap:
             yield effect.session
@@ -91,7 +91,6 @@ class Followers:
         self._loop = asyncio.get_running_loop()
         self._index = PatternIndex[asyncio.Event](partition.log.committed)
         self._index_of_changes = PatternIndex[asyncio.Event](partition.log.committed)
-        self._slotted = SlottedCache()
         self._turns = _Turns(0)
         self._costly_turns = _Turns(100 / self._limits.principal_time_percent - 1)
         self._requests = Counter[object]()  # by the token's name, or by connection for the system's own token
@@ -117,10 +116,10 @@ class Followers:
         await self._marks.check(known)
         return await self._marks.at(self._partition.last_frame_with_records if frame is None else frame)
 
-    def committed(self, upto: int, runs: list[Run], effects: list[Effect]) -> None:
+    def committed(self, upto: int, messages: Messages, effects: list[Effect]) -> None:
         """Wake the requests that a commit concerns, and report its revisions to the feed.
 
-        `effects` are those other than its runs and acks. Call this if there are any, and for every commit while `has_watches`.
+        `effects` exclude its messages and acks. Call this if there are any, and for every commit while `has_watches`.
         """
         feeds = self._partition.feeds
         revised: list[str] = []
@@ -136,9 +135,9 @@ class Followers:
                 feeds.revised(upto)
                 has_expiry = True
         now_ms = self._partition.now_ms()
-        for woken in self._index.committed(upto, _extended_sessions(runs, effects), now_ms):
+        for woken in self._index.committed(upto, _extended_sessions(messages, effects), now_ms):
             woken.set()
-        changed = None if has_expiry else chain(revised, _extended_sessions(runs, effects))
+        changed = None if has_expiry else chain(revised, _extended_sessions(messages, effects))
         for woken in self._index_of_changes.committed(upto, changed, now_ms):
             woken.set()
         self.has_watches = self._index.has_watches or self._index_of_changes.has_watches
@@ -149,12 +148,8 @@ class Followers:
             if known is not None:
                 await self._marks.check(known)
             page = await self._next_page(connection, query) if query.size_bytes else None
-            response: list[Any] = [self._partition.last_frame_with_records, page]
-            if known is not None:
-                response.append(self._marks.newest())
-            elif not query.size_bytes:
-                response.append(self._partition.time.now_us())
-            connection.reply(request, response)
+            mark = None if known is None else self._marks.newest()
+            connection.reply(request, (self._partition.last_frame_with_records, page, mark, self._partition.time.now_us()))
         except InvalidRange as error:
             connection.refuse(request, Code.INVALID_RANGE, str(error))
         except Unavailable as error:
@@ -170,7 +165,7 @@ class Followers:
         deadline = self._loop.time() + self._limits.feed_wait_ms / 1000
         filters = query.key
         index = self._index if query.changes is None else self._index_of_changes
-        builder = PageBuilder(query, lambda: thread_time() < began_s + SLICE_S, self._slotted)
+        builder = PageBuilder(query, lambda: thread_time() < began_s + SLICE_S)
         while True:
             builder.pass_over(index.skip(filters, builder.position))
             may_serve = await self._await_turn(connection, builder.position.frame, turns)

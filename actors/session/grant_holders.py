@@ -17,7 +17,7 @@ from trilogue.actors.protocol.delivery.fan_out import SHORT_PAGE_MESSAGES_MAX
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.grant_index import GrantIndex
 from trilogue.actors.protocol.format.grants import GRANTS, SENDER, changes_in, ending_body
-from trilogue.actors.protocol.format.records import BODIES, FIRST_SEQ, SESSION, Run
+from trilogue.actors.protocol.format.records import BODIES, SESSION, Run
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RELAYED, sender_id_of
 from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation, MutationOutcome, MutationResult, number_of
 from trilogue.actors.session.open_partition import OpenPartition
@@ -95,8 +95,8 @@ class GrantHolders:
             elif not page:
                 raise Unavailable(f"a store did not return message {after + 1} of session {holder!r}")
             else:
-                bodies += (body for run in page for body in run[BODIES])
-                after = page[-1][FIRST_SEQ] + len(page[-1][BODIES]) - 1
+                bodies += page.bodies
+                after = page.last_seq
         return holder, bodies
 
     def _take(self, holder: str, bodies: Iterable[bytes], *, may_remove: bool) -> None:

@@ -11,7 +11,8 @@ from typing import NamedTuple
 from trilogue import wire
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable, UsageError
-from trilogue.actors.protocol.format.records import ERASED, Run, run_of
+from trilogue.actors.protocol.format.blocks import reader_runs_of
+from trilogue.actors.protocol.format.records import ERASED, Run
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.ids import check_sender_id, check_session, sender_of
 from trilogue.actors.protocol.invariants import require
@@ -158,8 +159,8 @@ class MutationRequests:
         with contextlib.suppress(Unavailable, Refused):
             async with asker.connection.turn():
                 [head] = await partition.heads([mutation.session])
-                page = await partition.page(mutation.session, mutation.seq - 1, 1, 1) if 0 < mutation.seq <= head else []
-            run = run_of(page[0]) if isinstance(page, list) and page else None
+                page = await partition.page(mutation.session, mutation.seq - 1, 1, 1) if 0 < mutation.seq <= head else None
+            run = reader_runs_of(page)[0] if isinstance(page, wire.ReaderBatch) else None
             if run is None and not mutation.erases_anything:
                 outcome = MutationOutcome.MISSING
             elif run is not None and not mutation.of_anyone and not _is_own(mutation, run):

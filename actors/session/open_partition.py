@@ -21,9 +21,10 @@ from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.net.server import Server
 from trilogue.actors.protocol.delivery.feeds import Feeds
 from trilogue.actors.protocol.errors import Unavailable, UsageError
+from trilogue.actors.protocol.format.blocks import reader_runs_of
 from trilogue.actors.protocol.format.handler_sessions import move_state_name
 from trilogue.actors.protocol.format.move_states import NO_MOVE, MoveStage, MoveState
-from trilogue.actors.protocol.format.records import ClockJumps, Numbered, Run, Unnumbered, part_of, run_of, unpack_record
+from trilogue.actors.protocol.format.records import ClockJumps, Numbered, Run, Unnumbered, run_of, unpack_record
 from trilogue.actors.protocol.format.setbacks import Setbacks
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.layout import Layout, partition_number
@@ -41,7 +42,7 @@ from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.session.frame_cutter import FrameCutter
 from trilogue.actors.session.log_time import LogTime
 from trilogue.actors.session.lookups import Lookups, time_at_end
-from trilogue.actors.session.page_reads import Page, PageReads
+from trilogue.actors.session.page_reads import PageReads
 from trilogue.actors.session.router import NotHere
 
 SINGLE_LOADS_MAX: Final = 128
@@ -228,8 +229,8 @@ class OpenPartition:
         """Return each session's last readable seq. Raises `Unavailable` if no store responds."""
         return await self.load(sessions, lambda heads: heads)
 
-    def page(self, session: str, after: int, limit: int, size_bytes: int) -> Awaitable[Page]:
-        """Read the runs after seq `after` from a store, as arrays. Return the first available seq if they were trimmed."""
+    def page(self, session: str, after: int, limit: int, size_bytes: int) -> Awaitable[wire.HistoryPage]:
+        """Read the messages after seq `after` from a store."""
         return self._pages.read(wire.Runs(session, after, limit, size_bytes))
 
     async def message(self, session: str, seq: int) -> Run | int:
@@ -239,7 +240,7 @@ class OpenPartition:
             return page
         if not page:
             raise Unavailable(f"a store did not return message {seq} of session {session!r}")
-        return part_of(run_of(page[0]), seq, 1)
+        return reader_runs_of(page)[0]
 
     async def newest_body(self, session: str) -> bytes:
         """Return the body of the session's newest message, which is empty if there is none."""

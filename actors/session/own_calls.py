@@ -18,7 +18,7 @@ from trilogue.actors.net.server import respond_later
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.call_standing import standing_in
 from trilogue.actors.protocol.format.handler_sessions import COMMITS, STATES, LogKind, name_in_partition, plain_name
-from trilogue.actors.protocol.format.records import Run, run_of
+from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.ids import check_session, sender_of
 from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.sequencing.restricted_calls import is_restricted
@@ -81,8 +81,7 @@ async def _events(
         return [page, head]
     if not page:
         raise Unavailable(f"a store did not return message {after + 1} of session {name!r}")
-    bodies = (body for run in map(run_of, page) for body in run.bodies[max(0, after + 1 - run.first_seq) :])
-    return [[body and _for_call(seq, body) for body in bodies], head]
+    return [[body and _for_call(seq, body) for body in page.bodies], head]
 
 
 def _for_call(seq: int, record: bytes) -> bytes:

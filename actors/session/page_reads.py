@@ -1,10 +1,9 @@
-"""Reads pages of history from a store. Rules:
+"""Reads pages of history from a store.
 
-1. The short pages that are wanted in one iteration of the event loop share a PAGES request, because a request costs both
-   processes much more than such a page. A long or lone page has its own RUNS request.
-2. A store answers as many pages as fit. The others are requested again.
-3. If a shared request fails, each page is requested alone, so that damage in one session fails no read of another. That does
-   not apply if the stores are behind, because more requests would only add to their load.
+The short pages that are wanted in one iteration of the event loop share a request, because a request costs both processes much
+more than such a page. A store answers as many as fit, and the others are requested again. If a shared request fails, each page
+is requested alone, so that damage in one session fails no read of another. That does not apply if the stores are behind,
+because more requests would only add to their load.
 """
 
 import asyncio
@@ -13,8 +12,9 @@ from typing import Any, Final
 from trilogue import wire
 from trilogue.actors.protocol.delivery.fan_out import SHORT_PAGE_MESSAGES_MAX
 from trilogue.actors.protocol.errors import TrilogueError
+from trilogue.actors.protocol.format.blocks import reader_batch_of
 from trilogue.actors.protocol.format.headers import compared_headers
-from trilogue.actors.protocol.format.records import ERASED, NO_BODIES, run_of
+from trilogue.actors.protocol.format.records import ERASED, NO_BODIES
 from trilogue.actors.replication.replicated_log import ReplicatedLog, StoresBehind
 from trilogue.actors.runtime.process import spawn
 
@@ -22,7 +22,10 @@ HEADERS_PAGE_BYTES: Final = 256 * 1024
 SHARED_PAGES_MAX: Final = 64  # Larger groups gain little, and keep the SessionActor idle while the store reads them.
 
 type Page = list[Any] | int
-"""The runs as arrays, or the first available seq if they were trimmed."""
+
+
+def page_of(page: Page) -> wire.HistoryPage:
+    return page if isinstance(page, int) else reader_batch_of(page) if page else None
 
 
 class PageReads:
@@ -32,7 +35,7 @@ class PageReads:
         self._log = log
         self._wanted: list[tuple[wire.Runs, asyncio.Future[Page | None]]] = []  # None tells a reader to ask alone.
 
-    async def read(self, query: wire.Runs) -> Page:
+    async def read(self, query: wire.Runs) -> wire.HistoryPage:
         """Return the page. Raises `Unavailable` if no store responds."""
         page: Page | None = None
         log = self._log
@@ -43,8 +46,8 @@ class PageReads:
             self._wanted.append((query, shared := loop.create_future()))
             page = await shared
         if page is None:
-            return await log.ask(query)
-        return page
+            return page_of(await log.ask(query))
+        return page_of(page)
 
     async def headers(self, session: str, first_seq: int, count: int) -> list[bytes | None]:
         """Return each message's `compared_headers`, or None if it is erased or trimmed. Raises `Unavailable`."""
@@ -54,9 +57,8 @@ class PageReads:
             if isinstance(page, int) or not page:
                 found += [None] * (min(left, page - seq) if isinstance(page, int) else left)
                 continue
-            for run in map(run_of, page):
-                packed = run.headers or [b""] * len(run.bodies)
-                found += [None if run.kind == ERASED else compared_headers(one) for one in packed]
+            pairs = zip(page.listed(page.edits), page.headers or [b""] * len(page), strict=True)
+            found += [None if edit == ERASED else compared_headers(packed) for edit, packed in pairs]
         return found
 
     def _send(self) -> None:

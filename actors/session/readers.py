@@ -1,21 +1,17 @@
-"""Serves SUBSCRIBE, CREDIT, UNSUBSCRIBE and SIGNAL, and delivers committed runs, as ``protocol.delivery.fan_out`` directs.
+"""Serves SUBSCRIBE, CREDIT, UNSUBSCRIBE and SIGNAL, and delivers committed messages, as ``protocol.delivery.fan_out`` directs.
 
-A subscription that is behind catches up by reading stored messages, one *page* at a time. Rules:
+SUBSCRIBE is answered as soon as the starting seqs of its sessions are known, and before the first delivery. The subscription
+starts in the same event loop iteration, so it misses no message. Credit is accepted even before that, because a client need not
+wait for the response. If a SUBSCRIBE has many sessions with starting seqs, their states are not loaded, unless the stores
+cannot serve `ReadSessions`.
 
-1. A page read is retried while no store responds and a subscription still needs the page. After the read, the session's last
-   readable seq is loaded again, so that no run committed in the meantime is missed.
-2. SUBSCRIBE is answered as soon as the starting seqs of its sessions are known, and before the first delivery. The subscription
-   starts in the same event loop iteration, so it misses no run. Credit is accepted even before the subscription starts, because
-   a client need not wait for the response.
-3. Runs that go to many readers are serialized only once.
-4. While a socket's send buffer is full, its subscriptions get no live deliveries. Once the buffer drains, they catch up by
-   reading pages.
-5. A signal goes once to each connection that subscribes to its session, unless that socket's send buffer is full. Only gateways
-   use signals, so connections with a restricted token get none.
-6. The short pages of all subscriptions wait in one queue. `SHORT_READS_AT_ONCE` requests read them, and each response has only
-   as many as fit one page. So the memory that they take is bounded, whatever the sizes of their messages.
-7. If a SUBSCRIBE has many sessions with starting seqs, their states are not loaded. They are read in batches instead, of which
-   all subscriptions have `BATCHES_AT_ONCE` in flight. If a store or the client cannot serve that, the batch loads the states.
+A page read is retried while no store responds and a subscription still needs the page. After the read, the session's last
+readable seq is loaded again, so that no message committed in the meantime is missed. The short pages of all subscriptions wait
+in one queue. `SHORT_READS_AT_ONCE` requests read them, and each response has only as many as fit one page. So the memory that
+they take is bounded, whatever the sizes of their messages.
+
+A signal goes once to each connection that subscribes to its session, unless that socket's send buffer is full. Only gateways
+use signals, so connections with a restricted token get none.
 """
 
 import asyncio
@@ -26,7 +22,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-import msgpack
+import msgspec
 
 from trilogue import wire
 from trilogue.actors.net.connection import Connection, Refused
@@ -37,6 +33,7 @@ from trilogue.actors.protocol.delivery.fan_out import (
     PAGES_AT_ONCE,
     UNKNOWN_HEAD,
     BatchReadEvent,
+    CommittedEvent,
     CreditEvent,
     Deliver,
     DeliverBatch,
@@ -47,7 +44,6 @@ from trilogue.actors.protocol.delivery.fan_out import (
     PartitionSubscriptions,
     ReadPage,
     ReadSessions,
-    RunsCommittedEvent,
     SessionBatch,
     Source,
     SourceBlockedEvent,
@@ -55,25 +51,20 @@ from trilogue.actors.protocol.delivery.fan_out import (
     SubscribedEvent,
 )
 from trilogue.actors.protocol.errors import InvalidRange, TrilogueError, Unavailable, UsageError
-from trilogue.actors.protocol.format.blocks import Messages, runs_in
-from trilogue.actors.protocol.format.records import (
-    SESSION,
-    Run,
-    message_count,
-    run_of,
-)
+from trilogue.actors.protocol.format.blocks import Messages, batches_by_session, reader_batch_of
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.ids import check_sender
 from trilogue.actors.protocol.limits import LAGGING_PLACES_MAX
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.session.open_partition import OpenPartition
-from trilogue.actors.session.page_reads import Page
+from trilogue.actors.session.page_reads import page_of
 from trilogue.actors.session.reads import check_read
 
 SHORT_READS_AT_ONCE: Final = 2
 BATCHES_AT_ONCE: Final = 2
 SHORT_PAGES_PER_READ_MAX: Final = 256
 """Acks wait while the pages of one response are delivered, which takes a few milliseconds."""
+_NO_BATCH: Final[Any] = None  # It takes one byte, which the packed batch replaces.
 
 
 class _Subscribe(NamedTuple):
@@ -224,11 +215,8 @@ class Readers:
         subscriptions = self._subscriptions
         if subscriptions.empty:
             return
-        followed: dict[str, list[Run]] = {}
-        for run in runs_in(messages, subscriptions.sessions):
-            followed.setdefault(run[SESSION], []).append(run_of(run))
-        for of_session in followed.values():
-            self._run(subscriptions.handle(RunsCommittedEvent(of_session)))
+        for batch in batches_by_session(messages, subscriptions.sessions):
+            self._run(subscriptions.handle(CommittedEvent(batch)))
 
     def changed(self, session: str) -> None:
         """Notify subscriptions of the session's new revision. If a socket's send buffer is full, its subscriptions are closed
@@ -243,17 +231,17 @@ class Readers:
 
     def _run(self, effects: Iterable[Effect], *, is_one_of_many: bool = False) -> None:
         packed = b""
-        packed_runs = None  # the runs that `packed` holds, if other readers can share it (rule 3)
+        packed_batch = None  # Messages that go to many readers are serialized only once.
         for effect in effects:
             if isinstance(effect, Deliver):
                 connection = effect.source
                 assert isinstance(connection, Connection)
-                if effect.runs is not packed_runs:
-                    packed = pack_item(effect.runs)
-                    packed_runs = effect.runs
+                if effect.batch is not packed_batch:
+                    packed = pack_item(effect.batch)
+                    packed_batch = effect.batch
                 send = connection.send_soon if is_one_of_many else connection.send_packed
-                send(pack_parts(pack_item(wire.Deliver(effect.subscriptions, []))[:-1], packed))
-                self._partition.counts.messages_out += len(effect.subscriptions) * message_count(effect.runs)
+                send(pack_parts(pack_item(wire.Deliver(effect.subscriptions, _NO_BATCH))[:-1], packed))
+                self._partition.counts.messages_out += len(effect.subscriptions) * len(effect.batch)
                 if not connection.writable:
                     self._block(connection)
             elif isinstance(effect, DeliverBatch):
@@ -270,11 +258,11 @@ class Readers:
             else:
                 self._read_alone(effect)
 
-    def _send_batch(self, batch: DeliverBatch) -> None:
-        connection, number, runs, messages = batch
+    def _send_batch(self, effect: DeliverBatch) -> None:
+        connection, number, batch = effect
         assert isinstance(connection, Connection)
-        connection.send(wire.DeliverBatch(number, runs))
-        self._partition.counts.messages_out += messages
+        connection.send(wire.DeliverBatch(number, batch))
+        self._partition.counts.messages_out += len(batch)
         if not connection.writable:
             self._block(connection)
 
@@ -338,7 +326,8 @@ class Readers:
         _, _, sessions, afters, messages, size_bytes = batch
         log = self._partition.log
         with contextlib.suppress(TrilogueError):  # A record that cannot be read must not hold up the other sessions.
-            return SessionBatch(*await log.ask(wire.CatchUp(sessions, afters, messages, size_bytes)))
+            heads, reached, packed, count, _ = await log.ask(wire.CatchUp(sessions, afters, messages, size_bytes))
+            return SessionBatch(heads, reached, reader_batch_of(msgspec.msgpack.decode(packed)) if count else None)
         heads = await self._partition.heads(sessions[: self._limits.subscribe_sessions_max])
         return SessionBatch(heads, afters[: len(heads)])
 
@@ -368,19 +357,19 @@ class Readers:
     async def _read_together(self, pages: list[ReadPage]) -> list[ReadPage]:
         """Deliver some of the pages, and return the others."""
         log = self._partition.log
-        found: dict[ReadPage, Page] = {page: runs for page in pages if (runs := self._cached(page))}
+        found: dict[ReadPage, wire.HistoryPage] = {page: batch for page in pages if (batch := self._cached(page))}
         if not found and pages:
             wanted = [(page.session, page.after, page.messages, page.size_bytes) for page in pages]
-            found = dict(zip(pages, await log.ask(wire.Pages(wanted)), strict=False))
+            found = dict(zip(pages, map(page_of, await log.ask(wire.Pages(wanted))), strict=False))
         await self._deliver([*found], [*found.values()])
         return [page for page in pages if page not in found]
 
-    def _cached(self, page: ReadPage) -> list[Any] | None:
+    def _cached(self, page: ReadPage) -> wire.ReaderBatch | None:
         partition = self._partition
         hit = partition.tails.read(page.session, page.after, page.messages, page.size_bytes, partition.time.now_us())
-        return [*map(msgpack.unpackb, hit.runs)] if hit else None
+        return hit and hit.batch
 
-    async def _deliver(self, pages: list[ReadPage], found: list[Page]) -> None:
+    async def _deliver(self, pages: list[ReadPage], found: list[wire.HistoryPage]) -> None:
         """Deliver what was read for these pages, once their sessions' last seqs are known again."""
 
         def loaded(heads: list[int]) -> None:
@@ -388,7 +377,7 @@ class Readers:
                 if isinstance(raw, int):
                     self._run(self._subscriptions.handle(PageTrimmedEvent(session, after, raw)))
                 else:
-                    effects = self._subscriptions.handle(PageReadEvent(session, after, [*map(run_of, raw)], head))
+                    effects = self._subscriptions.handle(PageReadEvent(session, after, raw, head))
                     self._run(effects, is_one_of_many=len(pages) > 1)
 
         if pages:
@@ -396,7 +385,7 @@ class Readers:
 
     def _drop(self, page: ReadPage) -> None:
         """End the read of a page that no subscription needs any more."""
-        self._subscriptions.handle(PageReadEvent(page.session, page.after, [], page.after))
+        self._subscriptions.handle(PageReadEvent(page.session, page.after, None, page.after))
 
 
 def _settle(asker: Connection, _: object) -> None:

@@ -1,12 +1,11 @@
-"""Serves clients' requests about sessions: HISTORY, NEWEST, HEADS, EXTENTS, HOLDERS and TRIM. Rules:
+"""Serves clients' requests about sessions: HISTORY, NEWEST, HEADS, EXTENTS, HOLDERS and TRIM.
 
-1. Only committed messages are returned, either immediately from the cache (``protocol.sequencing.message_cache``) or from a
-   store. A bulk reader queries the stores directly (`HOLDERS`), so that it does not delay the writer.
-2. A request waits for at most `subscribe_sessions_max` uncached sessions at a time.
-3. If a page's first message was trimmed, the response gives the session's first available seq. NEWEST instead returns the
-   messages that remain. A trim gets its response once it is committed.
-4. Bulk work can leave the stores' indexes seconds behind. Meanwhile, a light user's messages are cached from when they are
-   sent, so that reading them back does not wait for an index.
+Only committed messages are returned, either immediately from the cache (``protocol.sequencing.message_cache``) or from a store.
+If a page's first message was trimmed, the response gives the session's first available seq. NEWEST instead returns the messages
+that remain. A bulk reader queries the stores directly (`HOLDERS`), so that it does not delay the writer.
+
+Bulk work can leave the stores' indexes seconds behind. Meanwhile, a light user's messages are cached from when they are sent,
+so that reading them back does not wait for an index.
 """
 
 from collections.abc import Callable
@@ -15,21 +14,19 @@ from typing import Any, Final
 
 from trilogue import wire
 from trilogue.actors.net.connection import Connection
-from trilogue.actors.net.framing import array_head, pack_item
 from trilogue.actors.net.server import respond_later
 from trilogue.actors.protocol.errors import InvalidRange, Unavailable
 from trilogue.actors.protocol.format.records import (
     NO_BODIES,
     TRIM,
     TrimRecord,
-    message_count,
 )
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.sequencing.message_cache import SessionTail
 from trilogue.actors.protocol.sequencing.sequencer_events import HeadsRequestedEvent
 from trilogue.actors.session.open_partition import OpenPartition
 
-ANTICIPATED_RUNS_MAX: Final = 32
+ANTICIPATED_ROWS_MAX: Final = 32
 
 type Describe = Callable[[list[str], list[int]], list[Any]]
 """Takes cached sessions and their last seqs, and returns each session's item of a response."""
@@ -65,7 +62,7 @@ class Reads:
     def anticipate(self, batch: wire.Batch) -> None:
         """Start to cache the sessions of a batch that a light user has just submitted."""
         partition = self._partition
-        for session in {*batch.listed(batch.sessions)[:ANTICIPATED_RUNS_MAX]}:
+        for session in {*batch.listed(batch.sessions)[:ANTICIPATED_ROWS_MAX]}:
             if partition.sequencer.is_in_use(session):  # Otherwise the run was refused, and the name may be invalid.
                 partition.handle(HeadsRequestedEvent(partial(self._admit, session), [session]))
 
@@ -83,10 +80,9 @@ class Reads:
         size_bytes = min(size_bytes, self._limits.history_bytes_max)
         if (hit := partition.tails.read(session, after, limit, size_bytes, partition.time.now_us())) is None:
             return False
-        runs, messages, head = hit
         partition.counts.lookups += 1
-        partition.counts.messages_out += messages
-        connection.reply_packed(request, array_head(2), array_head(len(runs)), *runs, pack_item(head))
+        partition.counts.messages_out += len(hit.batch or ())
+        connection.reply(request, hit)
         return True
 
     async def _history(self, asker: Connection, session: str, after: int | None, limit: int, size_bytes: int) -> list[Any]:
@@ -101,12 +97,12 @@ class Reads:
         head, tail = await partition.load([session], admit)
         start = max(0, head - limit) if after is None else after
         if start >= head:
-            return [[], head]
+            return [None, head]
         page = await partition.page(session, start, min(limit, head - start), size_bytes)
         if isinstance(page, int) and after is None:
-            page = await partition.page(session, page - 1, limit, size_bytes) if page <= head else []
-        if isinstance(page, list):
-            partition.counts.messages_out += message_count(page)
+            page = await partition.page(session, page - 1, limit, size_bytes) if page <= head else None
+        if isinstance(page, wire.ReaderBatch):
+            partition.counts.messages_out += len(page)
             if tail is not None:
                 partition.tails.fill(session, tail, page)
         return [page, head]
@@ -165,7 +161,7 @@ class Reads:
         await partition.append(TrimRecord(TRIM, session, before, partition.time.now_us()))
         if session.startswith(RESERVED):  # Skip the store query: workers trim very often, and need no exact first seq.
             return before
-        page = await partition.page(session, 0, 1, 1) if head else []
+        page = await partition.page(session, 0, 1, 1) if head else None
         return page if isinstance(page, int) else 1
 
 

@@ -151,9 +151,9 @@ class PartitionServices:
             elif type(effect) not in (AnsweredEffect, AckedEffect):
                 changes.append(effect)
         if is_fed := partition.feeds.is_kept:
-            self._worker_feed.committed(upto, runs_in(messages))
+            self._worker_feed.committed(upto, messages)
         if changes or self._followers.has_watches:
-            self._followers.committed(upto, runs_in(messages), changes)
+            self._followers.committed(upto, messages, changes)
         if is_fed and messages:  # With a feed, a commit's messages are delivered before its acks.
             del effects[messages_at]
             self._readable(messages)

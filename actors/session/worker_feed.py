@@ -1,12 +1,12 @@
 """Serves handler workers' FEED, DISMISS and BLOCKED requests, as ``protocol.delivery.feeds`` directs."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.delivery.feeds import FeedResponse, WorkerSlot
 from trilogue.actors.protocol.delivery.shares import pack_shares
-from trilogue.actors.protocol.format.records import Run
+from trilogue.actors.protocol.format.blocks import Messages
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.format.setbacks import NO_SETBACKS
 from trilogue.actors.runtime.process import aligned_delay_s, guarded
@@ -54,10 +54,10 @@ class WorkerFeed:
         self._feeds.blocked(request.group, request.worker, request.session, self._partition.now_ms())
         connection.reply(request.id, None)
 
-    def committed(self, upto: int, runs: Sequence[Run]) -> None:
-        """Add the runs of the frames up to `upto` to the feed. Call this only while the feed is in use (`Feeds.is_kept`)."""
+    def committed(self, upto: int, messages: Messages) -> None:
+        """Add the messages of the frames up to `upto`. Call this only while the feed is in use (`Feeds.is_kept`)."""
         partition = self._partition
-        self._respond(self._feeds.committed(upto, runs, partition.now_ms(), partition.cutter.log_bytes))
+        self._respond(self._feeds.committed(upto, messages, partition.now_ms(), partition.cutter.log_bytes))
 
     def lost(self, connection: Connection) -> None:
         """Hand the shares of the workers on this closed connection to others."""

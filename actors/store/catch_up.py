@@ -12,7 +12,7 @@ import msgspec
 from trilogue.actors.index.disk_index import DiskIndexDamaged
 from trilogue.actors.index.entries import ENTRY_BYTES, IndexPart, ReadRecord, RecordLocation, unpack_entry
 from trilogue.actors.index.partition import PartitionIndex
-from trilogue.actors.protocol.delivery.fan_out import MESSAGE_COST_BYTES, SHORT_PAGE_MESSAGES_MAX, SessionBatch, cost_of_runs
+from trilogue.actors.protocol.delivery.fan_out import MESSAGE_COST_BYTES, SHORT_PAGE_MESSAGES_MAX
 from trilogue.actors.protocol.format.records import BODIES, FIRST_SEQ, KEYED, KIND, RUN, SESSION, readable_run
 
 SESSION_BYTES_MAX: Final = 64 * 1024
@@ -29,7 +29,7 @@ _new = tuple.__new__
 
 def catch_up(
     index: PartitionIndex, read: ReadRecord, sessions: list[str], afters: list[int], messages: int, size_bytes: int
-) -> SessionBatch:
+) -> tuple[Any, ...]:
     """Build the response for the first few sessions, and at least one. Its runs fit the given credit."""
     heads, wanted = _locate(index, sessions, afters, messages, size_bytes)
     if wanted:
@@ -50,7 +50,7 @@ def catch_up(
         if (kind := item[KIND]) in (RUN, KEYED) and location.first_seq == reached[number] + 1:  # Bodies may be gone.
             runs.append(item if kind == RUN else [*readable_run(item)])
             reached[number] += len(item[BODIES])
-    return SessionBatch(heads, reached, msgspec.msgpack.encode(runs), *cost_of_runs(runs))
+    return heads, reached, msgspec.msgpack.encode(runs), len(runs), 0
 
 
 def _locate(

@@ -26,18 +26,15 @@ import math
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from itertools import groupby
-from operator import attrgetter, itemgetter
+from operator import attrgetter
 from typing import Any, NamedTuple, Protocol
-
-import msgpack
 
 from trilogue import wire
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.framing import pack_large
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.delivery.fan_out import cost_bytes
+from trilogue.actors.protocol.delivery.fan_out import cost_bytes, cost_of_messages
 from trilogue.actors.protocol.errors import ProtocolError, TrilogueError, Unavailable
-from trilogue.actors.protocol.format.records import EDITS, SESSION, Run, messages_of, run_of
 from trilogue.actors.protocol.format.refusals import error_of, has_moved, is_final
 from trilogue.actors.protocol.layout import Layout, partition_number
 from trilogue.actors.protocol.messages import Message
@@ -49,6 +46,7 @@ from trilogue.client.connection.routes import Divided, Route, Routes
 from trilogue.client.connection.state import ClientStateTracker
 from trilogue.client.outbox.outbox import Outbox
 from trilogue.client.outbox.partition_flow import PartitionFlow
+from trilogue.client.pages.message_page import MessagePage
 
 logger = logging.getLogger(__name__)
 
@@ -59,56 +57,36 @@ type Read[Value, Result] = Callable[[Value], Result]
 
 
 class Delivery(NamedTuple):
-    """Message runs of one session that a SessionActor has delivered. They are unpacked once and shared by all subscribers."""
+    """Consecutive messages of one session that a SessionActor has delivered. All its subscribers share the list."""
 
     session: str
-    first_seq: int
-    last_seq: int
-    dense: bool  # True if the runs' seqs are consecutive.
-    runs: list[Run]
-    messages: list[Message]  # Shared by all readers, and must not be modified.
+    messages: list[Message]
     size_bytes: int  # The number of bytes charged to a subscription's flow-control credit.
 
 
-def runs_of(session: str, raw: Any) -> list[Run]:
-    """Parse the runs of a response. Raises `ValueError` or `TypeError` if they are malformed or of another session."""
-    runs = [*map(run_of, raw)]
-    for run in runs:
-        shape = run.kind in EDITS and run.session == session and type(run.first_seq) is int and run.first_seq > 0
-        if not shape or not run.bodies or len(run.bodies) != len(run.sent_at_us):
-            raise ValueError("a run is malformed, or belongs to another session")
-    return runs
+def delivery_of(batch: wire.ReaderBatch) -> Delivery:
+    """Convert the batch of a DELIVER message. Raises `ValueError` if it is malformed."""
+    batch.check_page(session := batch.session)
+    return Delivery(session, MessagePage([batch]).messages(), cost_bytes(batch))
 
 
-def delivery_of(raw: Any) -> Delivery:
-    """Parse the runs of a DELIVER message. Raises `ValueError`, `TypeError` or `IndexError` if they are malformed."""
-    session = raw[0][1]  # `Run.session` of the first run. Unpacking the run would slow each delivery by 2 %.
-    runs = runs_of(session, raw)
-    messages: list[Message] = []
-    first_seq = next_seq = runs[0].first_seq
-    dense = True
-    size = 0
-    for run in runs:
-        dense = dense and run.first_seq == next_seq
-        next_seq = run.first_seq + len(run.bodies)
-        messages += messages_of(run)
-        size += cost_bytes(run)
-    return Delivery(session, first_seq, next_seq - 1, dense, runs, messages, size)
-
-
-def deliveries_of(packed: bytes) -> list[Delivery]:
-    """Parse the runs of a DELIVER_BATCH message, with the errors of `delivery_of`."""
-    return [delivery_of([*raw]) for _, raw in groupby(msgpack.unpackb(packed), itemgetter(SESSION))]
+def deliveries_of(batch: wire.ReaderBatch) -> list[Delivery]:
+    """Like `delivery_of`, for a DELIVER_BATCH message."""
+    batch.check()
+    deliveries = []
+    for session, own in groupby(MessagePage([batch]).messages(), attrgetter("session")):
+        messages = [*own]
+        if len(messages) > 1 and [one.seq for one in messages] != [*range(messages[0].seq, messages[-1].seq + 1)]:
+            raise ValueError(f"a delivery of session {session!r} has a gap")
+        deliveries.append(Delivery(session, messages, cost_of_messages(messages)))
+    return deliveries
 
 
 class DeliveryListener(Protocol):
     """The callbacks through which a link notifies a subscription."""
 
     def delivered(self, delivery: Delivery) -> None:
-        """Handle newly committed message runs. Other subscribers may get the same `Delivery` object."""
-
-    def delivered_batch(self, packed: bytes) -> None:
-        """Handle a packed array with runs of many sessions, which `deliveries_of` parses."""
+        """Handle newly committed messages. Other subscribers may get the same `Delivery` object."""
 
     def ended(self, code: int, text: str, *gone: Any) -> None:
         """Handle the end of the subscription. If `code` is TRIMMED, `gone` has the session and its first available seq."""
@@ -504,16 +482,17 @@ class PartitionLink:
 
     def _dispatch(self, connection: Connection, message: wire.Message) -> None:
         match message:
-            case wire.Deliver(numbers, raw):
+            case wire.Deliver(numbers, batch):
                 if readers := [reader for reader in map(self.readers.get, numbers) if reader is not None]:
                     self._proven = True
-                    delivery = delivery_of(raw)
+                    delivery = delivery_of(batch)
                     for reader in readers:
                         reader.delivered(delivery)
-            case wire.DeliverBatch(number, packed):
-                if number in self.readers:
-                    self._proven = True
-                    self.readers[number].delivered_batch(packed)
+            case wire.DeliverBatch(number, batch):
+                for delivery in deliveries_of(batch):
+                    if number in self.readers:
+                        self._proven = True
+                        self.readers[number].delivered(delivery)
             case wire.Asked() if self.on_asked is not None:
                 self.on_asked(connection, message)
             case wire.Refused():

@@ -1,16 +1,14 @@
-"""Requests to SessionActors that read a session's history, seek by time, get its head (last seq) or trim it. Rules:
+"""Requests to SessionActors that read a session's history, seek by time, get its head (last seq) or trim it.
 
-1. A page may be shorter than requested, and the next page continues from its end. A result never has a gap.
-2. A response is stale if its head is below a seq that this client saw before the request. The client then looks up the
-   partition and retries.
-3. If the first message of a page was trimmed, `HistoryTrimmed` is raised and earlier pages are discarded. A request for the
-   newest messages (`last=`) omits trimmed messages instead.
-4. A read from a time (`since=`) starts at the first message that is not older than that time, and that follows `after`. If
-   that message is trimmed or deleted, `HistoryTrimmed` is raised.
-5. A read without a position (`START`) begins after the session's deleted messages, so that a deleted session reads like a new
-   one. Trimmed messages still raise `HistoryTrimmed`.
-6. While the client yields to light users (``bulk_work``), it reads small pages, and few at a time.
-7. A read without a limit returns all messages up to the head that its first page reports, or raises. It never returns a part.
+A page may be shorter than requested, and the next page continues from its end, so a result never has a gap. A read without a
+limit returns all messages up to the head that its first page reports, or raises. While the client yields to light users
+(``bulk_work``), it reads small pages, and few at a time. A response is stale if its head is below a seq that this client saw
+before the request. The client then looks up the partition and retries.
+
+If the first message of a page was trimmed, `HistoryTrimmed` is raised and earlier pages are discarded. Only a request for the
+newest messages (`last=`) omits trimmed messages instead. A read without a position (`START`) begins after the session's deleted
+messages, so that a deleted session reads like a new one. A read from a time (`since=`) starts at the first message that is not
+older than that time, and that follows `after`, even if that message is trimmed or deleted.
 """
 
 import asyncio
@@ -23,14 +21,16 @@ from typing import Any, Final, NamedTuple
 
 from trilogue import wire
 from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, Unavailable, UsageError
-from trilogue.actors.protocol.format.records import NO_BODIES, Run, messages_in
+from trilogue.actors.protocol.format.blocks import reader_runs_of
+from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND
 from trilogue.client.connection.bulk_work import BULK_MESSAGES
-from trilogue.client.connection.links import Links, runs_of
+from trilogue.client.connection.links import Links
+from trilogue.client.pages.message_page import MessagePage
 
 SEQ_MAX = 2**62
 _body_of = attrgetter("body")
@@ -38,8 +38,6 @@ _body_of = attrgetter("body")
 type Since = datetime | timedelta
 """A point in time, or an age."""
 
-type Decode[Item] = Callable[[str, Any, int], list[Item] | None]
-"""Decodes (session, raw runs, after) into items. Returns None unless the runs follow seq `after` without a gap."""
 type AskAbout[Item] = Callable[[list[str], Layout], Awaitable[list[Item]]]
 """Requests one item for each of these sessions, which are in one partition of the layout."""
 
@@ -51,7 +49,7 @@ class Start(int):
 
 
 START: Final[int] = Start(0)
-"""The default of `after`. It equals 0, but names no position (rule 5)."""
+"""The default of `after`. It equals 0, but names no position."""
 
 
 def check_after(after: object) -> int:
@@ -93,7 +91,7 @@ class TimePosition(NamedTuple):
     last_seq: int
 
     def start(self, after: int) -> int:
-        """Combine this position with the caller's `after`, and return the seq after which to start reading (rule 4)."""
+        """Combine this position with the caller's `after`, and return the seq after which to start reading."""
         return max(after, self.seq - 1)
 
 
@@ -176,7 +174,7 @@ class History:
         return await (self._whole(session, after, upto) if is_whole else self._pages(session, after, upto - after))
 
     async def _first(self, session: str, limit: int | None) -> list[Message]:
-        """Read from the session's start (rule 5). Most sessions were never deleted, so ask about that only after a gap."""
+        """Read from the session's start. Most sessions were never deleted, so ask about that only after a gap."""
         after = 0
         while True:
             try:
@@ -209,41 +207,44 @@ class History:
 
         return await self._of_each(sessions, seek_in)
 
-    async def page(self, session: str, after: int, limit: int, size_bytes: int | None = None) -> tuple[list[Run], int]:
-        """Return a gapless page of runs after seq `after`, and the session's last seq. At the session's end the page is empty.
+    async def messages(self, session: str, after: int, limit: int, size_bytes: int | None = None) -> tuple[list[Message], int]:
+        """Return a gapless page of messages after seq `after`, and the session's last seq. At its end the page is empty.
 
-        Raises `HistoryTrimmed` if the next message was trimmed. `size` limits the page in bytes.
+        Raises `HistoryTrimmed` if the next message was trimmed. If `size_bytes` is `NO_BODIES`, only the senders and the
+        erasures are certain to be there, so that large bodies cost nothing.
         """
-        return await self._page(_runs_after, session, after, limit, size_bytes)
+        batch, head = await self._page(session, after, limit, size_bytes)
+        return [] if batch is None else MessagePage([batch]).messages(), head
 
-    async def page_of_senders(self, session: str, after: int, limit: int) -> tuple[list[Run], int]:
-        """Like `page`, but only the senders and the erasures are certain to be there. So large bodies cost nothing."""
-        return await self._page(_runs_after, session, after, limit, NO_BODIES)
+    async def page(self, session: str, after: int, limit: int, size_bytes: int | None = None) -> tuple[list[Run], int]:
+        """Like `messages`, as runs."""
+        batch, head = await self._page(session, after, limit, size_bytes)
+        return [] if batch is None else reader_runs_of(batch), head
 
-    async def _page[Item](
-        self, decode: Decode[Item], session: str, after: int, limit: int, size_bytes: int | None = None
-    ) -> tuple[list[Item], int]:
+    async def _page(self, session: str, after: int, limit: int, size_bytes: int | None) -> tuple[wire.ReaderBatch | None, int]:
         seen = self.links.heads.of(session)
         page_limit = min(limit, self._messages_max)
 
-        def read(response: Any) -> tuple[list[Item], int]:
-            raw, head = response
+        def read(response: tuple[wire.HistoryPage, int]) -> tuple[wire.ReaderBatch | None, int]:
+            page, head = response
             check_head(session, head, seen)
-            if type(raw) is int:
-                if raw <= after + 1:
-                    raise Unavailable(f"invalid response: session {session!r} is reported as trimmed to {raw}, after={after}")
-                raise HistoryTrimmed(session, after + 1, raw)
-            if (items := decode(session, raw, after)) is None:
-                raise Unavailable(f"the history of session {session!r} after {after} has a gap")
-            if not items and head > after:
+            if isinstance(page, int):
+                if page <= after + 1:
+                    raise Unavailable(f"invalid response: session {session!r} is reported as trimmed to {page}, after={after}")
+                raise HistoryTrimmed(session, after + 1, page)
+            if page is not None:
+                page.check_page(session)
+                if page.first_seq != after + 1:
+                    raise Unavailable(f"the history of session {session!r} after {after} has a gap")
+            elif head > after:
                 raise Unavailable(f"the history of session {session!r} after {after} is empty, although its head is {head}")
-            return items, head
+            return page, head
 
-        items, head = await self.links.ask(
+        page, head = await self.links.ask(
             session, read, wire.History(session, after, page_limit, size_bytes), layout=self.layout
         )
         self.links.heads.note(session, head)
-        return items, head
+        return page, head
 
     async def trim(self, session: str, before: int) -> int:
         """Implement `Client.trim`."""
@@ -353,16 +354,16 @@ class History:
         return messages
 
     async def _paced_page(self, session: str, after: int, limit: int, is_continuation: bool) -> tuple[list[Message], int]:
-        """Return a page of messages and the session's last seq (rule 6)."""
+        """Return a page of messages and the session's last seq, in a small page if the client yields."""
         bulk = self.links.bulk
         window = bulk.pages
         if window.is_on:
             async with bulk.page_turn(is_continuation=is_continuation):
                 limit = min(limit, window.share_messages)
-                page, head = await self._page(_messages_after, session, after, limit, window.share_bytes)
+                page, head = await self.messages(session, after, limit, window.share_bytes)
                 bulk.has_read(len(page), sum(map(len, map(_body_of, page))))
         else:
-            page, head = await self._page(_messages_after, session, after, limit)
+            page, head = await self.messages(session, after, limit)
             bulk.has_read(len(page), sum(map(len, map(_body_of, page))))
         return page, head
 
@@ -381,7 +382,7 @@ class History:
 
 
 def check_head(session: str, head: int, seen: int) -> None:
-    """Raise `Unavailable` if the reported last seq, `head`, is below a seq that this client saw earlier (rule 2)."""
+    """Raise `Unavailable` if the reported last seq, `head`, is below a seq that this client saw earlier."""
     if head < seen:
         raise Unavailable(f"session {session!r} is reported to end at {head}, but this client has seen {seen}")
 
@@ -396,27 +397,11 @@ def _read_positions(sessions: list[str], seen: Iterable[int], response: Any) -> 
     return positions
 
 
-def _read_newest(session: str, seen: int, response: Any) -> tuple[list[Message], int]:
-    """Parse a NEWEST response into messages and the session's last seq. After a gap or a trim, the list is empty."""
-    raw, head = response
+def _read_newest(session: str, seen: int, response: tuple[wire.HistoryPage, int]) -> tuple[list[Message], int]:
+    """Convert a NEWEST response into messages and the session's last seq. After a trim, the list is empty."""
+    page, head = response
     check_head(session, head, seen)
-    if type(raw) is int:
+    if not isinstance(page, wire.ReaderBatch):
         return [], head
-    messages, dense = messages_in(session, raw)
-    return messages if dense else [], head
-
-
-def _messages_after(session: str, raw: Any, after: int) -> list[Message] | None:
-    messages, dense = messages_in(session, raw)
-    return messages if dense and (not messages or messages[0].seq == after + 1) else None
-
-
-def _runs_after(session: str, raw: Any, after: int) -> list[Run] | None:
-    runs = runs_of(session, raw)
-    for run in runs:
-        if type(run.sender_id) is not str or type(run.first_n) is not int:
-            raise ValueError("a run is malformed")
-        if run.first_seq != after + 1:
-            return None
-        after += len(run.bodies)
-    return runs
+    page.check_page(session)
+    return MessagePage([page]).messages(), head

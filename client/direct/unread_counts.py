@@ -15,7 +15,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import HistoryTrimmed, Unavailable
-from trilogue.actors.protocol.format.records import messages_of
+from trilogue.actors.protocol.format.records import NO_BODIES
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.runtime.clocks import EPOCH
 from trilogue.client.connection.queries import History
@@ -101,11 +101,11 @@ class CountedRoom:
 async def page_of(history: History, room: CountedRoom, after: int, limit: int) -> list[Message]:
     """Return messages after seq `after`. If the first of them is trimmed, note that and return none."""
     try:
-        runs, _ = await history.page(room.name, after, limit, COUNTED_PAGE_BYTES_MAX)
+        messages, _ = await history.messages(room.name, after, limit, COUNTED_PAGE_BYTES_MAX)
     except HistoryTrimmed as trimmed:
         room.trimmed(trimmed.first_available)
         return []
-    return [message for run in runs for message in messages_of(run)][:limit]
+    return messages
 
 
 async def read_senders(history: History, room: CountedRoom, count: int) -> None:
@@ -124,13 +124,11 @@ async def _senders_between(history: History, session: str, after: int, upto: int
     """Return `senders_of` the messages with `after` < seq <= `upto`. Raises `HistoryTrimmed`."""
     found: list[str | None] = []
     while (at := after + len(found)) < upto:
-        if found and not may_hold_receipts(session):
-            runs, head = await history.page_of_senders(session, at, upto - at)
-        else:
-            runs, head = await history.page(session, at, upto - at, COUNTED_PAGE_BYTES_MAX)
-        if not runs:
+        size_bytes = NO_BODIES if found and not may_hold_receipts(session) else COUNTED_PAGE_BYTES_MAX
+        messages, head = await history.messages(session, at, upto - at, size_bytes)
+        if not messages:
             raise Unavailable(f"session {session!r} is reported to end at {head}, but had {upto} messages")
-        found += senders_of(message for run in runs for message in messages_of(run))
+        found += senders_of(messages)
     return found[: upto - after]
 
 

@@ -24,6 +24,7 @@ session's history. Rules:
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import aclosing
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -33,6 +34,7 @@ from trilogue import wire
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.net.request_strategies import first_response, next_batch_items, retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed, ProtocolError, Unavailable
+from trilogue.actors.protocol.format.blocks import reader_batch_of
 from trilogue.actors.protocol.format.records import (
     EDIT,
     EDIT_FORMS,
@@ -411,6 +413,14 @@ class BulkReader:
         while some := sessions[len(seqs) : len(seqs) + self._links.limits.records_sessions_max]:
             seqs += await stores.get(request_for(some))
         return seqs
+
+    async def batches(
+        self, stores: PartitionStores, spans: AsyncIterator[SeqRange], *, passes_over_gone: bool = False
+    ) -> AsyncGenerator[list[wire.ReaderBatch]]:
+        """Like `runs`."""
+        async with aclosing(self.runs(stores, spans, passes_over_gone=passes_over_gone)) as pages:
+            async for runs in pages:
+                yield [reader_batch_of([run]) for run in runs]
 
     async def runs(
         self, stores: PartitionStores, spans: AsyncIterator[SeqRange], *, passes_over_gone: bool = False

@@ -1,17 +1,17 @@
-"""`PatternSubscription`: the messages of all sessions that match a pattern, with one cursor. Rules:
+"""`PatternSubscription`: the messages of all sessions that match a pattern, with one cursor.
 
-1. One task per partition requests pages (``pattern_source``). The task takes the next page only when the program has started
-   to read the previous one. So a slow program holds a bounded number of pages, and the system buffers nothing for it.
-2. Each request names the position after the previous page. So a retry neither repeats nor skips a message, even if it goes to
-   another writer.
-3. The cursor advances at the moment when the program gets a message, or a `HistoryTrimmed` for missing messages.
-4. The cursor has a mark for each partition, so it is refused if the log is later set back to before it (``marks``).
-5. A division ends all tasks. Once the program has read their pages, each new partition continues at its ancestor's position.
-6. With `changes`, a position also has the numbers of a `ChangePosition` (``pattern_changes``). An edit is one more message,
-   and a removal one more `HistoryTrimmed`.
-7. Runs stay packed until the program asks for them as single messages, as a batch or as a table (``page_steps``).
-8. Positions belong to *lanes*, and a share has only those of its sessions (``lanes``). A partition's lanes are joined when the
-   program has read the last page of each.
+One task per partition requests pages (``pattern_source``), and takes the next page only when the program has started to read
+the previous one. So a slow program holds a bounded number of pages, and the system buffers nothing for it. Each request names
+the position after the previous page, so a retry neither repeats nor skips a message, even if it goes to another writer.
+
+A page stays in columns until the program asks for single messages, a list or a table (``page_steps``). The cursor advances at
+that moment, and also when the program gets a `HistoryTrimmed` for missing messages. With `changes`, an edit is one more
+message, and a removal one more `HistoryTrimmed` (``pattern_changes``). The cursor has a mark for each partition, so it is
+refused if the log is later set back to before it (``marks``).
+
+Positions belong to *lanes*, and a share has only those of its sessions (``lanes``). A partition's lanes are joined when the
+program has read the last page of each. A division ends all tasks. Once the program has read their pages, each new partition
+continues at its ancestor's position.
 """
 
 import asyncio
@@ -39,8 +39,8 @@ from trilogue.client.ownership import ClientOwner
 from trilogue.client.reading.bulk import BulkReader
 from trilogue.client.reading.cursors import NOW, START, Position, SavedPosition, cursor_text, digest_of
 from trilogue.client.reading.lanes import Lane, LaneSources, divided, joined, lag_of, with_common_ends
-from trilogue.client.reading.page_steps import Convert, Step, Stretch, messages_in, next_batch, position_of, steps_of, table_in
-from trilogue.client.reading.pattern_source import MarkedSpan, PackedPage
+from trilogue.client.reading.page_steps import Convert, Step, Stretch, messages_in, position_of, steps_of, table_in
+from trilogue.client.reading.pattern_source import MarkedSpan, PatternPage
 from trilogue.client.reading.shared_cursors import CursorPiece, ReaderShare, SharedCursor, slots_of
 
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ class PatternSubscription:
         self._filters = filters
         self._size_bytes = size_bytes or self._links.limits.credit_bytes_max
         self._steps: list[Step] = []  # The rest of the page that the program is reading, last step first.
-        self._pages: deque[tuple[int, PackedPage | Lane, asyncio.Event]] = deque()  # At most one for each partition.
+        self._pages: deque[tuple[int, PatternPage | Lane, asyncio.Event]] = deque()  # At most one for each partition.
         self._running: set[asyncio.Task[None]] = set()
         self._changed = asyncio.Event()
         self._error: BaseException | None = None
@@ -223,12 +223,13 @@ class PatternSubscription:
 
     def _take_batch[Batch](self, convert: Convert[Batch]) -> Batch | None:
         """Like `_take`, for messages before the next gap. If the next step has no message, take only that."""
-        if (taken := next_batch(self._steps, convert)) is None:
+        if not isinstance(self._steps[-1][-1], Stretch | Message):
             self._take()
             return None
-        batch, lane, position, left, rest = taken
+        batch, used = convert(self._steps)
+        lane, position, _ = self._steps[-used]
         self._positions[lane] = position
-        self._steps[left:] = rest
+        del self._steps[-used:]
         return batch
 
     def _end_of(self, timeout_s: float | None) -> float | None:
@@ -373,7 +374,7 @@ class PatternSubscription:
                 await asyncio.sleep(reconnect_after_s(failures, random.random()))
         return lane._replace(marked=MarkedSpan(span, mark, last_mark))
 
-    async def _offer(self, lane: int, page: PackedPage | Lane) -> None:
+    async def _offer(self, lane: int, page: PatternPage | Lane) -> None:
         started = asyncio.Event()
         self._pages.append((lane, page, started))
         self._changed.set()

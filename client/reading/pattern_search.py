@@ -6,28 +6,22 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import aclosing
 from functools import partial
 from heapq import merge
-from typing import Final, NamedTuple
+from typing import Final
 
-from trilogue.actors.protocol.delivery.pattern_pages import LogPosition, RemovedMessages
-from trilogue.actors.protocol.format.records import messages_of
+from trilogue.actors.protocol.delivery.pattern_pages import LogPosition
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.connection.links import Links
+from trilogue.client.pages.message_page import MessagePage
 from trilogue.client.reading.bulk import BulkReader
 from trilogue.client.reading.cursors import NOW, START, cursor_text
-from trilogue.client.reading.pattern_source import LogSpan, MarkedSpan, PatternSource, sources_in
+from trilogue.client.reading.pattern_source import EntryOutline, LogSpan, MarkedSpan, PatternSource, sources_in
+from trilogue.wire import ReaderBatch
 
 FIRST_WINDOW_FRAMES: Final = 8
 WINDOW_FRAMES_MAX: Final = 4096
 PROBE_BYTES: Final = 16 * 1024
 """The page size for one probe of the binary search by time."""
-
-
-class Match(NamedTuple):
-    """The position before a run, and the run's time."""
-
-    position: LogPosition
-    stored_at_us: int
 
 
 async def newest_matches(links: Links, bulk: BulkReader, patterns: list[str], count: int) -> tuple[list[Message], str]:
@@ -56,7 +50,7 @@ async def _last_messages(source: PatternSource, last: int, count: int) -> list[M
         window = deque[Message](maxlen=count - len(found))
         above = max(expired, last - frames)
         async for page in source.stored(LogSpan(LogPosition(above), last)):
-            window += (one for *_, run in page.entries if not isinstance(run, RemovedMessages) for one in messages_of(run))
+            window += MessagePage([item for *_, item in page.entries if isinstance(item, ReaderBatch)]).messages()
         found = [*window, *found]
         last = above
         frames = min(2 * frames, WINDOW_FRAMES_MAX)
@@ -94,13 +88,15 @@ async def from_time(links: Links, bulk: BulkReader, log: int, marked: MarkedSpan
     return MarkedSpan(marked.span._replace(start=start, baseline=()), mark, marked.last_mark)
 
 
-async def first_match(source: PatternSource, span: LogSpan, accepts: Callable[[int], bool] = lambda _: True) -> Match | None:
+async def first_match(
+    source: PatternSource, span: LogSpan, accepts: Callable[[int], bool] = lambda _: True
+) -> EntryOutline | None:
     """Find the span's first matching message, gap or change whose time is accepted."""
     async with aclosing(source.stored(span)) as pages:
         async for page in pages:
-            for frame, passed, item in page.entries:
-                if accepts(item.stored_at_us):
-                    return Match(LogPosition(frame, passed), item.stored_at_us)
+            for found in page.outline():
+                if accepts(found.stored_at_us):
+                    return found
     return None
 
 

@@ -10,26 +10,24 @@ A page shows edits and removals from later frames too, so a reader of changes ke
 
 import asyncio
 import copy
-from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from itertools import islice
-from typing import Any, NamedTuple
+from operator import itemgetter
+from typing import Any, NamedTuple, cast
 
 from trilogue import wire
-from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition, PageChange
+from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition
 from trilogue.actors.protocol.delivery.pattern_pages import (
     FILTER_CHARACTERS_MAX,
     PATTERNS_MAX,
     Filters,
     LogPosition,
     PageQuery,
-    RemovedMessages,
     is_large,
-    unpacked_entries,
 )
 from trilogue.actors.protocol.errors import InvalidSession, ProtocolError
 from trilogue.actors.protocol.format.marks import NO_MARK, Mark
-from trilogue.actors.protocol.format.records import EDIT, GONE, KIND, Run, run_of
 from trilogue.actors.protocol.globs import literal_parts
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.layout import Layout
@@ -40,21 +38,39 @@ from trilogue.client.reading.cursors import NOW, START, SavedPosition
 from trilogue.client.reading.marks import PartitionMarks
 
 
-class PatternPage[Entry](NamedTuple):
-    """A page of matching messages, and of gaps where messages were removed, in log order.
+class PatternPage(NamedTuple):
+    """Matching messages, and gaps where messages were removed, in log order.
 
-    Each entry is (frame, passed, item). Its first two fields are the `LogPosition` before the item. `end` is the position after
-    the page, and `mark` vouches for it. Only a reader of changes gets `changes`.
+    `end` is the position after the page, and `mark` vouches for it. Only a reader of changes gets `changes`.
     """
 
-    entries: list[tuple[int, int, Entry | RemovedMessages]]
+    entries: list[wire.PageEntry]
     end: LogPosition
     mark: Mark = NO_MARK
     changes: ChangePosition | None = None
 
+    def outline(self) -> Iterator[EntryOutline]:
+        """Yield each message, gap and change."""
+        for frame, passed, entry in self.entries:
+            item = entry.item if isinstance(entry, wire.PageChange) else entry
+            rows: Iterable[tuple[int, str, int, int]]
+            if isinstance(item, wire.RemovedMessages):
+                rows = [(cast(int, passed), item.session, item.first_seq, item.stored_at_us)]
+            else:
+                columns = item.listed(item.sessions), item.numbers(item.seqs), item.listed(item.stored_at_us)
+                rows = zip(item.numbers(passed), *columns, strict=True)
+            for place, session, seq, stored_at_us in rows:
+                time_us = entry.stored_at_us if isinstance(entry, wire.PageChange) else stored_at_us
+                yield EntryOutline(LogPosition(frame, place), session, seq, time_us)
 
-PackedPage = PatternPage[Any]
-"""A page whose items, apart from the gaps, are as `PageBuilder` has sent them."""
+
+class EntryOutline(NamedTuple):
+    """A message, a gap or a change in a page, with the position before it."""
+
+    position: LogPosition
+    session: str
+    seq: int
+    stored_at_us: int
 
 
 class LogSpan(NamedTuple):
@@ -101,26 +117,17 @@ def check_patterns(patterns: object) -> list[str]:
     return listed
 
 
-def _page_of(response: Any) -> PackedPage:
+def _page_of(response: wire.PatternPageFields) -> PatternPage:
+    entries, end, changes = response
     try:
-        entries, end, *changes = response
-        parsed = [
-            (frame, passed, RemovedMessages(*item) if type(item) is not bytes and item[KIND] == GONE else item)
-            for frame, passed, item in entries
-        ]
-        return PatternPage(parsed, LogPosition(*end), NO_MARK, ChangePosition(*changes[0]) if changes else None)
-    except (ValueError, TypeError, IndexError) as error:
+        for _, passed, entry in entries:
+            if isinstance(item := entry.item if isinstance(entry, wire.PageChange) else entry, wire.ReaderBatch):
+                item.check()
+            if not isinstance(passed, int) and not (isinstance(entry, wire.ReaderBatch) and len(passed) == len(entry)):
+                raise ValueError("a batch needs a place for each row")
+    except ValueError as error:
         raise ProtocolError(f"a page of a pattern is malformed: {error}") from None
-
-
-def _last_frame_of(response: Any) -> int:
-    last, *_ = response
-    return int(last)
-
-
-def _log_time_of(response: Any) -> int:
-    _last, _page, now_us, *_ = response
-    return int(now_us)
+    return PatternPage(entries, LogPosition(*end), NO_MARK, changes and ChangePosition(*changes))
 
 
 class PatternSource:
@@ -151,7 +158,7 @@ class PatternSource:
     async def now_us(self) -> int:
         """Return the partition's log time."""
         query = PageQuery(LogPosition(), [["*"]], 0)
-        return await self._links.ask(self._log, _log_time_of, wire.Follow(query))
+        return await self._links.ask(self._log, lambda response: response[-1], wire.Follow(query))
 
     async def span(self, start: LogPosition | str, *, changes: bool = False) -> LogSpan:
         """Return the `LogSpan` of a reader that begins at `START`, at `NOW` or at a given position.
@@ -160,7 +167,7 @@ class PatternSource:
         """
         position = start if isinstance(start, LogPosition) else LogPosition()
         query = PageQuery(position, self._filters, 0, ChangePosition() if changes else None)
-        last = await self._links.ask(self._log, _last_frame_of, wire.Follow(query))
+        last = await self._links.ask(self._log, itemgetter(0), wire.Follow(query))
         if start == START:
             expired, baseline = await self.origin()
             return LogSpan(LogPosition(expired), last, baseline)
@@ -183,7 +190,7 @@ class PatternSource:
             known = max(known, await find(frame, last_mark))
         return MarkedSpan(span, known, last_mark)
 
-    async def marked(self, page: PackedPage, last_mark: Mark) -> PackedPage:
+    async def marked(self, page: PatternPage, last_mark: Mark) -> PatternPage:
         """Return a store's page with its mark. `last_mark` must vouch for the page, and be older than the request for it."""
         frame = page.end.last_frame_read if page.changes is None else None
         return page._replace(mark=await self.marks.at(frame, last_mark))
@@ -193,22 +200,18 @@ class PatternSource:
         stores = self._bulk.stores_of(self._log, self._host)
         return LogOrigin(*await stores.get(wire.Origin()))
 
-    async def stored(self, span: LogSpan) -> AsyncGenerator[PatternPage[Run]]:
-        """Read the frames of `span` from a store, and yield the matching runs in pages. Each change is a `PageChange`."""
-
-        def parsed(item: Any) -> Any:
-            return item if type(item) is not list else PageChange(*item) if item[KIND] == EDIT else run_of(item)
-
+    async def stored(self, span: LogSpan) -> AsyncGenerator[PatternPage]:
+        """Read the frames of `span` from a store, and yield their pages without marks."""
         position, changes = span.start, span.changes
         while position.frame < span.last:
             page = await self._scan(self._query(position, changes), span.last, span.baseline)
             position, changes = page.end, page.changes
-            yield page._replace(entries=[(*at, parsed(item)) for *at, item in unpacked_entries(page.entries)])  # type: ignore[misc]
+            yield page
 
-    async def stored_pages(self, span: LogSpan, last_mark: Mark) -> AsyncGenerator[PackedPage]:
+    async def stored_pages(self, span: LogSpan, last_mark: Mark) -> AsyncGenerator[PatternPage]:
         """Read the frames of `span` from a store, and yield at least one page. `last_mark` must vouch for `span.last`."""
 
-        def request(position: LogPosition, changes: ChangePosition | None) -> asyncio.Task[PackedPage]:
+        def request(position: LogPosition, changes: ChangePosition | None) -> asyncio.Task[PatternPage]:
             return asyncio.ensure_future(self._scan(self._query(position, changes), span.last, span.baseline))
 
         coming = [request(span.start, span.changes)]
@@ -223,25 +226,26 @@ class PatternSource:
     def _query(self, position: LogPosition, changes: ChangePosition | None) -> PageQuery:
         return PageQuery(position, self._filters, self._size_bytes, changes, self._slots)
 
-    async def next_pages(self, span: LogSpan, known: Mark) -> AsyncGenerator[PackedPage]:
+    async def next_pages(self, span: LogSpan, known: Mark) -> AsyncGenerator[PatternPage]:
         """Yield one or more pages after `span.start`, whose mark is `known`. Wait for at most `feed_wait_ms` for a message."""
         if self._pause_s and (wait_s := self._paused_until_s - asyncio.get_running_loop().time()) > 0:
             await asyncio.sleep(wait_s)
         link = self._links.link(self._log)
         query = self._query(span.start, span.changes)
         await link.readable(self._links.deadline())
-        last, page, newest = await link.poll(self._links.limits.feed_wait_ms, wire.Follow(query, known))
+        last, page, newest, _ = await link.poll(self._links.limits.feed_wait_ms, wire.Follow(query, known))
         fed = None if page is None else _page_of(page)
         if self._pause_s and (fed is None or (fed.entries and fed.end.frame >= last)):
             self._paused_until_s = asyncio.get_running_loop().time() + self._pause_s
+        mark = Mark(*newest or known)
         if fed is not None:
-            yield fed._replace(mark=Mark(*newest))
+            yield fed._replace(mark=mark)
             return
-        async with aclosing(self.stored_pages(span._replace(last=last), Mark(*newest))) as pages:
+        async with aclosing(self.stored_pages(span._replace(last=last), mark)) as pages:
             async for stored in pages:
                 yield stored
 
-    async def _scan(self, query: PageQuery, last: int, baseline: Sequence[int]) -> PackedPage:
+    async def _scan(self, query: PageQuery, last: int, baseline: Sequence[int]) -> PatternPage:
         # The stores are looked up for each page, so that the page reflects every edit and trim committed until now.
         stores = self._bulk.stores_of(self._log, self._host)
         return await stores.ask(_page_of, wire.Scan(query, last, baseline))

@@ -1,24 +1,23 @@
 """The client side of subscriptions, which deliver new messages as they are committed.
 
 The program holds a `Subscription`, whose `Buffer` queues the received messages. One `PartitionReader` per partition subscribes
-at the partition's SessionActor and fills the buffer. Rules:
+at the partition's SessionActor and fills the buffer.
 
-1. Each session's messages are delivered in order and exactly once (G7), across lost connections and moved partitions. A
-   PartitionReader resubscribes after the last seq that it received in order, drops duplicates, and buffers a bounded number of
-   out-of-order messages.
-2. Missing messages are fetched before any later message of the session is delivered. If they were trimmed, the subscription
-   raises `HistoryTrimmed` after the earlier messages. A gap is never skipped.
-3. Outstanding credit plus buffered messages never exceed `WINDOW_MESSAGES` and `WINDOW_BYTES` (plus one message), for any
-   number of sessions. Each PartitionReader has an equal share of these limits, but at least `SHARE_MESSAGES_MIN` and
-   `SHARE_BYTES_MIN`. New credit is granted whenever a quarter of a share is free, not after each message.
-4. When one PartitionReader fails permanently, all stop. The program gets the buffered messages and then the error.
-5. A subscription is closed when the program drops its last reference; its tasks do not keep it alive.
-6. A cancelled wait consumes no message.
-7. With `since`, if a session has no message at or after that time, reading starts at the session's end. The time may be in the
-   future, so new messages are dropped until the first one that was stored at or after it.
-8. A session without a position (`START`) begins after its deleted messages. It has a position once a message is received. In a
-   mapping, which cannot leave out a position, 0 stands for `START`.
-9. After a division, new PartitionReaders continue after the last seqs that the former ones received in order.
+Each session's messages are delivered in order and exactly once, across lost connections, moved partitions and divisions. A
+PartitionReader resubscribes after the last seq that it received in order, drops duplicates, and buffers a bounded number of
+out-of-order messages. Missing messages are fetched before any later message of the session is delivered. If they were trimmed,
+the subscription raises `HistoryTrimmed` after the earlier messages: a gap is never skipped. When one PartitionReader fails
+permanently, all stop, and the program gets the buffered messages and then the error.
+
+Outstanding credit plus buffered messages never exceed `WINDOW_MESSAGES` and `WINDOW_BYTES` (plus one message), for any number
+of sessions. Each PartitionReader has an equal share of these limits, but at least `SHARE_MESSAGES_MIN` and `SHARE_BYTES_MIN`.
+New credit is granted whenever a quarter of a share is free, not after each message.
+
+A session without a position (`START`) begins after its deleted messages, and has a position once a message is received. In a
+mapping, which cannot leave out a position, 0 stands for `START`. With `since`, a session that has no message at or after that
+time starts at its end. The time may be in the future, so new messages are dropped until the first one that is not older.
+
+A subscription is closed when the program drops its last reference; its tasks do not keep it alive.
 """
 
 import asyncio
@@ -47,7 +46,6 @@ from trilogue.actors.protocol.errors import (
     Unavailable,
     UsageError,
 )
-from trilogue.actors.protocol.format.records import Run, messages_of, part_of
 from trilogue.actors.protocol.format.refusals import Code, error_of, has_moved, is_final
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.layout import Layout
@@ -57,12 +55,11 @@ from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import ownership
-from trilogue.client.connection.links import Delivery, PartitionLink, deliveries_of
+from trilogue.client.connection.links import Delivery, PartitionLink
 from trilogue.client.connection.queries import START, History, Since, Start, check_after, check_since
 from trilogue.client.connection.routes import Divided
 from trilogue.client.outbox.sqlite_file import OutboxOnDisk
 from trilogue.client.ownership import ClientOwner
-from trilogue.client.reading.packed_messages import messages_of_packed
 from trilogue.client.reading.saved_cursors import SavedCursor
 
 CURSOR_NAME_BYTES_MAX = 255
@@ -74,7 +71,7 @@ type OnChange = Callable[[str], object] | None
 type StartSeqs = Mapping[str, int | None]
 """Maps each session to the seq to start after, or to None for new messages only."""
 type NotBefore = dict[str, int]
-"""Maps sessions to the log time before which their messages are dropped (rule 7)."""
+"""Maps sessions to the log time before which their messages are dropped."""
 type Starts = Callable[[NotBefore], Awaitable[StartSeqs]]
 """A function that returns a subscription's starting seqs. For `since`, it also fills in the `NotBefore` that it is passed."""
 
@@ -82,42 +79,29 @@ subscription_numbers = itertools.count(1)
 
 
 class Inbox:
-    """Orders and deduplicates one session's messages after seq `after` (rules 1 and 2). Pure."""
+    """Orders and deduplicates one session's messages after seq `after`. Pure."""
 
     __slots__ = ("_early", "_early_messages", "_early_messages_max", "_seen_upto", "at")
 
     def __init__(self, after: int, early_messages_max: int) -> None:
         self.at = after  # The last delivered seq.
-        self._early: dict[int, Run] | None = None  # Out-of-order runs. Created lazily: a client may follow 10,000 sessions.
+        self._early: dict[int, list[Message]] | None = None  # Created lazily: a client may follow 10,000 sessions.
         self._early_messages = 0
         self._early_messages_max = early_messages_max
         self._seen_upto = after
 
-    def add(self, runs: Iterable[Run]) -> list[Message]:
-        """Add runs in any order, and return the messages that can now be delivered, in seq order."""
-        ready: list[Message] = []
-        for run in runs:
-            last_seq = run.first_seq + len(run.bodies) - 1
-            self._seen_upto = max(self._seen_upto, last_seq)
-            if run.first_seq > self.at + 1:
-                self._keep(run)
-                continue
-            ready += self._deliver(run, last_seq)
-            while self._early:
-                start = next((seq for seq in self._early if seq <= self.at + 1), None)
-                if start is None:
-                    break
-                early = self._early.pop(start)
-                self._early_messages -= len(early.bodies)
-                ready += self._deliver(early, start + len(early.bodies) - 1)
+    def add(self, messages: list[Message]) -> list[Message]:
+        """Add one or more consecutive messages, and return those that can now be delivered. Neither list may be changed."""
+        self._seen_upto = max(self._seen_upto, messages[-1].seq)
+        if messages[0].seq > self.at + 1:
+            self._keep(messages)
+            return []
+        ready = self._deliver(messages)
+        while self._early and (start := min(self._early)) <= self.at + 1:
+            early = self._early.pop(start)
+            self._early_messages -= len(early)
+            ready = ready + self._deliver(early)
         return ready
-
-    def follow_on(self, first_seq: int, last_seq: int) -> bool:
-        """Fast path: if these seqs are the next ones, mark them as delivered and return True."""
-        if first_seq != self.at + 1 or self._early or self._seen_upto > self.at:
-            return False
-        self.at = self._seen_upto = last_seq
-        return True
 
     @property
     def missing(self) -> tuple[int, int] | None:
@@ -128,22 +112,17 @@ class Inbox:
             return self.at, self._seen_upto
         return None
 
-    def _deliver(self, run: Run, last_seq: int) -> list[Message]:
-        if last_seq <= self.at:
-            return []
-        part = part_of(run, self.at + 1, last_seq - self.at)
-        self.at = last_seq
-        return messages_of(part)
+    def _deliver(self, messages: list[Message]) -> list[Message]:
+        known = self.at + 1 - messages[0].seq
+        self.at = max(self.at, messages[-1].seq)
+        return messages[known:] if known else messages
 
-    def _keep(self, run: Run) -> None:
+    def _keep(self, messages: list[Message]) -> None:
         if self._early is None:
             self._early = {}
-        known = self._early.get(run.first_seq)
-        if known is not None and len(known.bodies) >= len(run.bodies):
-            return
-        added = len(run.bodies) - (len(known.bodies) if known is not None else 0)
-        if self._early_messages + added <= self._early_messages_max:
-            self._early[run.first_seq] = run
+        added = len(messages) - len(self._early.get(messages[0].seq, ()))
+        if 0 < added <= self._early_messages_max - self._early_messages:
+            self._early[messages[0].seq] = messages
             self._early_messages += added
 
 
@@ -158,11 +137,11 @@ class PartitionReader:
         self._log = log
         self._early_max = max(EARLY_MESSAGES // len(sessions), 1)
         self._inboxes = {session: Inbox(int(at), self._early_max) for session, at in sessions.items() if at is not None}
-        # Where the sessions without a position begin (rule 8).
+        # Where the sessions without a position begin.
         self._starts = {session: int(at) for session, at in sessions.items() if isinstance(at, Start)}
         self._trimmed: HistoryTrimmed | None = None  # A gap at such a start, which a deletion may explain.
-        # Runs of `after=None` sessions, buffered until the SUBSCRIBE response reports their starting seq.
-        self._before: dict[str, list[Run]] = {session: [] for session in sessions if session not in self._inboxes}
+        # Deliveries of `after=None` sessions, buffered until the SUBSCRIBE response reports their starting seq.
+        self._before: dict[str, list[list[Message]]] = {session: [] for session in sessions if session not in self._inboxes}
         self._gaps: dict[str, None] = {}  # Sessions with missing messages.
         self._link: PartitionLink | None = None
         self._connection: Connection | None = None
@@ -188,31 +167,13 @@ class PartitionReader:
     # ------------------------------------------------------------------ called by the link (`DeliveryListener`)
 
     def delivered(self, delivery: Delivery) -> None:
-        """Handle committed runs from the SessionActor."""
-        self.messages -= len(delivery.messages)
-        self.size_bytes -= delivery.size_bytes
-        inbox = self._inboxes.get(delivery.session)
-        if inbox is None:
-            self._before[delivery.session] += delivery.runs  # An unsubscribed session raises KeyError, which the link reports.
-        elif delivery.dense and inbox.follow_on(delivery.first_seq, delivery.last_seq):
-            self._links.heads.note(delivery.session, delivery.last_seq)
-            self._buffer.arrived(delivery.messages, delivery.size_bytes)
-        else:
-            self._take(delivery.session, inbox, delivery.runs)
-
-    def delivered_batch(self, packed: bytes) -> None:
-        """Handle committed runs of many sessions."""
-        messages, inboxes = messages_of_packed(packed), self._inboxes
-        ready = [one for one in messages if inboxes[one.session].follow_on(one.seq, one.seq)]
-        size_bytes = cost_of_messages(messages)
+        session, messages, size_bytes = delivery
         self.messages -= len(messages)
         self.size_bytes -= size_bytes
-        note = self._links.heads.note
-        for one in ready:
-            note(one.session, one.seq)
-        self._buffer.arrived(ready, size_bytes if len(ready) == len(messages) else cost_of_messages(ready))
-        for delivery in deliveries_of(packed) if len(ready) < len(messages) else ():
-            self._take(delivery.session, inboxes[delivery.session], delivery.runs)
+        if session in self._inboxes:
+            self._take(session, messages, size_bytes)
+        else:
+            self._before[session].append(messages)  # An unsubscribed session raises KeyError, which the link reports.
 
     def ended(self, code: int, text: str, *gone: Any) -> None:
         """Handle the end of the subscription at the SessionActor. Unless `code` is final, `run` resubscribes."""
@@ -274,7 +235,7 @@ class PartitionReader:
             self._buffer.close(trimmed)
 
     async def _pass_deleted(self, trimmed: HistoryTrimmed) -> None:
-        """Move each session that is still at its start past its deleted messages (rule 8).
+        """Move each session that is still at its start past its deleted messages.
 
         If that does not move the session of `trimmed`, end the subscription with that error.
         """
@@ -294,8 +255,8 @@ class PartitionReader:
         self._number = number = next(subscription_numbers)
         self._over = False
         self._gaps.clear()
-        for runs in self._before.values():
-            runs.clear()
+        for early in self._before.values():
+            early.clear()
         link.readers[number] = self
         sessions: list[tuple[str, int | None]] = [(session, inbox.at) for session, inbox in self._inboxes.items()]
         sessions += [(session, None) for session in self._before]
@@ -313,9 +274,10 @@ class PartitionReader:
                 return False
             for (session, after), started_after in zip(chunk, begun, strict=True):
                 self.changed(session)
-                if after is None:  # The starting seq is now known, so process the runs that arrived before this response.
-                    inbox = self._inboxes[session] = Inbox(started_after, self._early_max)
-                    self._take(session, inbox, self._before.pop(session))
+                if after is None:  # The starting seq is now known, so process the messages that arrived before this response.
+                    self._inboxes[session] = Inbox(started_after, self._early_max)
+                    for messages in self._before.pop(session):
+                        self._take(session, messages)
             credit = 0, 0
         self._buffer.begun(self)
         return True
@@ -332,14 +294,15 @@ class PartitionReader:
                 del self._gaps[session]
                 continue
             after, upto = missing
-            runs, _ = await self._history.page(session, after, upto - after)
-            self._take(session, self._inboxes[session], runs)
+            messages, _ = await self._history.messages(session, after, upto - after)
+            if messages:
+                self._take(session, messages)
 
-    def _take(self, session: str, inbox: Inbox, runs: list[Run]) -> None:
-        messages = inbox.add(runs)
-        if messages:
-            self._links.heads.note(session, messages[-1].seq)
-            self._buffer.arrived(messages, cost_of_messages(messages))
+    def _take(self, session: str, messages: list[Message], size_bytes: int = 0) -> None:
+        inbox = self._inboxes[session]
+        if ready := inbox.add(messages):
+            self._links.heads.note(session, inbox.at)
+            self._buffer.arrived(ready, size_bytes if size_bytes and ready is messages else cost_of_messages(ready))
         if inbox.missing is not None:
             self._gaps[session] = None
             self._work.set()
@@ -366,7 +329,7 @@ def read_start_seqs(count: int, response: list[int]) -> list[int]:
 
 
 class Buffer:
-    """Queues the received messages of one subscription, and grants flow-control credit for more (rule 3)."""
+    """Queues the received messages of one subscription, and grants flow-control credit for more."""
 
     def __init__(self, starts: Starts, history: History, tasks: Tasks, on_change: OnChange) -> None:
         self.on_change = on_change
@@ -508,7 +471,7 @@ class Buffer:
             sessions = self._stop_readers()
 
     def _stop_readers(self) -> StartSeqs:
-        """Stop the PartitionReaders, and return where new ones must continue (rule 9)."""
+        """Stop the PartitionReaders, and return where new ones must continue."""
         for task in self._running[1:]:  # The first task is the caller.
             task.cancel()
         del self._running[1:]
@@ -719,7 +682,7 @@ class MissedMessages:
 
     async def _read_pages(self, heads: dict[str, int]) -> None:
         some = list(itertools.islice(heads, SYNC_PAGES_AT_ONCE))
-        pages = (self._history.page(session, self._at[session], heads[session] - self._at[session]) for session in some)
+        pages = (self._history.messages(session, self._at[session], heads[session] - self._at[session]) for session in some)
         found = await asyncio.gather(*pages, return_exceptions=True)
         for session, page in zip(some, found, strict=True):
             if isinstance(page, HistoryTrimmed):
@@ -728,8 +691,8 @@ class MissedMessages:
             elif isinstance(page, BaseException):
                 raise page
             else:
-                runs, _ = page
-                self._take(itertools.chain.from_iterable(map(messages_of, runs)), heads)
+                messages, _ = page
+                self._take(messages, heads)
 
     def _take(self, messages: Iterable[Message], heads: dict[str, int]) -> None:
         for message in messages:

@@ -11,7 +11,7 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from trilogue.client.calls.call_column import calls_of
-from trilogue.client.reading.tables import SCHEMA, with_headers_column
+from trilogue.client.pages.columns import SCHEMA, with_headers_column
 
 FILE_SCHEMA: Final = SCHEMA.append(pa.field("text", pa.string()))
 _NAMES: Final = ["session", "sender", "sender_id"]

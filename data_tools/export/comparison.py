@@ -31,9 +31,11 @@ from trilogue.actors.protocol.format.grants import common_part
 from trilogue.actors.protocol.layout import Layout
 from trilogue.client.calls.call_column import calls_of
 from trilogue.client.client import parts_of
+from trilogue.client.pages.columns import SCHEMA, headers_column
+from trilogue.client.pages.message_page import MessagePage
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import PartitionStores, SeqRange
-from trilogue.client.reading.tables import SCHEMA, RowCollector, Tables, headers_column
+from trilogue.client.reading.tables import Tables
 from trilogue.cluster.running.locate import LocatedSystem, client_of
 from trilogue.cluster.terminal import Bars, one_line
 from trilogue.cluster.verify.log_checker import Findings
@@ -325,11 +327,8 @@ class _Comparison:
                 lowest, highest, _ = bounds.get(session, (first, last, last))
                 yield SeqRange(session, max(first, lowest) - 1, min(last, highest))
 
-        async for runs in self._tables.runs(stores, spans(), passes_over_gone=True):
-            columns = RowCollector()
-            for run in runs:
-                columns.take(run)
-            yield pa.Table.from_batches([columns.batch(columns.cut())])
+        async for batches in self._tables.batches(stores, spans(), passes_over_gone=True):
+            yield MessagePage(batches).table().cast(SCHEMA)
 
     async def _bounds(self, stores: PartitionStores, file: DataFile, ranges: pa.Table) -> dict[str, Bounds]:
         """Return {session: `Bounds`} for the sessions that have messages in the file which the stores lack."""

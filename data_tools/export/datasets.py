@@ -200,8 +200,8 @@ async def _cut_back(client: Client, log: int, part: Part, end: LogPosition) -> P
     heads = await _internal_heads(client, log, (name for name, _, _ in rows_of(part.ranges)), end.frame)
     later = {name: head + 1 for name, head in heads.items()}
     async for page in source.stored(await source.span(end)):
-        for *_, entry in page.entries:
-            later.setdefault(entry.session, entry.first_seq)
+        for _, session, seq, _ in page.outline():
+            later.setdefault(session, seq)
     if not later:
         return part
     ranges = (

@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from trilogue.actors.protocol.errors import TrilogueError
-from trilogue.client.reading.tables import HEADERS, with_headers_column
+from trilogue.client.pages.columns import HEADERS, with_headers_column
 from trilogue.cluster.terminal import one_line
 from trilogue.data_tools.export.columns import file_rows, parquet_writer
 from trilogue.data_tools.export.manifest import DataFile, per_row, rows_of

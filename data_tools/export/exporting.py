@@ -438,8 +438,9 @@ class _PartitionExport:
         written = 0
         file = self._new_file()
         try:
-            async for runs in with_large_arguments(self._values, self._tables.runs(self._stores, spans, passes_over_gone=True)):
-                file.take(runs)
+            pages = self._tables.batches(self._stores, spans, passes_over_gone=True)
+            async for batches in with_large_arguments(self._values, pages):
+                file.take(batches)
                 on_share((written + file.rows) / total)
                 if file.has_full_row_group:
                     await file.write_part()

@@ -6,13 +6,14 @@ from typing import Any
 
 import pyarrow as pa
 
-from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.limits import Limits
-from trilogue.client.reading.tables import SCHEMA, RowChunk, RowCollector
+from trilogue.client.pages.columns import SCHEMA, joined_tables
+from trilogue.client.pages.message_page import MessagePage
 from trilogue.data_tools.export.columns import file_rows, parquet_writer
 from trilogue.data_tools.export.formats import write_ranges
 from trilogue.data_tools.export.manifest import DataFile, Ranges
 from trilogue.data_tools.export.target import ExportTarget
+from trilogue.wire import ReaderBatch
 
 
 class FileWriter:
@@ -29,24 +30,20 @@ class FileWriter:
         self._parquet: Any = None
         self.ranges = Ranges()
         self._first_session = self._last_session = ""
-        self._columns = RowCollector()
-        self._part: list[RowChunk] = []
+        self._part: list[pa.Table] = []
         self._part_rows = self._part_bytes = 0
         self._writing: asyncio.Task[None] | None = None
         self.rows = self.body_bytes = 0
 
-    def take(self, runs: list[Run]) -> None:
-        self._first_session = self._first_session or runs[0].session
-        self._last_session = runs[-1].session
-        self.ranges.take(runs)
-        for run in runs:
-            self._columns.take(run)
-        rows, cut = self._columns.count, self._columns.cut()
-        self._part.append(cut)
-        self._part_rows += rows
-        self._part_bytes += cut.body.nbytes + cut.headers.values.nbytes
-        self.rows += rows
-        self.body_bytes += cut.body.nbytes
+    def take(self, batches: list[ReaderBatch]) -> None:
+        self._first_session = self._first_session or batches[0].session
+        self._last_session = batches[-1].session
+        self.ranges.take(batches)
+        self._part.append(table := MessagePage(batches).table().cast(SCHEMA))
+        self._part_rows += table.num_rows
+        self._part_bytes += table["body"].nbytes + table["headers"].chunk(0).values.nbytes
+        self.rows += table.num_rows
+        self.body_bytes += table["body"].nbytes
 
     @property
     def has_full_row_group(self) -> bool:
@@ -63,10 +60,8 @@ class FileWriter:
     async def write_part(self) -> None:
         """Wait for the previous row group to be written, then start writing the current one."""
         await self._written()
-        columns = self._columns
         part = self._part
         rows = self._part_rows
-        self._columns = RowCollector()
         self._part = []
         self._part_rows = 0
         self._part_bytes = 0
@@ -74,8 +69,7 @@ class FileWriter:
         def write() -> None:
             if self._parquet is None:
                 self._parquet = parquet_writer(self._stack.enter_context(self._target.writing(self._path)))
-            messages = pa.Table.from_batches([columns.batch(one) for one in part], SCHEMA)
-            self._parquet.write_table(file_rows(messages), row_group_size=rows)
+            self._parquet.write_table(file_rows(joined_tables(part)), row_group_size=rows)
 
         self._writing = asyncio.create_task(asyncio.to_thread(write))
 

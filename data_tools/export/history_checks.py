@@ -20,6 +20,7 @@ from trilogue.actors.protocol.errors import InvalidRange
 from trilogue.actors.protocol.format.marks import NO_MARK, Mark
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.layout import Layout
+from trilogue.client.pages.message_page import MessagePage
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange, each
 from trilogue.client.reading.tables import Tables
@@ -84,8 +85,8 @@ class HistoryChecks:
             if any(heads[name] < last_rows[name].seq for name in names):
                 return False
             spans = (SeqRange(name, last_rows[name].seq - 1, last_rows[name].seq) for name in names)
-            async for runs in self._tables.runs(stores, each(spans), passes_over_gone=True):
-                if any(run.stored_at_us != last_rows[run.session].stored_at_us for run in runs):
+            async for batches in self._tables.batches(stores, each(spans), passes_over_gone=True):
+                if any(one.stored_at_us != last_rows[one.session].stored_at_us for one in MessagePage(batches).messages()):
                     return False
         return True
 

@@ -10,31 +10,31 @@ from contextlib import suppress
 from typing import Final
 
 import msgpack
+from msgspec.structs import replace
 
-from trilogue.actors.protocol.format.records import Run, part_of
 from trilogue.client.direct.value_store import ValueStore
 from trilogue.commits.calls.large_values import PACKED_NAME, LargeValue, large_value, ref_of_body
+from trilogue.wire import ReaderBatch
 
 _STORED: Final = b"\x95"  # The headers of msgpack arrays with five items, and with six.
 EXPORTED: Final = b"\x96"
 _STORED_BYTES_MAX: Final = 256 << 10
 
 
-async def with_large_arguments(values: ValueStore, pages: AsyncIterator[list[Run]]) -> AsyncIterator[list[Run]]:
+async def with_large_arguments(values: ValueStore, pages: AsyncIterator[list[ReaderBatch]]) -> AsyncIterator[list[ReaderBatch]]:
     """Yield the pages with their calls in the exported form. Each large call ends a page, to bound the memory."""
-    async for runs in pages:
-        page: list[Run] = []
-        for run in runs:
-            if "/" not in run.session or PACKED_NAME not in b"".join(run.bodies):
-                page.append(run)
-                continue
-            for seq, body in enumerate(run.bodies, run.first_seq):
-                page.append(part_of(run, seq, 1))
+    async for batches in pages:
+        page: list[ReaderBatch] = []
+        for batch in batches:
+            session, start = batch.session, 0
+            for stop, body in enumerate(batch.bodies, 1) if "/" in session and PACKED_NAME in b"".join(batch.bodies) else ():
                 ref = ref_of_body(body) if body.startswith(_STORED) else None
-                if ref is not None and (value := await values.read(run.session, ref)) is not None:
-                    page[-1].bodies[0] = b"".join((EXPORTED, body[1:], value))
-                    yield page
+                if ref is not None and (value := await values.read(session, ref)) is not None:
+                    part, start = batch.part(start, stop), stop
+                    yield [*page, replace(part, bodies=[*part.bodies[:-1], b"".join((EXPORTED, body[1:], value))])]
                     page = []
+            if start < len(batch):
+                page.append(batch.part(start, len(batch)))
         if page:
             yield page
 

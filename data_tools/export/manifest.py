@@ -28,12 +28,12 @@ from pydantic import TypeAdapter, ValidationError
 
 from trilogue.actors.protocol.errors import NewerFormat, UsageError, WrongCluster
 from trilogue.actors.protocol.format.marks import Mark
-from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.ids import HIDDEN, POSITIONS, partition_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.retention_policy import RetentionPolicy
 from trilogue.data_tools.external_files.file_trees import UNFINISHED
+from trilogue.wire import ReaderBatch
 
 FORMAT: Final = 7
 MANIFEST: Final = "partition=00000/_trilogue.parquet"
@@ -317,7 +317,7 @@ def is_read(path: str) -> bool:
 
 
 class Ranges:
-    """Merges runs of consecutive messages into (session, first_seq, last_seq) ranges, keeping their order."""
+    """Merges batches of consecutive messages into (session, first_seq, last_seq) ranges, keeping their order."""
 
     def __init__(self) -> None:
         self._sessions: list[str] = []
@@ -325,21 +325,21 @@ class Ranges:
         self._last_seqs: list[int] = []
         self.sessions = 0  # number of distinct sessions
 
-    def take(self, runs: Iterable[Run]) -> None:
-        """Add the runs' seqs, extending the last seq range if a run continues it."""
+    def take(self, batches: Iterable[ReaderBatch]) -> None:
+        """Add the seqs of batches that each have one session, extending the last seq range if a batch continues it."""
         sessions = self._sessions
         first_seqs = self._first_seqs
         last_seqs = self._last_seqs
-        for run in runs:
-            last = run.first_seq + len(run.bodies) - 1
-            if sessions and sessions[-1] == run.session:
-                if last_seqs[-1] == run.first_seq - 1:
+        for batch in batches:
+            last = batch.last_seq
+            if sessions and sessions[-1] == batch.session:
+                if last_seqs[-1] == batch.first_seq - 1:
                     last_seqs[-1] = last
                     continue
             else:
                 self.sessions += 1
-            sessions.append(run.session)
-            first_seqs.append(run.first_seq)
+            sessions.append(batch.session)
+            first_seqs.append(batch.first_seq)
             last_seqs.append(last)
 
     @property

@@ -15,38 +15,34 @@ The task's input names either seq ranges, or the frames that follow a cursor.
 
 import asyncio
 import threading
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from contextlib import aclosing, suppress
 from itertools import accumulate
-from operator import attrgetter, itemgetter
+from operator import add, attrgetter, itemgetter
 from queue import SimpleQueue
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 import pyarrow as pa
 
-from trilogue.actors.protocol.delivery.pattern_pages import LogPosition, RemovedMessages
+from trilogue.actors.protocol.delivery.chunks import rows_where
+from trilogue.actors.protocol.delivery.pattern_pages import LogPosition
 from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError
-from trilogue.actors.protocol.format.headers import joined
-from trilogue.actors.protocol.format.records import Run, part_of, size_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.client import Client
 from trilogue.client.calls.call_column import CALL_FIELD, calls_of
 from trilogue.client.client import parts_of
 from trilogue.client.connection.routes import Divided
+from trilogue.client.pages.columns import PLAIN_SCHEMA
+from trilogue.client.pages.message_page import MessagePage
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.reading.pattern_source import LogSpan, PatternSource
 from trilogue.client.reading.selection import SelectedSessions
-from trilogue.client.reading.tables import SCHEMA, RowCollector
 from trilogue.data_tools.export.manifest import rows_of
+from trilogue.wire import PageEntry, ReaderBatch, RemovedMessages, concatenated
 
-PLAIN: Final = pa.schema([f.with_type(pa.string()) if pa.types.is_dictionary(f.type) else f for f in SCHEMA])
-"""`SCHEMA` with plain strings instead of dictionary-encoded ones.
-
-Each task would build its own dictionary, but Ray must join, sort and group the blocks of different tasks together.
-"""
-WITH_CALLS: Final = PLAIN.append(CALL_FIELD)
+WITH_CALLS: Final = PLAIN_SCHEMA.append(CALL_FIELD)
 
 
 class Part(NamedTuple):
@@ -75,8 +71,6 @@ class SpanPart(NamedTuple):
 
 
 type AnyPart = Part | SpanPart
-type Entry = tuple[int, int, Run | RemovedMessages]
-"""An entry of a `PatternPage`."""
 
 
 def read(part: AnyPart, columns: list[str], *, is_retry: bool, limits: Limits = DEFAULT_LIMITS) -> Iterator[pa.Table]:
@@ -90,10 +84,9 @@ async def _blocks(part: AnyPart, is_retry: bool, limits: Limits) -> AsyncGenerat
     async with Client(address=part.address, token=part.token, tls=part.tls) as client:
         pages = _ranges(client, part, is_retry) if isinstance(part, Part) else _span(client, part, is_retry)
         try:
-            async for runs in pages:
-                for one in runs:
-                    for block in cutter.take(one):
-                        yield block
+            async for batches in pages:
+                for block in cutter.take(batches):
+                    yield block
         except HistoryTrimmed as trimmed:
             raise TrilogueError(
                 f"a task of this dataset was run again because its output was lost, and session {trimmed.session!r} begins "
@@ -103,7 +96,7 @@ async def _blocks(part: AnyPart, is_retry: bool, limits: Limits) -> AsyncGenerat
         yield rest
 
 
-async def _ranges(client: Client, part: Part, is_retry: bool) -> AsyncIterator[list[Run]]:
+async def _ranges(client: Client, part: Part, is_retry: bool) -> AsyncIterator[list[ReaderBatch]]:
     links, tables = parts_of(client).links, parts_of(client).tables
     last_session, last_seq = "", 0  # Of the last message that was returned.
 
@@ -117,12 +110,13 @@ async def _ranges(client: Client, part: Part, is_retry: bool) -> AsyncIterator[l
         logs = {layout.log_of(session) for session, _, _ in rows_of(part.ranges)}
         stores = {log: tables.stores_of(log, part.host or None) for log in logs}
         pages = [
-            tables.runs(stores[log], spans(layout, log, last_session, last_seq), passes_over_gone=not is_retry) for log in logs
+            tables.batches(stores[log], spans(layout, log, last_session, last_seq), passes_over_gone=not is_retry)
+            for log in logs
         ]
         with suppress(Divided):
-            async for runs in _merged(pages, attrgetter("session")):
-                last_session, last_seq = runs[-1].session, runs[-1].first_seq + len(runs[-1].bodies) - 1
-                yield runs
+            async for batches in _merged(pages, attrgetter("session")):
+                last_session, last_seq = batches[-1].session, batches[-1].last_seq
+                yield batches
             return
 
 
@@ -151,15 +145,15 @@ async def _merged[Item](sources: list[AsyncGenerator[list[Item]]], key: Callable
             await source.aclose()
 
 
-async def _entries(client: Client, part: SpanPart) -> AsyncIterator[list[Entry]]:
+async def _entries(client: Client, part: SpanPart) -> AsyncIterator[list[PageEntry]]:
     """Yield the entries of the task's span in the order of the log for which it was planned (rule 4)."""
     span = part.span
 
-    async def of_log(log: int, span: LogSpan) -> AsyncGenerator[list[Entry]]:
+    async def of_log(log: int, span: LogSpan) -> AsyncGenerator[list[PageEntry]]:
         source = source_of(client, log, part.host or None)
         await source.span(LogPosition(span.last))  # This fails if a restore has shortened the log since the plan was made.
         async for page in source.stored(span):
-            yield page.entries
+            yield page.entries if len(logs) == 1 else [one for entry in page.entries for one in _without_holes(entry)]
 
     while True:
         layout = await parts_of(client).links.layout()
@@ -170,16 +164,25 @@ async def _entries(client: Client, part: SpanPart) -> AsyncIterator[list[Entry]]
         with suppress(Divided):
             async for entries in _merged([of_log(log, span) for log in logs], itemgetter(0, 1)):
                 frame, passed, last = entries[-1]
-                messages = last.messages if isinstance(last, RemovedMessages) else len(last.bodies)
-                span = span._replace(start=LogPosition(frame, passed + messages))
+                messages = last.messages if isinstance(last, RemovedMessages) else len(cast(ReaderBatch, last))
+                span = span._replace(start=LogPosition(frame, passed + messages if isinstance(passed, int) else passed[-1] + 1))
                 yield entries
             return
 
 
-async def _span(client: Client, part: SpanPart, is_retry: bool) -> AsyncIterator[list[Run]]:
+def _without_holes(entry: PageEntry) -> list[PageEntry]:
+    """Divide a batch into single rows if messages of other logs may lie between them."""
+    frame, places, item = entry
+    if isinstance(places, int) or not isinstance(item, ReaderBatch):
+        return [entry]
+    return [(frame, place, item.part(row, row + 1)) for row, place in enumerate(places)]
+
+
+async def _span(client: Client, part: SpanPart, is_retry: bool) -> AsyncIterator[list[ReaderBatch]]:
+    is_selected = part.sessions.has if part.sessions is not None else None
     async for page in _entries(client, part):
-        entries = [one for *_, one in page if part.sessions is None or part.sessions.has(one.session)]
-        if (gap := next((one for one in entries if isinstance(one, RemovedMessages)), None)) is not None:
+        gaps = (one for *_, one in page if isinstance(one, RemovedMessages) and (not is_selected or is_selected(one.session)))
+        if (gap := next(gaps, None)) is not None:
             if not part.skips_trimmed:
                 raise TrilogueError(
                     f"messages of session {gap.session!r} were removed since the cursor, from seq {gap.first_seq} onward: "
@@ -187,7 +190,12 @@ async def _span(client: Client, part: SpanPart, is_retry: bool) -> AsyncIterator
                 )
             if is_retry:
                 raise HistoryTrimmed(gap.session, gap.first_seq, gap.first_available)
-        yield [one for one in entries if not isinstance(one, RemovedMessages)]
+        batches = [one for *_, one in page if isinstance(one, ReaderBatch)]
+        if batches and is_selected:
+            batch = concatenated(batches)
+            selected = {*filter(is_selected, {*(sessions := batch.listed(batch.sessions))})}
+            batches = [batch.take(rows_where(map(selected.__contains__, sessions)))] if selected else []
+        yield batches
 
 
 def source_of(client: Client, log: int, host: str | None = None) -> PatternSource:
@@ -201,31 +209,36 @@ class Cutter:
 
     def __init__(self, limits: Limits) -> None:
         self._rows_max, self._bytes = limits.part_rows_max, limits.part_bytes
-        self._columns, self._blocks = RowCollector(), 0
+        self._parts: list[pa.Table] = []
+        self._rows = self._size_bytes = self._blocks = 0
 
-    def take(self, run: Run) -> Iterator[pa.Table]:
-        """Add a run, and yield the blocks that it completes."""
-        while True:
-            columns, count = self._columns, len(run.bodies)
-            if columns.count + count < self._rows_max and columns.size_bytes + size_of(run) < self._bytes:
-                columns.take(run)
-                return
-            ends = enumerate(accumulate(map(len, joined(run.bodies, run.headers)), initial=columns.size_bytes))
-            taken_count = min(next((k for k, size in ends if k and size >= self._bytes), count), self._rows_max - columns.count)
-            columns.take(part_of(run, run.first_seq, taken_count))
-            yield self._cut()
-            if taken_count == count:
-                return
-            run = part_of(run, run.first_seq + taken_count, count - taken_count)
+    def take(self, batches: list[ReaderBatch]) -> Iterator[pa.Table]:
+        """Add messages, and yield the blocks that they complete."""
+        if not batches:
+            return
+        batch = concatenated(batches)
+        sizes = map(add, map(len, batch.bodies), map(len, batch.headers)) if batch.headers else map(len, batch.bodies)
+        ends = [0, *accumulate(sizes)]
+        start = 0
+        while start < len(batch):
+            filled = bisect_left(ends, ends[start] + self._bytes - self._size_bytes, start + 1)
+            stop = min(filled, start + self._rows_max - self._rows, len(batch))
+            self._parts.append(MessagePage([batch.part(start, stop)]).table())
+            self._rows += stop - start
+            self._size_bytes += ends[stop] - ends[start]
+            start = stop
+            if self._rows >= self._rows_max or self._size_bytes >= self._bytes:
+                yield self._cut()
 
     def rest(self) -> pa.Table | None:
         """Return the final block, or None if no rows remain. A task without any rows gets one empty block."""
-        return self._cut() if self._columns.count or not self._blocks else None
+        return self._cut() if self._rows or not self._blocks else None
 
     def _cut(self) -> pa.Table:
-        columns, self._columns = self._columns, RowCollector()
+        parts, self._parts = self._parts, []
+        self._rows = self._size_bytes = 0
         self._blocks += 1
-        return pa.Table.from_batches([columns.batch(columns.cut())]).cast(PLAIN)
+        return pa.concat_tables(parts).combine_chunks() if parts else PLAIN_SCHEMA.empty_table()
 
 
 def _prefetched(source: Callable[[], AsyncGenerator[pa.Table]]) -> Iterator[pa.Table]:

@@ -44,7 +44,7 @@ from trilogue.actors.protocol.sequencing.placements import PlacedMessage, placed
 from trilogue.actors.protocol.sequencing.restricted_calls import is_call
 from trilogue.actors.runtime.tasks import for_each
 from trilogue.client.client import Client, parts_of
-from trilogue.client.reading.tables import with_headers_column
+from trilogue.client.pages.columns import with_headers_column
 from trilogue.commits.calls.large_values import ref_of_body
 from trilogue.data_tools.export.formats import DAMAGED, read_ranges
 from trilogue.data_tools.export.keys import read_keys

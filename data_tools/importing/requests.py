@@ -8,7 +8,7 @@ from typing import Final
 from trilogue import wire
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed
-from trilogue.actors.protocol.format.records import Properties, messages_of
+from trilogue.actors.protocol.format.records import Properties
 from trilogue.actors.protocol.limits import FixedLimits
 from trilogue.actors.protocol.messages import Edit, Message
 from trilogue.actors.protocol.sequencing.mutations import DELETE, REPLACE, Mutation, MutationOutcome, MutationResult
@@ -56,11 +56,11 @@ class Requests:
     async def messages(self, session: str, after: int, upto: int) -> AsyncIterator[Message]:
         """Yield the stored messages of this seq range. Raises `HistoryTrimmed`."""
         while after < upto:
-            runs, _ = await patiently(partial(self._parts.history.page, session, after, min(upto - after, PAGE_MESSAGES_MAX)))
-            for run in runs:
-                for message in messages_of(run):
-                    after = message.seq
-                    yield message
+            limit = min(upto - after, PAGE_MESSAGES_MAX)
+            messages, _ = await patiently(partial(self._parts.history.messages, session, after, limit))
+            for message in messages:
+                after = message.seq
+                yield message
 
     async def has_upto(self, session: str, seq: int) -> bool:
         """Return whether the session has a readable message with at most this seq."""

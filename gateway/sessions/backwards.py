@@ -1,7 +1,6 @@
 """Reads a session backwards, for the parameters `before` and `last`."""
 
 from trilogue.actors.protocol.errors import HistoryTrimmed
-from trilogue.actors.protocol.format.records import messages_of
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.mutations import MutationResult
 from trilogue.actors.runtime.clocks import EPOCH
@@ -31,8 +30,7 @@ async def page_before(
 async def _oldest_between(history: History, session: str, after: int, upto: int, bytes_max: int) -> list[Message]:
     messages: list[Message] = []
     while (at := after + len(messages)) < upto and bytes_max > 0:
-        runs, _ = await history.page(session, at, upto - at, bytes_max)
-        page = [message for run in runs for message in messages_of(run)][: upto - at]
+        page, _ = await history.messages(session, at, upto - at, bytes_max)
         messages += page
         bytes_max -= sum(len(one.body) + len(getattr(one, "packed_headers", b"")) for one in page)
     return messages

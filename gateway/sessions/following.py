@@ -18,8 +18,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.printable import text_or_base64
+from trilogue.actors.protocol.delivery.chunks import MESSAGE_OVERHEAD_BYTES
 from trilogue.actors.protocol.delivery.fan_out import cost_of_messages
-from trilogue.actors.protocol.delivery.pattern_pages import MESSAGE_OVERHEAD_BYTES, is_large, is_too_large
+from trilogue.actors.protocol.delivery.pattern_pages import is_large, is_too_large
 from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError
 from trilogue.actors.protocol.globs import are_cheap, literal_parts, matcher
 from trilogue.actors.protocol.ids import HIDDEN

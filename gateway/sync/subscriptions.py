@@ -28,7 +28,7 @@ from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
 from trilogue.client.client import parts_of
-from trilogue.client.connection.links import Delivery, Links, PartitionLink, deliveries_of
+from trilogue.client.connection.links import Delivery, Links, PartitionLink
 from trilogue.client.connection.routes import Divided
 from trilogue.client.reading.subscriptions import read_start_seqs, subscription_numbers
 
@@ -283,13 +283,8 @@ class _Group:
             self._connection.send(wire.Credit(self._number, self._used_messages, self._used_bytes))
             self._used_messages = self._used_bytes = 0
         if (watcher := self.watchers.get(delivery.session)) is not None:
-            watcher.heard = delivery.last_seq
+            watcher.heard = delivery.messages[-1].seq
             watcher.delivered(delivery.messages)
-
-    def delivered_batch(self, packed: bytes) -> None:
-        for delivery in deliveries_of(packed):
-            if not self.is_over:
-                self.delivered(delivery)
 
     def changed(self, session: str) -> None:
         if (watcher := self.watchers.get(session)) is not None:

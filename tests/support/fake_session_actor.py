@@ -134,6 +134,12 @@ class Cluster:
         return [body for _, _, body in self.sessions.get(session, [])]
 
 
+def page_of(runs: list[list[Any]]) -> wire.ReaderBatch | None:
+    """Return runs of one message each as the columns that readers get."""
+    rows = [(name, id_[:-33], id_[-33:], n, seq, at, sent, body) for _, name, id_, n, seq, at, (sent,), (body,) in runs]
+    return wire.ReaderBatch(*map(list, zip(*rows, strict=True))) if rows else None
+
+
 class NotYet(Exception):
     """Raised by a test's custom `answer` to defer the response."""
 
@@ -279,11 +285,11 @@ class FakeSessionActor:
             case wire.Bulk():
                 return self.has_light_user
             case wire.History(session, after, limit):
-                return [self.runs(session, after, min(limit, self.page_messages)), self._head(session)]
+                return [page_of(self.runs(session, after, min(limit, self.page_messages))), self._head(session)]
             case wire.Newest(session, last):
                 head = self._head(session)
                 start = max(head - min(last, self.page_messages), cluster.first(session) - 1)
-                return [self.runs(session, start, last), head]
+                return [page_of(self.runs(session, start, last)), head]
             case wire.Trim(session, before):
                 cluster.trimmed[session] = max(before, cluster.first(session))
                 return cluster.first(session)
@@ -414,4 +420,4 @@ class FakeSessionActor:
                 credit[1] -= len(run[7][0]) + MESSAGE_COST_BYTES
             if due:
                 self.subscriptions[number, session] = (connection, at + len(due))
-                connection.send(wire.Deliver([number], due))
+                connection.send(wire.Deliver([number], page_of(due)))

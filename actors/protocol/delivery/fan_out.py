@@ -1,34 +1,31 @@
-"""Decides which committed runs are sent to which subscriptions.
+"""Decides which committed messages are sent to which subscriptions. Pure.
 
-This module tracks the last seq that each subscription was sent in each session. It also tracks the reader's *credit*, which is
-how much more the reader accepts. New runs are sent *live*. Older runs are read from a store in pages (`ReadPage`,
-`PageReadEvent`). Rules:
+A subscription gets each session's messages in seq order, without gaps, and each seq once. It never gets more messages than its
+reader's *credit* allows, and exceeds the credit in bytes by at most one message. All its sessions share that credit.
 
-1. A subscription receives each session's committed runs in seq order, without gaps, and each seq once (G7).
-2. A subscription never receives more messages than its credit allows, and exceeds its byte credit by at most one message. All
-   its sessions share the credit. Runs that cannot be sent now are neither dropped nor queued. They are read from a store once
-   there is credit again.
-3. A subscription has at most one page read in flight per session, and `PAGES_AT_ONCE` in total. Lagging sessions take turns.
-   If more sessions lag, those that lack only a few messages get *short* pages, of which many are read together. A short page
-   reserves only as much credit as it probably needs.
-4. Subscriptions on one connection (*source*) that need the same runs share a `Deliver`. If several subscriptions need the same
-   page, it is read only once.
-5. If a subscription's next page was trimmed, the subscription ends and its reader is given the session's first available seq.
-6. A source is *blocked* while its socket is full. It then gets no live runs, so its subscriptions fall behind as if they had no
-   credit.
-7. Sessions may be added without their last seqs. They are then *unread*, and are read in *batches*, one at a time for each
-   subscription. A batch gives each session's last seq, and the runs of most that lack only a few. Any other needs pages.
+New messages are sent *live* to the subscriptions that are up to date. Those that cannot be sent now, for lack of credit or
+because the socket of their connection (*source*) is full, are neither dropped nor queued: the session falls behind, and is
+later read from a store in *pages*. If its next page was trimmed, the subscription ends. Subscriptions of one source that need
+the same messages share a `Deliver`, and a page that several need is read once.
+
+A subscription has at most one page read in flight per session, and `PAGES_AT_ONCE` in total, so lagging sessions take turns. If
+more sessions lag, those that lack only a few messages get *short* pages, of which many are read together. A short page reserves
+only as much credit as it probably needs.
+
+Sessions may be added without their last seqs. They are then *unread*, and are read many at a time (`ReadSessions`). Such a read
+gives each session's last seq, and the messages of most that lack only a few. Any other needs pages.
 """
 
+from bisect import bisect_right
 from collections import OrderedDict, deque
 from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
-from itertools import chain, islice
-from typing import Any, NamedTuple
+from itertools import accumulate, chain, islice, repeat
+from operator import add
+from typing import NamedTuple
 
-from trilogue.actors.protocol.format.headers import joined
-from trilogue.actors.protocol.format.records import BODIES, RUN_FIELDS, Run, part_of, size_of
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.messages import Message, MessageWithHeaders
+from trilogue.wire import ReaderBatch
 
 Source = Hashable
 
@@ -45,16 +42,9 @@ This approximates a message's overhead in memory.
 """
 
 
-def cost_bytes(run: Run) -> int:
-    """Return the flow-control credit, in bytes, that a run consumes. The SessionActor and the client both use this formula."""
-    return size_of(run) + MESSAGE_COST_BYTES * len(run.bodies)
-
-
-def cost_of_runs(runs: Sequence[Sequence[Any]]) -> tuple[int, int]:
-    """Return the flow-control credit, in messages and bytes, that many runs consume. They may be plain arrays."""
-    bodies = [body for run in runs for body in run[BODIES]]
-    headers = [packed for run in runs if len(run) > RUN_FIELDS for packed in run[RUN_FIELDS]]
-    return len(bodies), sum(map(len, bodies)) + sum(map(len, headers)) + MESSAGE_COST_BYTES * len(bodies)
+def cost_bytes(batch: ReaderBatch) -> int:
+    """Return the credit, in bytes, that a batch consumes. The SessionActor and the client both use this formula."""
+    return sum(map(len, batch.bodies)) + sum(map(len, batch.headers or ())) + MESSAGE_COST_BYTES * len(batch.bodies)
 
 
 def cost_of_messages(messages: Sequence[Message]) -> int:
@@ -87,18 +77,18 @@ class CreditEvent(NamedTuple):
     size_bytes: int
 
 
-class RunsCommittedEvent(NamedTuple):
-    """These consecutive runs of one session have become readable."""
+class CommittedEvent(NamedTuple):
+    """These consecutive messages of one session have become readable."""
 
-    runs: list[Run]
+    batch: ReaderBatch
 
 
 class PageReadEvent(NamedTuple):
-    """The result of `ReadPage`, in seq order. `head` is the session's current last readable seq."""
+    """The result of `ReadPage`. `head` is the session's current last readable seq."""
 
     session: str
     after: int
-    runs: list[Run]
+    batch: ReaderBatch | None
     head: int
 
 
@@ -114,10 +104,8 @@ class SessionBatch(NamedTuple):
     """What the first sessions of a `ReadSessions` had at some time after that request."""
 
     heads: list[int]
-    reached: list[int]  # For each session, the last seq of its runs, or its `after` if it has none.
-    runs: bytes = b""  # A packed array.
-    messages: int = 0  # The credit that the runs consume.
-    size_bytes: int = 0
+    reached: list[int]  # For each session, the last seq that it has in `batch`, or else its `after`.
+    batch: ReaderBatch | None = None
 
 
 class BatchReadEvent(NamedTuple):
@@ -140,20 +128,19 @@ class SourceUnblockedEvent(NamedTuple):
 
 
 class Deliver(NamedTuple):
-    """Send these runs of one session to these subscriptions on the connection `source`."""
+    """Send these messages of one session to these subscriptions on the connection `source`."""
 
     source: Source
     subscriptions: list[int]
-    runs: list[Run]
+    batch: ReaderBatch
 
 
 class DeliverBatch(NamedTuple):
-    """Send these packed runs of many sessions, which have so many messages, to one subscription."""
+    """Send these messages of many sessions to one subscription."""
 
     source: Source
     subscription: int
-    runs: bytes
-    messages: int
+    batch: ReaderBatch
 
 
 class EndSubscriptionEffect(NamedTuple):
@@ -177,8 +164,10 @@ class ReadPage(NamedTuple):
 
 
 class ReadSessions(NamedTuple):
-    """Read the last seqs of these sessions, and any runs that follow their `afters` and fit the credit. The caller may skip the
-    read once `PartitionSubscriptions.awaits_batch` is false."""
+    """Read the last seqs of these sessions, and any messages that follow their `afters` and fit the credit.
+
+    The caller may skip the read once `PartitionSubscriptions.awaits_batch` is false.
+    """
 
     source: Source
     subscription: int
@@ -191,7 +180,7 @@ class ReadSessions(NamedTuple):
 type Event = (
     SubscribedEvent
     | CreditEvent
-    | RunsCommittedEvent
+    | CommittedEvent
     | PageReadEvent
     | PageTrimmedEvent
     | BatchReadEvent
@@ -310,14 +299,14 @@ class PartitionSubscriptions:
     def handle(self, event: Event) -> list[Effect]:
         """Process one event and return the resulting effects."""
         match event:
-            case RunsCommittedEvent(runs):
-                return self._on_committed(runs)
+            case CommittedEvent(batch):
+                return self._on_committed(batch)
             case PageReadEvent():
                 return self._on_page(event)
             case PageTrimmedEvent(session, after, first_available):
                 return self._on_gone(session, after, first_available)
-            case BatchReadEvent(batch):
-                return self._on_batch(event) if self.awaits_batch(batch) else []
+            case BatchReadEvent(asked):
+                return self._on_batch(event) if self.awaits_batch(asked) else []
             case CreditEvent(source, number, messages, size_bytes):
                 subscription = self._all.get(source, {}).get(number)
                 if subscription is None:
@@ -388,19 +377,17 @@ class PartitionSubscriptions:
         self._counts[source] = self._counts.get(source, 0) + len(event.sessions)
         return self._request_pages([subscription])
 
-    def _on_committed(self, runs: list[Run]) -> list[Effect]:
-        """Deliver newly committed runs to up-to-date subscriptions. This is the fan-out hot path, at 0.2 µs per reader."""
-        first_seq = runs[0].first_seq
-        last_seq = runs[-1].first_seq + len(runs[-1].bodies) - 1
-        count = last_seq - first_seq + 1
-        size = sum(map(cost_bytes, runs))
+    def _on_committed(self, batch: ReaderBatch) -> list[Effect]:
+        """Deliver newly committed messages to up-to-date subscriptions. This is the fan-out hot path, at 0.2 µs per reader."""
+        first_seq, count, size = batch.first_seq, len(batch.bodies), cost_bytes(batch)
+        last_seq = first_seq + count - 1
         blocked = self._blocked
         groups: dict[Source, list[int]] = {}
         slow: list[_Subscription] = []
-        for position in self._by_session.get(runs[0].session, {}).values():
+        for position in self._by_session.get(batch.session, {}).values():
             position.head = last_seq
             if position.waits:
-                continue  # The subscription will read these runs from a store later.
+                continue  # The subscription will read these messages from a store later.
             subscription = position.subscription
             enough = subscription.messages >= count and subscription.size_bytes >= size
             if enough and position.at == first_seq - 1 and subscription.source not in blocked:
@@ -414,7 +401,7 @@ class PartitionSubscriptions:
             elif position.at < last_seq:
                 self._fall_behind(position)
                 slow.append(subscription)
-        effects: list[Effect] = [Deliver(source, numbers, runs) for source, numbers in groups.items()]
+        effects: list[Effect] = [Deliver(source, numbers, batch) for source, numbers in groups.items()]
         return effects + self._request_pages(slow) if slow else effects
 
     def _add_credit(self, subscription: _Subscription, messages: int, size_bytes: int) -> None:
@@ -473,7 +460,8 @@ class PartitionSubscriptions:
         return subscription.batch
 
     def _on_batch(self, event: BatchReadEvent) -> list[Effect]:
-        batch, (heads, reached, runs, messages, size_bytes) = event
+        batch, (heads, reached, found) = event
+        messages, size_bytes = (0, 0) if found is None else (len(found), cost_bytes(found))
         subscription = self._all[batch.source][batch.subscription]
         fits = len(heads) <= len(batch.sessions) and messages <= batch.messages and size_bytes <= batch.size_bytes
         require(fits, "a batch stays within its request")
@@ -492,15 +480,14 @@ class PartitionSubscriptions:
                 self._fall_behind(position)
             else:
                 position.waits = False
-        effects: list[Effect] = [DeliverBatch(batch.source, batch.subscription, runs, messages)] if messages else []
+        effects: list[Effect] = [DeliverBatch(batch.source, batch.subscription, found)] if found else []
         return effects + self._request_pages([subscription])
 
     def _on_page(self, event: PageReadEvent) -> list[Effect]:
-        at = event.after
-        for run in event.runs:
-            require(run.first_seq == at + 1, "a page of history leaves a hole")
-            at += len(run.bodies)
-        groups: dict[tuple[Source, int], tuple[list[int], list[Run]]] = {}
+        if (page := event.batch) is not None:
+            is_dense = page.first_seq == event.after + 1 and page.last_seq == event.after + len(page)
+            require(is_dense, "a page of history leaves a hole")
+        groups: dict[tuple[Source, int], tuple[list[int], ReaderBatch]] = {}
         waiting = [position for position in self._pages.pop((event.session, event.after), []) if not position.over]
         for position in waiting:
             subscription = position.subscription
@@ -510,18 +497,18 @@ class PartitionSubscriptions:
                 subscription.short_pages -= 1
             else:
                 subscription.pages -= 1
-            runs, count, size = _fitting(event.runs, subscription.messages, subscription.size_bytes)
-            if count:
+            count, size = (0, 0) if page is None else _fitting(page, subscription.messages, subscription.size_bytes)
+            if page is not None and count:
                 subscription.bytes_each = (3 * subscription.bytes_each + size // count) // 4
                 position.at += count
                 subscription.messages -= count
                 subscription.size_bytes -= size
-                numbers, _ = groups.setdefault((subscription.source, position.at), ([], runs))
+                numbers, _ = groups.setdefault((subscription.source, position.at), ([], page.part(0, count)))
                 numbers.append(subscription.number)
             position.waits, position.head = False, event.head
             if position.at < event.head:
                 self._fall_behind(position)
-        effects: list[Effect] = [Deliver(source, numbers, runs) for (source, _), (numbers, runs) in groups.items()]
+        effects: list[Effect] = [Deliver(source, *group) for (source, _), group in groups.items()]
         return effects + self._request_pages([position.subscription for position in waiting])
 
     def _on_gone(self, session: str, after: int, first_available: int) -> list[Effect]:
@@ -534,24 +521,13 @@ class PartitionSubscriptions:
         return ends
 
 
-def _fitting(runs: list[Run], messages: int, size_bytes: int) -> tuple[list[Run], int, int]:
-    """Return (the leading runs that fit the credit, message count, bytes). The first message may exceed the byte credit."""
-    taken: list[Run] = []
-    count = cost = 0
-    for run in runs:
-        size = cost_bytes(run)
-        if count + len(run.bodies) <= messages and cost + size <= size_bytes:
-            taken.append(run)
-            count += len(run.bodies)
-            cost += size
-            continue
-        fits = 0
-        for body in joined(run.bodies[: messages - count], run.headers):
-            if cost >= size_bytes or (cost and cost + len(body) + MESSAGE_COST_BYTES > size_bytes):
-                break
-            cost += len(body) + MESSAGE_COST_BYTES
-            fits += 1
-        if fits:
-            taken.append(part_of(run, run.first_seq, fits))
-        return taken, count + fits, cost
-    return taken, count, cost
+def _fitting(batch: ReaderBatch, messages: int, size_bytes: int) -> tuple[int, int]:
+    """Return how many leading messages fit the credit, and their cost. The first message may exceed the credit in bytes."""
+    if messages <= 0 or size_bytes <= 0:
+        return 0, 0
+    if len(batch) <= messages and (cost := cost_bytes(batch)) <= size_bytes:
+        return len(batch), cost
+    sizes = map(add, map(len, batch.bodies[:messages]), map(len, batch.headers or repeat(b"")))
+    ends = [*accumulate(map(add, sizes, repeat(MESSAGE_COST_BYTES)))]
+    count = max(1, bisect_right(ends, size_bytes))
+    return count, ends[count - 1]

@@ -39,9 +39,11 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
+from trilogue.actors.protocol.delivery.chunks import Chunk
 from trilogue.actors.protocol.delivery.feed_filters import FeedFilters, unpack_patterns
-from trilogue.actors.protocol.delivery.pattern_pages import Chunk, PageBuilder, chunks_of
+from trilogue.actors.protocol.delivery.pattern_pages import PageBuilder
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, divide, share_of
+from trilogue.actors.protocol.format.blocks import Messages, runs_in, sessions_in
 from trilogue.actors.protocol.format.handler_sessions import ALARMS as ALARMS
 from trilogue.actors.protocol.format.records import SESSION, Run, pack_records, unpack_items
 from trilogue.actors.protocol.ids import HIDDEN, RESERVED
@@ -89,18 +91,16 @@ class FeedResponse(NamedTuple):
 class _PackedRuns(NamedTuple):
     """Some runs of one commit. `by_share` is filled only if a worker owns a part of the partition."""
 
-    pages: list[bytes]
-    size_bytes: int
+    page: bytes
     by_share: dict[int, list[bytes]]
 
     def pages_of(self, shares: int) -> list[bytes]:
         """Return the runs of these shares."""
         if shares == ALL_SHARES:
-            return self.pages
+            return [self.page]
         if not self.by_share:
-            for page in self.pages:
-                for run in unpack_items(page):
-                    self.by_share.setdefault(share_of_run(run), []).append(pack_records(run))
+            for run in unpack_items(self.page):
+                self.by_share.setdefault(share_of_run(run), []).append(pack_records(run))
         runs = [run for share, packed in self.by_share.items() if shares >> share & 1 for run in packed]
         return [b"".join([_ARRAY32, len(runs).to_bytes(4), *runs])] if runs else []
 
@@ -108,14 +108,14 @@ class _PackedRuns(NamedTuple):
 class _Commit(NamedTuple):
     """The runs of the frames from `after` + 1 to `upto`.
 
-    `by_filter` has those that pass each filter, if any do. The filter None passes all. `chunks` wraps the bytes of all runs,
-    and is built only if there are pattern readers.
+    `by_filter` has those that pass each filter, if any do. The filter None passes all. `chunk` has all messages, and is
+    built only if there are pattern readers.
     """
 
     after: int
     upto: int
     by_filter: dict[bytes | None, _PackedRuns]
-    chunks: list[Chunk]
+    chunk: Chunk | None
     size_bytes: int
 
 
@@ -247,36 +247,33 @@ class Feeds:
                 if one.blocking is None or one.blocking[0] != session:
                     one.blocking = session, now_ms
 
-    def committed(self, upto: int, runs: Iterable[Sequence[Any]], now_ms: int, log_bytes: int = 0) -> list[FeedResponse]:
-        """Add newly committed runs from the frames up to `upto`. Call this only while the feed is in use (`is_kept`).
+    def committed(self, upto: int, messages: Messages, now_ms: int, log_bytes: int = 0) -> list[FeedResponse]:
+        """Add the newly committed messages of the frames up to `upto`. Call this only while the feed is in use (`is_kept`).
 
         `log_bytes` grows with the log (rule 10).
         """
         self._log_bytes = log_bytes
         after = self._committed
         self._committed = upto
-        if not (new_runs := in_feed(runs)):
+        if all(name.startswith(RESERVED) and not name.startswith(ALARMS) for name in sessions_in(messages)):
             return []
         self._last_with_runs = upto
-        by_filter: dict[bytes | None, _PackedRuns] = {}
-        chunks = chunks_of(new_runs, self._limits.feed_chunk_runs_max) if now_ms < self._followed_until_ms else []
-        size_bytes = 0
-        if chunks:
-            size_bytes = sum([len(chunk.runs) + len(chunk.sessions) + 2 * PAGE_OVERHEAD_BYTES for chunk in chunks])
-            by_filter[None] = _PackedRuns([chunk.runs for chunk in chunks], size_bytes, {})
-        wanted_by = self._wanted(new_runs)
-        for wants, wanted in wanted_by.items():
-            key = None if len(wanted) == len(new_runs) else wants  # The filters that pass all runs share one copy.
-            if key not in by_filter:
-                page = pack_records(wanted)
-                by_filter[key] = packed = _PackedRuns([page], len(page) + PAGE_OVERHEAD_BYTES, {})
-                size_bytes += packed.size_bytes
-            by_filter[wants] = by_filter[key]
-        if None not in by_filter:
+        chunk = Chunk(messages) if now_ms < self._followed_until_ms else None
+        if chunk is None:
             self._gap = upto
-        if not by_filter:
+        size_bytes = 0 if chunk is None else chunk.memory_bytes
+        by_filter: dict[bytes | None, _PackedRuns] = {}
+        count, wanted_by = self._wanted(messages) if self.groups else (0, {})
+        whole = None  # The filters that pass the same runs as all others together share one copy.
+        for wants, wanted in wanted_by.items():
+            if (packed := whole if len(wanted) == count else None) is None:
+                packed = _PackedRuns(pack_records(wanted), {})
+                size_bytes += len(packed.page) + PAGE_OVERHEAD_BYTES
+                whole = packed if len(wanted) == count else whole
+            by_filter[wants] = packed
+        if not size_bytes:
             return []
-        self._commits.append(_Commit(after, upto, by_filter, chunks, size_bytes))
+        self._commits.append(_Commit(after, upto, by_filter, chunk, size_bytes))
         self._bytes += size_bytes
         self._unreviewed_bytes += size_bytes
         while self._bytes > self._limits.feed_bytes_max:
@@ -288,20 +285,22 @@ class Feeds:
         groups = {group for wants in wanted_by for group in self._groups_by_filter[wants]}
         return [fed for group in sorted(groups) for fed in self._answers(group, now_ms)]
 
-    def _wanted(self, runs: list[Sequence[Any]]) -> dict[bytes | None, list[Sequence[Any]]]:
-        """Return the runs that pass each of the workers' filters, if any do."""
-        wanted: dict[bytes | None, list[Sequence[Any]]] = {None: runs} if None in self._groups_by_filter else {}
-        if len(wanted) == len(self._groups_by_filter):
-            return wanted
+    def _wanted(self, messages: Messages) -> tuple[int, dict[bytes | None, list[Run]]]:
+        """Return the number of runs that any worker wants, and those that pass each of the workers' filters, if any do."""
         if (filters := self._filters) is None:
             filters = self._filters = FeedFilters(filter(None, self._groups_by_filter))
+        wanted: dict[bytes | None, list[Run]] = {}
+        if None in self._groups_by_filter:
+            runs = wanted[None] = in_feed(runs_in(messages))
+        else:
+            runs = runs_in(messages, sessions) if (sessions := {*filter(filters.__getitem__, sessions_in(messages))}) else []
         for run in runs:
             for wants in filters[run[SESSION]]:
                 if wants in wanted:
                     wanted[wants].append(run)
                 else:
                     wanted[wants] = [run]
-        return wanted
+        return len(runs), wanted
 
     def lost(self, source: Hashable, now_ms: int) -> list[FeedResponse]:
         """Remove the workers of a closed connection."""
@@ -346,7 +345,7 @@ class Feeds:
         self._keep(committed)
         self._followed_until_ms = now_ms + 2 * self._limits.feed_wait_ms
         above = builder.position.frame
-        room, most = self._limits.history_bytes_max, self._limits.feed_commits_behind_max
+        most = self._limits.feed_commits_behind_max
         commits = [*islice(takewhile(lambda one: one.upto > above, reversed(self._commits)), most + 1)]
         if above < max(self._dropped, self._gap) or len(commits) > most:
             return False
@@ -354,12 +353,10 @@ class Feeds:
             return False
         if commits and (not may_serve or commits[-1].after < above or self._is_revised(builder, commits[-1].upto)):
             return False
-        for after, upto, by_filter, chunks, _ in reversed(commits):
+        for after, upto, _, chunk, _ in reversed(commits):
+            assert chunk is not None
             builder.pass_over(after)
-            pages, size_bytes, _ = by_filter[None]
-            room -= size_bytes
-            chunks = chunks or chunks_of(unpack_items(pages[0]), self._limits.feed_chunk_runs_max)
-            if not builder.add_chunks(upto, chunks) or room <= 0 or not builder.has_time():
+            if not builder.add(upto, chunk) or builder.is_full or not builder.has_time():
                 return True
         builder.pass_over(committed)
         return True
@@ -497,7 +494,7 @@ class Feeds:
         for commit in reversed([*takewhile(lambda one: one.upto > above, reversed(self._commits))]):
             if (runs := commit.by_filter.get(one.patterns)) is not None:
                 packed = runs.pages_of(shares)
-                room -= runs.size_bytes if shares == ALL_SHARES else sum(map(len, packed)) + PAGE_OVERHEAD_BYTES * len(packed)
+                room -= sum(map(len, packed)) + PAGE_OVERHEAD_BYTES * len(packed)
                 if room < 0:
                     return (last, pages) if pages else (commit.upto, None)
                 pages += packed

@@ -13,7 +13,7 @@
 import hashlib
 import math
 from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from trilogue.actors.protocol.format.records import TrimRecord
 from trilogue.actors.protocol.format.watermarks import Watermarks
@@ -45,15 +45,6 @@ class ChangePosition(NamedTuple):
     def at(self, key: ChangeKey = (0, 0)) -> ChangePosition:
         """Return the position after the change with this key, or before a frame's first change."""
         return ChangePosition(*key, self.expiry_known, self.sweep_began, self.swept)
-
-
-class PageChange(NamedTuple):
-    """An item of a page, whose kind is EDIT. `item` is a run of one edited message, or a gap that counts no messages."""
-
-    kind: int
-    key: ChangeKey
-    item: Any
-    stored_at_us: int  # The time of the change.
 
 
 def changes_in(records: Iterable[object], matches: Callable[[str], object]) -> list[tuple[ChangeKey, Edit | TrimRecord]]:

@@ -1,51 +1,35 @@
-"""Builds the responses (*pages*) for pattern readers, from a partition's feed (``feeds``) or from a store's frames. Pure.
+"""Builds the *pages* of pattern readers, from a partition's feed (``feeds``) or from a store's frames. Pure.
 
-1. A `LogPosition` counts messages, not records or bytes. A trimmed run keeps its message count (``compacted_frame``), so
-   compaction does not change what a position means. The feed and the stores use the same positions.
-2. A position counts the messages of all sessions except the internal ones, so it does not depend on the pattern or on rights.
-3. A page has only the sessions that match each of the request's filters and lie in its hash slots, and no internal session.
-4. Removed messages appear in a page as a `RemovedMessages`, in their place in the log.
-5. A page normally ends between two runs. It ends inside a run if the run's edited bodies are too large for the page. Every page
-   advances the reader's position, unless the reader is at the end of the log.
-6. A page has its runs in packed form, and only the reader decodes them. A frame of a store, or a `Chunk` of the feed, is passed
-   on as it is if the page takes all of it. Otherwise its runs are selected in bulk. Only edited and removed runs, and
-   those in which a page begins or ends, are handled one by one.
-7. If a reader asks for changes, a store's pages also have the edits and removals (``pattern_changes``).
-8. The shares of a reader divide the work of decoding a frame or a chunk, too (``slotted_runs``).
+A `LogPosition` counts messages, not records or bytes: those of all sessions except the internal ones, including removed ones.
+So its meaning depends neither on the pattern nor on rights, and compaction does not change it. The feed and the stores use the
+same positions.
+
+A page has the messages of the sessions that match each of the request's filters and lie in its hash slots. For example, with
+the pattern `a*` and a frame whose blocks have the sessions [a1, a2], [a3, b1, a4] and [b2], the page gets the first block as it
+is stored, the rows a3 and a4 with their places 2 and 4, and nothing of the last block. Only edited and removed messages are
+handled one run at a time. Removed ones appear as a gap, in their place. If a reader asks for changes, a store's pages also have
+the edits and removals themselves (``pattern_changes``).
+
+Every page advances the reader's position, unless the reader is at the end of the log.
 """
 
-from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from bisect import bisect_left
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import cached_property, lru_cache
-from itertools import accumulate, compress, repeat
+from itertools import groupby
 from operator import itemgetter
-from typing import Any, Final, NamedTuple
-
-import msgpack
+from typing import Any, Final, NamedTuple, Protocol
 
 from trilogue import wire
-from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition, PageChange, changes_in
-from trilogue.actors.protocol.delivery.slotted_runs import Outline, SlottedCache, SlottedRuns
+from trilogue.actors.protocol.delivery.chunks import MESSAGE_OVERHEAD_BYTES, Block, Chunk, cached_slot_of, rows_where
+from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition, changes_in
 from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.actors.protocol.format.records import (
-    BODIES,
-    EDIT,
-    FIRST_SEQ,
-    GONE,
-    KIND,
-    RUN,
-    SESSION,
-    Run,
-    TrimmedRun,
-    TrimRecord,
-    pack_records,
-    part_of,
-    run_of,
-    size_of,
-)
+from trilogue.actors.protocol.format.blocks import reader_batch_of, reader_runs_of
+from trilogue.actors.protocol.format.records import Run, TrimmedRun, TrimRecord
 from trilogue.actors.protocol.globs import Globs, are_cheap, compile_globs, not_plain
-from trilogue.actors.protocol.ids import HIDDEN, SLOTS, slot_of
+from trilogue.actors.protocol.ids import HIDDEN, SLOTS
 from trilogue.actors.protocol.messages import Edit
+from trilogue.wire import PageChange, ReaderBatch, RemovedMessages
 
 FILTERS_MAX: Final = 2
 PATTERNS_MAX: Final = 256
@@ -56,27 +40,23 @@ LARGE_PATTERNS_MAX: Final = 131_072
 LARGE_FILTER_CHARACTERS_MAX: Final = 1 << 20
 LARGE_GLOB_CHARACTERS_MAX: Final = 32_768
 """The part of a large filter that may be neither names nor prefixes."""
-MESSAGE_OVERHEAD_BYTES: Final = 128
-"""The bytes that each message counts towards a page's size, besides its body and headers. A whole gap counts this once."""
 RUNS_MIN: Final = 1024
 """The number of edited or removed runs between checks of a page's time limit.
 
 The number is large because ending a page inside a frame is costly: the next page must decode that frame again.
 """
-COSTLY_RUNS_MIN: Final = 2
-"""The number of any runs between those checks, if the filters are costly to match."""
+COSTLY_NAMES_MIN: Final = 2
+"""The number of names that are matched between those checks, if the filters are costly."""
+SORTED_MESSAGES_MIN: Final = 32
+"""A smaller chunk is not worth sorting by hash slot."""
 NUMBER_END: Final = 1 << 62
-SCATTERED: Final = 0
-"""The kind of `ScatteredRuns`. No record has it."""
 
 type Filters = Sequence[Sequence[str]]
 """Lists of shell patterns. A session passes if it matches some pattern of every list."""
 type FilterKey = tuple[tuple[str, ...], ...]
 """`Filters` in a hashable form."""
-type Runs = Sequence[Sequence[Any]]
-"""Runs as plain arrays, in the form that readers receive. Those of a store may also be trimmed runs."""
-
-_kind_of, _session_of, _bodies_of = itemgetter(KIND), itemgetter(SESSION), itemgetter(BODIES)
+type _Single = tuple[int, Run | TrimmedRun]
+"""A run that needs `Revisions.current`, after its place."""
 
 
 class LogPosition(NamedTuple):
@@ -89,94 +69,6 @@ class LogPosition(NamedTuple):
     def last_frame_read(self) -> int:
         """The last frame that the reader has certainly begun to read."""
         return self.frame + 1 if self.passed else self.frame
-
-
-class RemovedMessages(NamedTuple):
-    """Stands for `messages` removed messages from `first_seq` onward. The session now begins at `first_available`.
-
-    `stored_at_us` is their time, or 0 if that is lost. If there are none, it is the time of the removal.
-    """
-
-    kind: int
-    session: str
-    first_seq: int
-    messages: int
-    first_available: int
-    stored_at_us: int
-
-
-class ScatteredRuns(NamedTuple):
-    """Packed runs that have other messages between them. `places` has the `LogPosition.passed` before each run."""
-
-    kind: int
-    runs: bytes
-    places: Sequence[int]
-
-
-class Chunk(NamedTuple):
-    """Consecutive runs in packed form.
-
-    `sessions` is the packed list of their session names. `messages` counts their messages, except those of internal sessions.
-    """
-
-    runs: bytes
-    sessions: bytes
-    messages: int
-
-
-def unpack_arrays(packed: bytes | memoryview) -> Runs:
-    """Decode packed records without validation. Tuples take half the time of lists, which the garbage collector must track."""
-    arrays: Runs = msgpack.unpackb(packed, use_list=False)
-    return arrays
-
-
-def _has_hidden(sessions: Iterable[str]) -> bool:
-    return any(map(str.startswith, sessions, repeat(HIDDEN)))
-
-
-def _visible(runs: Runs) -> Runs:
-    return [run for run in runs if not run[SESSION].startswith(HIDDEN)]
-
-
-def chunks_of(runs: Runs, runs_max: int) -> list[Chunk]:
-    """Pack runs into chunks."""
-    chunks = []
-    for first in range(0, len(runs), runs_max):
-        some = [*runs[first : first + runs_max]]
-        sessions = [*map(_session_of, some)]
-        messages = sum(map(len, map(_bodies_of, _visible(some) if _has_hidden(sessions) else some)))
-        chunks.append(Chunk(pack_records(some), pack_records(sessions), messages))
-    return chunks
-
-
-def places_of(runs: Runs, passed: int) -> list[int]:
-    """Return the `LogPosition.passed` before each of these consecutive runs, and after the last."""
-    counts: Iterable[int] = map(len, map(_bodies_of, runs))
-    if GONE in map(_kind_of, runs):
-        counts = [TrimmedRun._make(run).messages if run[KIND] == GONE else len(run[BODIES]) for run in runs]
-    return [*accumulate(counts, initial=passed)]
-
-
-def outline_of(runs: Runs, kinds: Iterable[int] = (RUN,)) -> Outline:
-    """Return the outline of consecutive runs. `kinds` are those of the records that they come from."""
-    runs = _visible(runs)
-    trimmed = frozenset(run[SESSION] for run in runs if run[KIND] == GONE)
-    return Outline(pack_records([*runs]), [*map(_session_of, runs)], places_of(runs, 0), trimmed, frozenset(kinds))
-
-
-def _outline_of_chunk(packed: bytes) -> Outline:
-    return outline_of(unpack_arrays(packed))
-
-
-def unpacked_entries(entries: Iterable[Sequence[Any]]) -> Iterator[tuple[int, int, Any]]:
-    """Yield the entries of a page, with each packed run as a `Run` in an entry of its own."""
-    for frame, passed, item in entries:
-        if type(item) is not bytes and item[KIND] != SCATTERED:
-            yield frame, passed, item
-            continue
-        packed, places = (item, ()) if type(item) is bytes else item[1:]
-        runs = msgpack.unpackb(packed)
-        yield from zip(repeat(frame), places or places_of(runs, passed), map(run_of, runs), strict=False)
 
 
 class PageQuery(NamedTuple):
@@ -218,16 +110,23 @@ class PageQuery(NamedTuple):
         return PageQuery(self.position, filters, min(self.size_bytes, bytes_max), self.changes, self.slots)
 
 
-type Current = Callable[[Run | TrimmedRun, int], Iterable[Run | RemovedMessages | int]]
-"""A function that applies later edits and trims to a stored run. Its second argument is how many leading messages to skip.
+class Revisions(Protocol):
+    """What has happened to the messages of a frame since they were stored."""
 
-The result may stop before the end of the run. An int in the result is a count of messages that the page omits.
-"""
-type Revised = Mapping[str, Callable[[int, int], bool]]
-"""For each session that may need `Current`, a function that tells whether a run does, given its first seq and its length."""
-type RevisedAmong = Callable[[set[str]], Revised]
-type Changed = Callable[[Edit | TrimRecord], Run | RemovedMessages | None]
-"""A function that returns what a reader of changes gets for a record, if anything."""
+    def revised_sessions(self, frame: int, sessions: set[str]) -> set[str]:
+        """Return at least those of the sessions that have an edited or a removed message in the frame."""
+
+    def revised_seqs(self, frame: int, session: str, first: int, last: int) -> tuple[int, Collection[int]]:
+        """For the session's seqs `first` to `last` in the frame, return the one below which all are removed, and the edited."""
+
+    def current(self, frame: int, run: Run | TrimmedRun, skip: int) -> Iterable[Run | RemovedMessages | int]:
+        """Yield the current form of a run, without its first `skip` messages, and possibly without its last ones.
+
+        An int counts messages that the page omits.
+        """
+
+    def changed(self, frame: int, record: Edit | TrimRecord) -> ReaderBatch | RemovedMessages | None:
+        """Return what a reader of changes gets for a record, if anything."""
 
 
 def is_large(patterns: Sequence[str]) -> bool:
@@ -250,62 +149,76 @@ def _compiled(filters: FilterKey) -> list[Globs]:
 
 def gap_of(session: str, first_seq: int, messages: int, first_available: int, stored_at_us: int) -> RemovedMessages:
     """Return a `RemovedMessages` for these messages. Its `first_available` always lies after the gap."""
-    return RemovedMessages(GONE, session, first_seq, messages, max(first_available, first_seq + messages), stored_at_us)
+    return RemovedMessages(session, first_seq, messages, max(first_available, first_seq + messages), stored_at_us)
 
 
-def _unchanged(run: Run | TrimmedRun, skip: int) -> tuple[Run]:
-    assert isinstance(run, Run)
-    return (part_of(run, run.first_seq + skip, len(run.bodies) - skip) if skip else run,)
-
-
-def _none_revised(_: set[str]) -> Revised:
-    return {}
-
-
-def _needs_current(run: Sequence[Any], changed: Revised) -> bool:
-    return run[KIND] == GONE or (run[SESSION] in changed and changed[run[SESSION]](run[FIRST_SEQ], len(run[BODIES])))
+def _without_revised(blocks: list[Block], frame: int, revisions: Revisions) -> tuple[list[Block], list[_Single]]:
+    """Return the blocks without their edited and removed rows, and the runs of those rows."""
+    suspects = revisions.revised_sessions(frame, set[str]().union(*[block.sessions for block in blocks]))
+    firsts: dict[str, int] = {}
+    lasts: dict[str, int] = {}
+    for block in blocks if suspects else ():
+        if own := suspects.intersection(block.sessions):
+            seqs = block.batch.numbers(block.batch.seqs)
+            first_seqs = dict(zip(reversed(block.sessions), reversed(seqs), strict=True))
+            firsts.update({session: first_seqs[session] for session in own if session not in firsts})
+            lasts.update(zip(block.sessions, seqs, strict=True))
+    revised = {}
+    for session, first in firsts.items():
+        first_kept, edited = revisions.revised_seqs(frame, session, first, lasts[session])
+        if edited or first < first_kept:
+            revised[session] = first_kept, edited
+    if not revised:
+        return blocks, []
+    kept: list[Block] = []
+    singles: list[_Single] = []
+    for block in blocks:
+        if revised.keys().isdisjoint(block.sessions):
+            kept.append(block)
+            continue
+        pairs = zip(map(revised.get, block.sessions), block.batch.numbers(block.batch.seqs), strict=True)
+        is_kept = [not found or (seq >= found[0] and seq not in found[1]) for found, seq in pairs]
+        if rows := rows_where(is_kept):
+            kept.append(block.take(rows))
+        others = [(row, block.places[row]) for row, flag in enumerate(is_kept) if not flag]
+        for _, adjacent in groupby(enumerate(others), lambda numbered: numbered[1][1] - numbered[0]):
+            (_, (start, place)), *rest = adjacent
+            for run in reader_runs_of(block.batch.part(start, start + 1 + len(rest))):
+                singles.append((place, run))
+                place += len(run.bodies)
+    return kept, singles
 
 
 class PageBuilder:
-    """Collects one page.
+    """Collects one page, whose entries are `wire.PageEntry`. It ends early once `has_time` returns False."""
 
-    Each entry is (frame, passed, item), where `frame` and `passed` give the position before the item. An item is a run, a gap,
-    the bytes of consecutive packed runs, `ScatteredRuns`, or a `PageChange`.
-    """
-
-    def __init__(self, query: PageQuery, has_time: Callable[[], bool], cache: SlottedCache | None = None) -> None:
-        """The page ends early once `has_time` returns False."""
-        self._cache = cache
+    def __init__(self, query: PageQuery, has_time: Callable[[], bool]) -> None:
         self.position = query.position
         self.has_time = has_time
-        self.entries: list[tuple[int, int, Run | RemovedMessages | PageChange | ScatteredRuns | bytes]] = []
+        self.entries: list[tuple[int, int | Sequence[int], object]] = []
         self.changes = query.changes
         self._changes_frame = query.position.frame  # The key in `changes` is valid only while the position has this frame.
         self.size_bytes = 0
-        self._bytes_max = query.size_bytes
         self._query = query
 
     @cached_property
     def _globs(self) -> list[Globs]:
-        """The compiled filters. A page without runs to check does not need them."""
+        """The compiled filters. A page without messages to check does not need them."""
         return _compiled(self._query.key)
 
-    @property
+    @cached_property
     def _is_costly(self) -> bool:
         return any(one.is_costly for one in self._globs)
 
     @property
     def room_bytes(self) -> int:
-        """How much the page may still grow."""
-        return self._bytes_max - self.size_bytes
+        return self._query.size_bytes - self.size_bytes
 
     @property
     def is_full(self) -> bool:
-        """Whether the page has reached its size."""
         return bool(self.entries) and self.room_bytes <= 0
 
     def matches(self, session: str) -> bool:
-        """Return whether the session passes the filters."""
         return not session.startswith(HIDDEN) and bool(self._passing({session}))
 
     def may_match(self, sessions: Iterable[str]) -> bool:
@@ -313,237 +226,129 @@ class PageBuilder:
         return any(self._is_costly or self.matches(session) for session in sessions)
 
     def _passing(self, sessions: set[str]) -> set[str]:
-        """Return the sessions that pass the filters, which may be internal ones."""
-        sessions = self._matching(sessions)
-        if self._query.slots is not None:
-            first, end = self._query.slots
-            sessions = {session for session in sessions if first <= slot_of(session) < end}
-        return sessions
-
-    def _matching(self, sessions: set[str]) -> set[str]:
-        """Like `_passing`, whatever their slots."""
         for one in self._globs:
             sessions = one.matching(sessions)
+        if self._query.slots is not None:
+            first, end = self._query.slots
+            sessions = {session for session in sessions if first <= cached_slot_of(session) < end}
         return sessions
 
-    def slotted(self, records: bytes | memoryview, outline: Callable[[bytes], Outline]) -> SlottedRuns | None:
-        """Return packed records in the form that is fastest for a share, or None if the page has no use for that."""
-        if self._query.slots is None or self._cache is None or self._is_costly:
-            return None
-        return self._cache.get(bytes(records), outline)
+    def add(self, upto: int, chunk: Chunk, revisions: Revisions | None = None) -> bool:
+        """Add the chunk of the frames `position.frame` + 1 to `upto`. Return False if the page has ended within it.
 
-    def add(
-        self,
-        upto: int,
-        runs: Runs | SlottedRuns,
-        current: Current = _unchanged,
-        revised: RevisedAmong = _none_revised,
-        records: Iterable[object] = (),
-        changed: Changed = lambda _: None,
-        packed: bytes | memoryview = b"",
-    ) -> bool:
-        """Add `runs`, which come from the frames `position.frame` + 1 to `upto`. Return False if the page has ended.
-
-        A reader of changes then gets those among `records`, which must be the records of a single frame. `packed` is
-        either empty, or exactly `runs` in packed form.
+        A chunk needs `revisions` if it may be outdated. It must then have only one frame.
         """
-        if (counted := self._add_runs(runs, 0, packed, current, revised)) is None:
+        frame, skip = self.position
+        blocks, stop = self._select(chunk)
+        if revisions is None:
+            end = self._add_blocks(blocks)
+        else:
+            blocks, singles = _without_revised(blocks, upto, revisions) if blocks else ([], [])
+            if chunk.trimmed:
+                singles += [(at, run) for at, run in chunk.trimmed if skip < at + run.messages and (stop is None or at < stop)]
+                singles.sort(key=itemgetter(0))
+            end = self._add_between(blocks, singles, upto, revisions) if singles else self._add_blocks(blocks)
+        if end is not None or (end := stop) is not None:
+            self.position = LogPosition(frame, max(end, skip))
             return False
-        frame, passed = self.position
-        if self.changes is not None and not self._add_changes(LogPosition(frame, max(passed, counted)), records, changed):
+        if revisions is not None and not self._add_changes(LogPosition(frame, max(skip, chunk.messages)), chunk, revisions):
             return False
-        self.position = LogPosition(upto, max(0, self.position.passed - counted))
+        self.position = LogPosition(upto, max(0, skip - chunk.messages))
         return True
 
-    def add_whole(self, frame: int, packed: memoryview, sessions: list[str], revised: RevisedAmong) -> bool:
-        """Take all of a frame that has only runs, or none of it. `sessions` has the session of each run.
+    def _select(self, chunk: Chunk) -> tuple[list[Block], int | None]:
+        """Return the rows after the position that pass the filters, and the place at which room or time ran out, if any."""
+        skip, slots = self.position.passed, self._query.slots
+        blocks = chunk.blocks_in(*slots) if slots and chunk.messages >= SORTED_MESSAGES_MIN else chunk.blocks
+        if skip:
+            blocks = (block.part(bisect_left(block.places, skip)) for block in blocks if block.places[-1] >= skip)
+        if chunk.blocks and self._is_costly:
+            step = COSTLY_NAMES_MIN
+            blocks = (block.part(row, row + step) for block in blocks for row in range(0, len(block.places), step))
+        selected: list[Block] = []
+        room_bytes = self.room_bytes
+        for number, block in enumerate(blocks):
+            if number and (room_bytes <= 0 or not self.has_time()):
+                return selected, block.places[0]
+            if passing := self._passing(distinct := {*block.sessions}):
+                is_whole = len(passing) == len(distinct)
+                selected.append(block if is_whole else block.take(rows_where(map(passing.__contains__, block.sessions))))
+                room_bytes -= selected[-1].size_bytes
+        return selected, None
 
-        Return False, and change nothing, if the frame needs `add`. Messages are not counted: each run has one's overhead.
-        """
-        if self.position.passed or self._is_costly:
-            return False
-        if passing := self._passing(distinct := {*sessions}):
-            size_bytes = len(packed) + MESSAGE_OVERHEAD_BYTES * len(sessions)
-            if len(passing) < len(distinct) or size_bytes > self.room_bytes or _has_hidden(passing) or revised(passing):
-                return False
-            self.entries.append((*self.position, bytes(packed)))
-            self.size_bytes += size_bytes
-        self.position = LogPosition(frame)
-        return True
+    def _add_blocks(self, blocks: Iterable[Block]) -> int | None:
+        """Add as many rows as fit, and at least one to an empty page. Return the place of the first other row, if any."""
+        for block in blocks:
+            part, room_bytes = block, self.room_bytes
+            if block.size_bytes > room_bytes and self.size_bytes > room_bytes:
+                return block.places[0]  # The page is half full, so dividing the block is not worth it.
+            while part.size_bytes > room_bytes and len(part.places) > 1:  # Less than their share, as rows differ in size.
+                part = block.part(0, max(1, len(part.places) * room_bytes * 7 // (part.size_bytes * 8)))
+            if part.size_bytes > room_bytes and self.entries:
+                return block.places[0]
+            places = part.places
+            is_dense = places[-1] - places[0] == len(places) - 1
+            self.entries.append((self.position.frame, places[0] if is_dense else places, part.sent))
+            self.size_bytes += part.size_bytes
+            if part is not block:
+                return block.places[len(places)]
+        return None
 
-    def _add_changes(self, before: LogPosition, records: Iterable[object], changed: Changed) -> bool:
+    def _add_between(self, blocks: list[Block], singles: list[_Single], number: int, revisions: Revisions) -> int | None:
+        """Like `_add_blocks`, with runs of the frame `number` between the rows."""
+        at = row = 0  # The next block, and its next row.
+        checked_after = COSTLY_NAMES_MIN if self._is_costly else RUNS_MIN
+        for taken, (place, run) in enumerate(singles, 1):
+            while at < len(blocks) and (stop := bisect_left(blocks[at].places, place)) > row:
+                if (end := self._add_blocks([blocks[at].part(row, stop)])) is not None:
+                    return end
+                at, row = (at + 1, 0) if stop == len(blocks[at].places) else (at, stop)
+            if self.is_full:
+                return place
+            end = place + (len(run.bodies) if isinstance(run, Run) else run.messages)
+            if isinstance(run, Run) or self.matches(run.session):
+                start = max(place, self.position.passed)
+                if (reached := self._add_current(start, revisions.current(number, run, start - place))) < end:
+                    return reached
+            if not taken % checked_after and not self.has_time():
+                return end
+        return self._add_blocks([blocks[at].part(row), *blocks[at + 1 :]] if at < len(blocks) else [])
+
+    def _add_current(self, place: int, parts: Iterable[Run | RemovedMessages | int]) -> int:
+        """Add the result of `Revisions.current`, whatever its size. Return the place after it."""
+        for part in parts:
+            if isinstance(part, int):
+                place += part
+            elif isinstance(part, RemovedMessages):
+                self.append(place, part)
+                place += part.messages
+            else:
+                self.append(place, reader_batch_of([part]))
+                place += len(part.bodies)
+        return place
+
+    def append(self, place: int, item: ReaderBatch | RemovedMessages | PageChange) -> None:
+        """Add an item, whatever its size."""
+        self.entries.append((self.position.frame, place, item))
+        content = item.item if isinstance(item, PageChange) else item
+        self.size_bytes += Block(content, 0).size_bytes if isinstance(content, ReaderBatch) else MESSAGE_OVERHEAD_BYTES
+
+    def _add_changes(self, before: LogPosition, chunk: Chunk, revisions: Revisions) -> bool:
         """Add the changes that follow the frame's last message, which ends at `before`. Return False if the page has ended."""
-        assert self.changes is not None
+        if self.changes is None:
+            return True
         after = self.changes.key if before.frame == self._changes_frame else (0, 0)
-        for key, record in changes_in(records, self.matches):
+        for key, record in changes_in(chunk.changes, self.matches):
             if key <= after:
                 continue
-            if (item := changed(record)) is not None:
-                self.entries.append((*before, PageChange(EDIT, key, item, record.stored_at_us)))
-                self.size_bytes += MESSAGE_OVERHEAD_BYTES + (size_of(item) if isinstance(item, Run) else 0)
+            if (item := revisions.changed(before.frame + 1, record)) is not None:
+                self.append(before.passed, PageChange(key, item, record.stored_at_us))
             if self.is_full or not self.has_time():
                 self.position = before
                 self.changes = self.changes.at(key)
                 self._changes_frame = before.frame
                 return False
         return True
-
-    def add_chunks(self, upto: int, chunks: Iterable[Chunk]) -> bool:
-        """Like `add`, for packed runs."""
-        frame, skip = self.position
-        counted = 0
-        is_first = True
-        is_costly = self._is_costly
-        for chunk in chunks:
-            start = counted
-            counted += chunk.messages
-            if counted <= skip:
-                continue
-            size_bytes = len(chunk.runs) + MESSAGE_OVERHEAD_BYTES * chunk.messages
-            fits = size_bytes <= self.room_bytes
-            if (not is_first and not self.has_time()) or (not fits and self.room_bytes < self.size_bytes):
-                self.position = LogPosition(frame, max(start, skip))
-                return False
-            is_first = False
-            slotted = self.slotted(chunk.runs, _outline_of_chunk)
-            if slotted is None and not is_costly:
-                sessions = {*msgpack.unpackb(chunk.sessions)}
-                if not (passing := self._passing(sessions)):
-                    continue
-                if fits and start >= skip and len(passing) == len(sessions) and not _has_hidden(sessions):
-                    self.entries.append((frame, start, chunk.runs))
-                    self.size_bytes += size_bytes
-                    continue
-            if self._add_runs(slotted or unpack_arrays(chunk.runs), start, b"", _unchanged, _none_revised) is None:
-                return False
-        self.position = LogPosition(upto, max(0, skip - counted))
-        return True
-
-    def _add_runs(
-        self, runs: Runs | SlottedRuns, counted: int, packed: bytes | memoryview, current: Current, revised: RevisedAmong
-    ) -> int | None:
-        """Add runs to the page. If the page ends among them, set `position` and return None.
-
-        `counted` is the number of messages between frame `position.frame` and these runs. If the page does not end, return
-        `counted` plus the messages in these runs.
-        """
-        frame, skip = self.position
-        if isinstance(runs, SlottedRuns):
-            if (end := self._add_slotted(runs, counted, current, revised)) is None:
-                return counted + runs.places[-1]
-            self.position = LogPosition(frame, max(end, skip))
-            return None
-        if _has_hidden(map(_session_of, runs)):
-            runs, packed = _visible(runs), b""
-        places = places_of(runs, counted)
-        step = COSTLY_RUNS_MIN if runs and self._is_costly else max(1, len(runs))
-        begin = max(0, bisect_right(places, skip) - 1)
-        for first in range(begin, len(runs), step):
-            if first > begin and not self.has_time():
-                end = places[first]
-            else:
-                some = runs[first : first + step]
-                whole = packed if len(some) == len(runs) else b""
-                end = self._add_passing(some, places[first : first + step + 1], whole, current, revised)
-            if end is not None:
-                self.position = LogPosition(frame, max(end, skip))
-                return None
-        return places[-1]
-
-    def _add_passing(
-        self, runs: Runs, places: list[int], packed: bytes | memoryview, current: Current, revised: RevisedAmong
-    ) -> int | None:
-        """Add the runs that pass the filters. If the page ends among them, return the `passed` at which it does."""
-        sessions = [*map(_session_of, runs)]
-        passing = self._passing(distinct := {*sessions})
-        starts, ends = places[:-1], places[1:]
-        if len(passing) < len(distinct):
-            mask = [*map(passing.__contains__, sessions)]
-            runs, starts, ends, packed = [*compress(runs, mask)], [*compress(starts, mask)], [*compress(ends, mask)], b""
-        return self._add_selected(runs, starts, ends, packed, current, revised(passing))
-
-    def _add_slotted(self, slotted: SlottedRuns, counted: int, current: Current, revised: RevisedAmong) -> int | None:
-        """Like `_add_passing`. The runs stay packed unless one of them needs `current`."""
-        assert self._query.slots is not None
-        places, skip = slotted.places, self.position.passed
-        own = slotted.indexes_in(*self._query.slots)
-        del own[: bisect_left(own, bisect_right(places, skip - counted) - 1)]
-        sessions = [*map(slotted.sessions.__getitem__, own)]
-        if len(passing := self._matching(distinct := {*sessions})) < len(distinct):
-            own = [*compress(own, map(passing.__contains__, sessions))]
-        if not own:
-            return None
-        runs: list[Any] = [*map(slotted.runs.__getitem__, own)]
-        starts, ends = [counted + places[k] for k in own], [counted + places[k + 1] for k in own]
-        is_plain = not (changed := revised(passing)) and starts[0] >= skip and passing.isdisjoint(slotted.trimmed)
-        if is_plain and (count := self._add_packed(runs, starts, ends, b"")):
-            return starts[count] if count < len(runs) else None
-        return self._add_selected(unpack_arrays(pack_records(runs)), starts, ends, b"", current, changed)
-
-    def _add_selected(
-        self,
-        runs: Runs,
-        starts: list[int],
-        ends: list[int],
-        packed: bytes | memoryview,
-        current: Current,
-        changed: Revised,
-    ) -> int | None:
-        """Like `_add_passing`, for runs that pass. `changed` has their revised sessions."""
-        singly: list[int] = []  # The indexes of the runs that need `current`.
-        if changed or GONE in map(_kind_of, runs):
-            singly = [k for k in reversed(range(len(runs))) if _needs_current(runs[k], changed)][::-1]
-        if runs and starts[0] < self.position.passed and 0 not in singly[:1]:
-            singly.insert(0, 0)
-        at = taken = 0
-        while at < len(runs):
-            stop = singly[k] if (k := bisect_left(singly, at)) < len(singly) else len(runs)
-            if at < stop:
-                at += self._add_packed(runs[at:stop], starts[at:stop], ends[at:stop], b"" if singly else packed)
-                if at == len(runs):
-                    break
-                if at < stop and self.entries:
-                    return starts[at]
-            if self.is_full:
-                return starts[at]
-            end = self._add_one(runs[at], starts[at], current)
-            taken += 1
-            if end < ends[at] or self.is_full or (not taken % RUNS_MIN and not self.has_time()):
-                return end
-            at, packed = at + 1, b""
-        return None
-
-    def _add_packed(self, runs: Runs, starts: list[int], ends: list[int], packed: bytes | memoryview) -> int:
-        """Add as many of the runs as fit, in one entry, and return their number."""
-        count, room_bytes = len(runs), self.room_bytes
-        while count and room_bytes > 0:
-            packed = packed or pack_records([*runs[:count]])
-            messages = sum(ends[:count]) - sum(starts[:count])
-            if (size_bytes := len(packed) + MESSAGE_OVERHEAD_BYTES * messages) <= room_bytes:
-                is_dense = ends[count - 1] - starts[0] == messages
-                item = bytes(packed) if is_dense else ScatteredRuns(SCATTERED, bytes(packed), starts[:count])
-                self.entries.append((self.position.frame, starts[0], item))
-                self.size_bytes += size_bytes
-                return count
-            count, packed = count * room_bytes * 7 // (size_bytes * 8), b""  # Less than their share, as runs differ in size.
-        return 0
-
-    def _add_one(self, run: Sequence[Any], start: int, current: Current) -> int:
-        """Add a run in its current form, whatever its size. Return the `passed` after the part that was added."""
-        frame, skip = self.position
-        at = max(start, skip)
-        for part in current(TrimmedRun._make(run) if run[KIND] == GONE else run_of(run), at - start):
-            if isinstance(part, int):
-                at += part
-                continue
-            self.entries.append((frame, at, part))
-            if isinstance(part, RemovedMessages):
-                at += part.messages
-                self.size_bytes += MESSAGE_OVERHEAD_BYTES
-            else:
-                at += len(part.bodies)
-                self.size_bytes += size_of(part) + MESSAGE_OVERHEAD_BYTES * len(part.bodies)
-        return at
 
     def pass_over(self, upto: int, messages: int | None = 0) -> None:
         """Advance the position to frame `upto`, over this many omitted messages. None stands for all that it has passed."""
@@ -552,11 +357,6 @@ class PageBuilder:
 
     @property
     def page(self) -> list[Any]:
-        """The page as it is sent: the entries, the position after them, and any `ChangePosition`."""
-        if self.changes is not None:
-            return [
-                self.entries,
-                self.position,
-                self.changes if self.position.frame == self._changes_frame else self.changes.at(),
-            ]
-        return [self.entries, self.position]
+        """The page as it is sent (`wire.PatternPageFields`)."""
+        is_in_frame = self.changes is None or self.position.frame == self._changes_frame
+        return [self.entries, self.position, self.changes if is_in_frame else self.changes and self.changes.at()]

@@ -5,7 +5,7 @@ A client sorts each batch by session, so that a session's messages share few blo
 """
 
 from bisect import bisect_left
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 from itertools import accumulate, chain, compress, count, repeat
 from operator import add
 from typing import Any, Final
@@ -24,10 +24,11 @@ from trilogue.actors.protocol.format.records import (
     STORED_AT_US,
     Run,
     headers_of,
+    run_of,
     runs_of,
 )
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS
-from trilogue.wire import ROW_OVERHEAD_BYTES, Batch
+from trilogue.wire import ROW_OVERHEAD_BYTES, Batch, ReaderBatch, concatenated
 
 BLOCK_BYTES: Final = 16 * 1024
 """A block ends with the row that fills this size. A run that was written as one, such as an atomic batch, is never divided."""
@@ -88,6 +89,28 @@ def batch_of(runs: Sequence[Sequence[Any]]) -> Batch:
     return batch.shortest()
 
 
+def reader_batch_of(runs: Sequence[Sequence[Any]]) -> ReaderBatch:
+    """Like `batch_of`, for runs that may be edited."""
+    if all(run[KIND] in (RUN, KEYED) for run in runs):
+        return ReaderBatch.of(batch_of(runs))
+    edits = [0 if run[KIND] in (RUN, KEYED) else run[KIND] for run in runs for _ in run[BODIES]]
+    return ReaderBatch.of(batch_of(runs), edits)
+
+
+def reader_runs_of(batch: ReaderBatch) -> list[Run]:
+    """Return a batch's runs. An edited message is a run of its own, whose kind is that of its edit."""
+    if not batch.edits:
+        return [*map(run_of, runs_of(batch))]
+    runs: list[Run] = []
+    start = 0
+    for row, kind in enumerate([*batch.listed(batch.edits), None]):
+        if kind != 0:
+            runs += map(run_of, runs_of(batch.part(start, row)) if start < row else ())
+            runs += [run_of((kind, *run[SESSION:])) for run in runs_of(batch.part(row, row + 1))] if kind else ()
+            start = row + 1
+    return runs
+
+
 def as_stored(records: Iterable[Any]) -> list[Any]:
     """Return the records of a frame, with blocks in place of batches and runs.
 
@@ -132,6 +155,32 @@ def runs_in(messages: Messages, sessions: Collection[str] | None = None) -> list
         elif isinstance(one.sessions, list) and (rows := [*compress(count(), map(sessions.__contains__, one.sessions))]):
             runs += runs_of(one if len(rows) == len(one) else one.take(rows))
     return runs
+
+
+def batches_by_session(messages: Messages, sessions: Container[str]) -> list[ReaderBatch]:
+    """Return one batch for each of these sessions that has any of the messages."""
+    parts: dict[str, list[ReaderBatch]] = {}
+    for one in messages:
+        if not isinstance(one, Batch):
+            if one[SESSION] in sessions:
+                parts.setdefault(one[SESSION], []).append(ReaderBatch.of(batch_of([one])))
+        elif isinstance(one.sessions, str):
+            if one.sessions in sessions:
+                parts.setdefault(one.sessions, []).append(ReaderBatch.of(one))
+        else:
+            rows: dict[str, list[int]] = {}
+            for row in compress(count(), map(sessions.__contains__, one.sessions)):
+                rows.setdefault(one.sessions[row], []).append(row)
+            batch = ReaderBatch.of(one)
+            for session, own in rows.items():
+                parts.setdefault(session, []).append(batch.take(own))
+    return [of_one_session(own) for own in parts.values()]
+
+
+def of_one_session(parts: Sequence[ReaderBatch]) -> ReaderBatch:
+    """Join batches with consecutive messages of one session."""
+    batch = concatenated(parts)
+    return batch if len(batch.bodies) == 1 or (type(batch.sessions) is str and len(parts) == 1) else batch.shortest()
 
 
 def sessions_in(messages: Messages) -> Iterator[str]:

@@ -550,11 +550,6 @@ def readable_run(item: Sequence[Any]) -> Run:
     return run_of((RUN, *item[SESSION:RUN_FIELDS], *headers))
 
 
-def message_count(runs: Iterable[Sequence[Any]]) -> int:
-    """Return the total number of messages in these runs, which may be plain arrays."""
-    return sum([len(run[BODIES]) for run in runs])
-
-
 def size_of(run: Run) -> int:
     """Return the total size of a run's bodies and headers, in bytes."""
     size = sum(map(len, run[BODIES]))
@@ -574,37 +569,6 @@ def messages_of(run: Run) -> list[Message]:
     # This avoids a Python-level loop, because a lagging reader decodes hundreds of thousands of messages per second.
     same = repeat(session), count(first_seq), repeat(sender_of(sender_id)), repeat(sender_id), count(first_n)
     return [*map(_new, repeat(Message), zip(*same, bodies, sent_at_us, repeat(stored_at_us), repeat(EDITS.get(kind, ""))))]
-
-
-def messages_in(session: str, raw: Iterable[Any]) -> tuple[list[Message], bool]:
-    """Return the messages in a page of unvalidated run arrays, and whether the runs are contiguous.
-
-    Raises `ValueError` or `TypeError` if the arrays are not runs of this session.
-    """
-    messages: list[Message] = []
-    next_seq = 0
-    dense = True
-    known_id = sender = ""
-    for item in raw:
-        try:  # The fast path is tuned for chats, which have few senders, and mostly runs of one message without headers.
-            kind, name, sender_id, n, seq, stored_at_us, (sent_at_us,), (body,) = item
-        except ValueError:
-            kind = None
-        if kind == RUN and name == session and type(seq) is int and type(n) is int and seq > 0:
-            if sender_id != known_id:
-                known_id, sender = sender_id, sender_of(sender_id)
-            messages.append(_new(Message, (session, seq, sender, sender_id, n, body, sent_at_us, stored_at_us, "")))
-            end = seq + 1
-        else:
-            kind, name, _, n, seq, _, _, bodies = item if len(item) == RUN_FIELDS else item[:-1]
-            if kind not in EDITS or name != session or type(seq) is not int or type(n) is not int or seq <= 0 or not bodies:
-                raise ValueError("a run of unknown shape, or of another session")
-            messages += messages_of(item)
-            end = seq + len(bodies)
-        if seq != next_seq and next_seq:
-            dense = False
-        next_seq = end
-    return messages, dense
 
 
 def part_of(run: Run, first_seq: int, count: int) -> Run:

@@ -6,7 +6,6 @@ import math
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import Forbidden, HistoryTrimmed, NoResult
-from trilogue.actors.protocol.format.records import messages_of
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.runtime.clocks import EPOCH, wall_us
 from trilogue.client.commit_io.partition_io import PartitionAccess, with_partition_for
@@ -61,8 +60,8 @@ async def read_page(history: History, session: str, limit: int, *, before: int |
 async def _first_of(history: History, session: str, after: int, upto: int) -> list[Message]:
     while after < upto:
         try:
-            runs, _ = await history.page(session, after, upto - after, PAGE_BYTES)
-            return [message for run in runs for message in messages_of(run)]
+            messages, _ = await history.messages(session, after, upto - after, PAGE_BYTES)
+            return messages
         except HistoryTrimmed as trimmed:
             after = trimmed.first_available - 1
     return []

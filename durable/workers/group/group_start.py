@@ -65,9 +65,9 @@ async def _beginning(group: Group, access: PartitionAccess, time_us: int) -> _Be
     start = (await from_time(access.links, access.parts.bulk, access.log, await source.marked_span(START), time_us)).span.start
     last, busy = start.last_frame_read, dict[str, int]()
     async for page in source.stored(LogSpan(start, last)):
-        for *_, run in page.entries:
-            if group.handler_of(run.session) is not None:
-                busy.setdefault(run.session, run.first_seq - 1)
+        for _, session, seq, _ in page.outline():
+            if group.handler_of(session) is not None:
+                busy.setdefault(session, seq - 1)
     # If no checkpoint can list those sessions, handling the frame's few older messages is better than losing newer ones.
     return _Beginning(last, busy) if 2 * len(pack(busy)) <= CHECKPOINT_BYTES_MAX else _Beginning(last - 1)
 

@@ -500,21 +500,21 @@ def _drop_busy_senders(self: Any, _busy: Any, upto: int, drop: Any = SessionStat
 # ---------------------------------------------------------------------- readers and clients
 
 
-def _drop_without_credit(self: Any, runs: Any) -> list[Any]:
-    last_seq = runs[-1].first_seq + len(runs[-1].bodies) - 1
-    for place in self._by_session.get(runs[0].session, {}).values():
-        live = place.at == runs[0].first_seq - 1 and not place.waits
+def _drop_without_credit(self: Any, batch: Any) -> list[Any]:
+    last_seq = batch.last_seq
+    for place in self._by_session.get(batch.session, {}).values():
+        live = place.at == batch.first_seq - 1 and not place.waits
         if live and place.subscription.messages < last_seq - place.at:
             place.at = last_seq
-    return _on_committed(self, runs)
+    return _on_committed(self, batch)
 
 
-def _skip_one_of_a_group(self: Any, runs: Any) -> list[Any]:
+def _skip_one_of_a_group(self: Any, batch: Any) -> list[Any]:
     return [
         effect._replace(subscriptions=effect.subscriptions[:-1])
         if isinstance(effect, Deliver) and len(effect.subscriptions) > 1
         else effect
-        for effect in _on_committed(self, runs)
+        for effect in _on_committed(self, batch)
     ]
 
 
@@ -535,36 +535,27 @@ def _has_or_will(self: Any, source: Any, number: int, has: Any = PartitionSubscr
 
 def _one_gets_the_page(self: Any, event: Any) -> list[Any]:
     for place in self._pages.get((event.session, event.after), [])[1:]:
-        place.at = event.after + sum(len(run.bodies) for run in event.runs)
+        place.at = event.after + len(event.batch or ())
     return _on_page(self, event)
 
 
-def _live_while_a_page_is_read(self: Any, runs: Any) -> list[Any]:
-    for place in self._by_session.get(runs[0].session, {}).values():
+def _live_while_a_page_is_read(self: Any, batch: Any) -> list[Any]:
+    for place in self._by_session.get(batch.session, {}).values():
         place.waits = False
-        place.at = max(place.at, runs[0].first_seq - 1)
-    return _on_committed(self, runs)
+        place.at = max(place.at, batch.first_seq - 1)
+    return _on_committed(self, batch)
 
 
 _on_committed, _on_page = PartitionSubscriptions._on_committed, PartitionSubscriptions._on_page
 
 
-def _arrival_order(self: Any, runs: Any) -> list[Any]:
-    ready: list[Any] = []
-    for run in runs:
-        self._seen_upto = self.at = max(run.first_seq + len(run.bodies) - 1, self.at)
-        ready += _messages_of(run)
-    return ready
+def _arrival_order(self: Any, messages: Any) -> Any:
+    self._seen_upto = self.at = max(messages[-1].seq, self.at)
+    return messages
 
 
-def _messages_of(run: Any) -> list[Any]:
-    from trilogue.actors.protocol.format.records import messages_of
-
-    return list(messages_of(run))
-
-
-def _early_is_next(self: Any, run: Any) -> None:
-    self.at = run.first_seq - 1
+def _early_is_next(self: Any, messages: Any) -> None:
+    self.at = messages[0].seq - 1
 
 
 def _cursor_first(self: Any, reader: Any, runs: Any, arrived: Any = ClientProcess._arrived) -> None:

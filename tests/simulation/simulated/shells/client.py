@@ -14,12 +14,12 @@ from simulated.scheduler import Link, Process
 from simulated.shells.file import OutboxFile
 from trilogue import wire
 from trilogue.actors.protocol.errors import ConflictingKey, GivenUp, MessageTooLarge, ProofOfLoss, TrilogueError
-from trilogue.actors.protocol.format.records import Run
+from trilogue.actors.protocol.format.blocks import reader_runs_of
 from trilogue.actors.protocol.ids import sender_id_of
 from trilogue.actors.protocol.limits import KIB, tuned
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.timing.backoff import ReconnectPacer
-from trilogue.client.connection.links import runs_of
+from trilogue.client.connection.links import delivery_of
 from trilogue.client.outbox.deadlines import Deadlines
 from trilogue.client.outbox.durable import FileOutbox, OutboxCommit
 from trilogue.client.outbox.session_queue import WAITER, WIDTH, Numbering, PendingMessage, message_in, messages_in
@@ -341,15 +341,13 @@ class ClientProcess(Process):
                 self.world.note(self.name, "refused", [[*refusal[:5], refusal[6]] for refusal in refusals])
                 if self.flow.refused(self.world.now / SCALE, epoch, refusals):
                     link.close(self)
-            case wire.Deliver(numbers, raw):
+            case wire.Deliver(numbers, batch):
                 for group in [group for group in self.groups if group.number in numbers]:
-                    reader = group.readers[raw[0][1]]
-                    runs = runs_of(reader.session, raw)
-                    for run in runs:
-                        fact = (reader.name, group.number, run.session, run.first_seq, len(run.bodies))
-                        self.world.history.append(("pushed", self.world.now, *fact))
-                    group.outstanding -= sum(len(run.bodies) for run in runs)
-                    self._arrived(reader, runs)
+                    reader = group.readers[batch.session]
+                    fact = (reader.name, group.number, batch.session, batch.first_seq, len(batch))
+                    self.world.history.append(("pushed", self.world.now, *fact))
+                    group.outstanding -= len(batch)
+                    self._arrived(reader, batch)
                 self.world.count("client: a delivery for several readers" if len(numbers) > 1 else "client: a delivery")
             case wire.Ended(number, _, _, (session, first_available)):
                 for group in [group for group in self.groups if group.number == number]:
@@ -420,8 +418,8 @@ class ClientProcess(Process):
             self.world.history.append(("subscribed", self.world.now, *fact))
         link.request(self, wire.Subscribe(number, places, group.outstanding, BYTES), then=then)
 
-    def _arrived(self, reader: Reader, runs: list[Run]) -> None:
-        reader.buffer.extend(reader.inbox.add(runs))
+    def _arrived(self, reader: Reader, batch: wire.ReaderBatch | None) -> None:
+        reader.buffer.extend(reader.inbox.add(delivery_of(batch).messages) if batch else ())
         if reader.inbox.missing is not None:
             after, upto = reader.inbox.missing
             self._ask_page(reader, after, min(CREDIT, upto - after))
@@ -443,7 +441,7 @@ class ClientProcess(Process):
                 if reader.inbox.at == asked_at:
                     self._trimmed(reader, answer[1][0])
             else:
-                self._arrived(reader, runs_of(reader.session, answer[1][0]))
+                self._arrived(reader, answer[1][0])
 
         link.request(self, wire.History(reader.session, after, limit), then=then)
 
@@ -488,9 +486,9 @@ class ClientProcess(Process):
             if answer is None or answer[0]:
                 return
             page = answer[1][0]
-            first = page if isinstance(page, int) else page[0][4] if page else after + 1
+            first = page if isinstance(page, int) else page.first_seq if page else after + 1
             self.world.history.append(("page", self.world.now, self.name, session, after, first, isinstance(page, int)))
-            for run in page if isinstance(page, list) else []:
+            for run in reader_runs_of(page) if isinstance(page, wire.ReaderBatch) else []:
                 _, name, sender_id, first_n, first_seq, _, _, bodies = run
                 for k, body in enumerate(bodies):
                     self.world.history.append(
@@ -524,7 +522,7 @@ class ClientProcess(Process):
         def then(answer: Any) -> None:
             if answer is not None and answer[0] == 0:
                 page, head = answer[1]
-                first = page if isinstance(page, int) else page[0][4] if page else head + 1
+                first = page if isinstance(page, int) else page.first_seq if page else head + 1
                 self.world.history.append(("begins", self.world.now, session, first))
 
         link.request(self, wire.History(session, 0, 1), then=then)

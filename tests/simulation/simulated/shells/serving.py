@@ -20,9 +20,9 @@ from trilogue.actors.protocol.delivery.fan_out import (
     ReadPage,
     SubscribedEvent,
 )
-from trilogue.actors.protocol.format.blocks import runs_in
+from trilogue.actors.protocol.format.blocks import batches_by_session
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey
-from trilogue.actors.protocol.format.records import TRIM, Run, TrimRecord, Unnumbered, run_of, unpack_record
+from trilogue.actors.protocol.format.records import TRIM, TrimRecord, Unnumbered, unpack_record
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.replication.writer_events import FramesRefusedEvent, FramesStoredEvent
@@ -45,6 +45,7 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
 )
 from trilogue.actors.protocol.sequencing.submissions import check_submit
 from trilogue.actors.protocol.timing.log_clock import ClockReading, LogClock
+from trilogue.actors.session.page_reads import page_of
 
 AGAIN_MS = 20
 TRIES = 3
@@ -180,12 +181,12 @@ class Serving(Process):
 
     def _history(self, reply: Callable[..., None], session: str, after: int, limit: int, heads: list[int] | None) -> None:
         if heads is None or after >= heads[0]:
-            reply(*(([[], heads[0]],) if heads is not None else ("no store answers", Code.UNAVAILABLE)))
+            reply(*(([None, heads[0]],) if heads is not None else ("no store answers", Code.UNAVAILABLE)))
             return
         [head] = heads
 
         def then(page: Any) -> None:
-            reply(*(([page, head],) if page is not None else ("no store answers", Code.UNAVAILABLE)))
+            reply(*(([page_of(page), head],) if page is not None else ("no store answers", Code.UNAVAILABLE)))
 
         self._ask(then, wire.Runs(session, after, min(limit, head - after)).at(PARTITION, self.readable_upto()))
 
@@ -220,7 +221,7 @@ class Serving(Process):
                 over.send(self, wire.Ended(*ended))
             elif isinstance(effect, Deliver):
                 link: Any = effect.source
-                link.send(self, wire.Deliver(effect.subscriptions, effect.runs))
+                link.send(self, wire.Deliver(effect.subscriptions, effect.batch))
                 if self.world.rng.random() < FULL_SOCKETS:
                     self.subscriptions.handle(subscriptions.SourceBlockedEvent(link))
                     self.world.at(self.world.rng.randrange(1, 50), self, self._free, link)
@@ -237,7 +238,7 @@ class Serving(Process):
         if not self.open:
             return
         if not self.subscriptions.awaits(session, after):
-            self.subscriptions.handle(subscriptions.PageReadEvent(session, after, [], after))
+            self.subscriptions.handle(subscriptions.PageReadEvent(session, after, None, after))
             return
 
         def then(page: Any) -> None:
@@ -247,14 +248,13 @@ class Serving(Process):
             if isinstance(page, int):
                 self._send_effects(self.subscriptions.handle(subscriptions.PageTrimmedEvent(session, after, page)))
                 return
-            runs = [run for run in map(unpack_record, page) if isinstance(run, Run)]
-            self._want([session], partial(ended, runs))
+            self._want([session], partial(ended, page_of(page)))
 
-        def ended(runs: list[Run], heads: list[int] | None) -> None:
+        def ended(batch: Any, heads: list[int] | None) -> None:
             if heads is None:
                 self.world.at(AGAIN_MS, self, self._read_page, order)
             else:
-                self._send_effects(self.subscriptions.handle(subscriptions.PageReadEvent(session, after, runs, heads[0])))
+                self._send_effects(self.subscriptions.handle(subscriptions.PageReadEvent(session, after, batch, heads[0])))
 
         self._ask(then, wire.Runs(session, after, order.messages, order.size_bytes).at(PARTITION, self.readable_upto()))
 
@@ -314,11 +314,8 @@ class Serving(Process):
                 case AnsweredEffect(source, number, _, seqs, notes):
                     self._answer(source, wire.Acked(number, self.log.epoch, self.log.copies, 1, seqs, notes))
                 case ReadableEffect(messages):
-                    followed: dict[str, list[Run]] = {}
-                    for run in runs_in(messages, self.subscriptions.sessions):
-                        followed.setdefault(run[1], []).append(run_of(run))
-                    for of_session in followed.values():
-                        self._send_effects(self.subscriptions.handle(subscriptions.RunsCommittedEvent(of_session)))
+                    for batch in batches_by_session(messages, self.subscriptions.sessions):
+                        self._send_effects(self.subscriptions.handle(subscriptions.CommittedEvent(batch)))
                 case PostponedEffect(source, number, code, text, last_n):
                     self._answer(source, wire.Refused(number, self.log.epoch, code, text, last_n))
                 case RecallEffect(retry):

@@ -571,7 +571,7 @@ def test_first_request_is_written_at_once_and_concurrent_later_requests_are_batc
     """Their responses are batched too."""
 
     async def check() -> None:
-        acceptor = End({}, on_message=lambda one: one.reply_packed(number := acceptor.heard[-1].id, msgpack.packb([number])))
+        acceptor = End({}, on_message=lambda one: one.reply(number := acceptor.heard[-1].id, [number]))
         connector = End(None)
         flow(acceptor, connector)
         acceptor.pipe.writes = connector.pipe.writes = 0

@@ -7,7 +7,9 @@ from fnmatch import fnmatchcase
 
 import pytest
 
-from trilogue.actors.protocol.delivery.pattern_pages import LogPosition, PageBuilder, PageQuery, chunks_of, unpacked_entries
+from page_rows import rows_of
+from trilogue.actors.protocol.delivery.chunks import Chunk
+from trilogue.actors.protocol.delivery.pattern_pages import LogPosition, PageBuilder, PageQuery
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.format.watermarks import ExpiryRule, Watermarks
 from trilogue.actors.protocol.globs import Automaton, matcher
@@ -67,12 +69,12 @@ def test_the_worst_patterns_never_reach_the_regex_compiler(
 
 def test_a_page_with_costly_patterns_ends_inside_a_chunk_when_its_time_is_over() -> None:
     patterns, name = WORST["searches"]
-    chunks = chunks_of([Run(0, name if k == 200 else f"other-{k}", "ann", 1, 1, 0, [0], [b""]) for k in range(256)], 256)
+    chunk = Chunk([Run(1, name if k == 200 else f"other-{k}", "ann", 1, 1, 0, [0], [b""]) for k in range(256)])
     positions, entries = [LogPosition()], []
     while not positions[-1].frame:
         builder = PageBuilder(PageQuery(positions[-1], [patterns], 1 << 20), lambda: False)
-        builder.add_chunks(1, chunks)
+        builder.add(1, chunk)
         positions.append(builder.position)
         entries += builder.entries
     assert len(positions) > 100
-    assert [(passed, run.session) for _, passed, run in unpacked_entries(entries)] == [(200, name)]
+    assert [(row.passed, row.session) for row in rows_of(entries)] == [(200, name)]

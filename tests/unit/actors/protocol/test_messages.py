@@ -14,7 +14,6 @@ from trilogue.actors.protocol.format.records import (
     Record,
     Run,
     Skip,
-    messages_in,
     messages_of,
     pack_records,
     part_of,
@@ -107,20 +106,3 @@ def test_messages_of_a_run_have_consecutive_seqs() -> None:
         Message("room", 22, "alice", SENDER_ID, 8, b"b", 2, 99),
     ]
     assert messages_of(run)[1].unique_key == "room_22"
-
-
-def test_decoded_page_keeps_the_sender_of_each_message_and_detects_a_gap() -> None:
-    alice, bob = "alice/" + "0" * 32, "bob/" + "1" * 32
-    page = [[1, "s", alice, 7, 3, 90, [80], [b"a"]], [1, "s", bob, 1, 4, 91, [81, 82], [b"b", b"c"]]]
-    page.append([12, "s", bob, 3, 6, 92, [83], [b""]])
-    wanted = [
-        ("s", 3, "alice", alice, 7, b"a", 80, 90, ""),
-        ("s", 4, "bob", bob, 1, b"b", 81, 91, ""),
-        ("s", 5, "bob", bob, 2, b"c", 82, 91, ""),
-        ("s", 6, "bob", bob, 3, b"", 83, 92, "erased"),
-    ]
-    assert messages_in("s", page) == (wanted, True)
-    assert messages_in("s", page[::2]) == (wanted[::3], False)
-    for place, wrong in [(0, 2), (1, "other"), (2, None), (3, "7"), (4, 0), (4, True), (6, []), (7, [])]:
-        with pytest.raises((ValueError, TypeError)):
-            messages_in("s", [[*page[0][:place], wrong, *page[0][place + 1 :]]])

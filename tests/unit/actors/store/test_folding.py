@@ -3,9 +3,9 @@
 import pytest
 
 from folding_stores import Log, Store
+from page_rows import rows_of
 from sizes import full_size
 from trilogue import wire
-from trilogue.actors.protocol.delivery.pattern_pages import RemovedMessages, unpacked_entries
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.format.compacted_frame import header_of, payload_of_records
 from trilogue.actors.protocol.format.records import EDIT, FOLD, REVISED, Alias, Run, Skip, unpack_items
@@ -69,13 +69,13 @@ def followed(store, log, position):
     """Return the (session, seq) of each message after a position, and the sessions with a gap."""
     messages, gaps = [], set()
     while position[0] < log.last:
-        entries, position = store.ask(wire.Scan([[*position], [["*"]], 4096, None, None], log.last, []), log.last)
-        for *_, item in unpacked_entries(entries):
-            if isinstance(item, RemovedMessages):
+        entries, position, _ = store.ask(wire.Scan([[*position], [["*"]], 4096, None, None], log.last, []), log.last)
+        for item in rows_of(entries):
+            if item.body is None:
                 assert all(session != item.session for session, _ in messages)
                 gaps.add(item.session)
             else:
-                messages += [(item.session, item.first_seq + k) for k in range(len(item.bodies))]
+                messages.append((item.session, item.seq))
     return messages, gaps
 
 
@@ -322,12 +322,12 @@ def catch_up(store, log, copy, place, pages):
     while position[0] < log.last and (pages := pages - 1) >= 0:
         query = [[*position], [["*"]], 4096, [*changes], None]
         entries, position, changes = store.ask(wire.Scan(query, log.last, []), log.last)
-        for item in (getattr(item, "item", item) for *_, item in unpacked_entries(entries)):
-            if isinstance(item, RemovedMessages):
+        for item in rows_of(entries):
+            if item.body is None:
                 for key in [(name, seq) for name, seq in copy if name == item.session and seq < item.first_available]:
                     del copy[key]
             else:
-                copy.update(((item.session, seq), body) for seq, body in enumerate(item.bodies, item.first_seq))
+                copy[item.session, item.seq] = item.body
     return position, changes
 
 

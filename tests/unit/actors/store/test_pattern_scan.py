@@ -7,7 +7,9 @@ from typing import Any
 import pytest
 
 from indexed_log import FOR_EVER, SENDERS, Log
-from trilogue.actors.protocol.delivery.pattern_pages import LogPosition, PageQuery, RemovedMessages, unpacked_entries
+from page_rows import rows_of
+from trilogue.actors.protocol.delivery.pattern_pages import LogPosition, PageQuery
+from trilogue.actors.protocol.format.blocks import as_stored
 from trilogue.actors.protocol.format.records import EDIT, EXPIRY, FLOOR, RUN, TRIM
 from trilogue.actors.store.pattern_scan import PatternScan
 
@@ -40,8 +42,8 @@ def test_a_scan_reflects_later_edits_and_deletions_of_a_message(
         index.leave()
     log.append([(RUN, "s", SENDERS[0], 2, 2, 5, [7], [b"later"])])
     scan = PatternScan(log.index(keeper), log.read, PageQuery(LogPosition(), [["s"]], 10_000), (), lambda: True)
-    entries, end = scan.page(4, log.frame)
-    found = [None if isinstance(entry, RemovedMessages) else entry.bodies[0] for *_, entry in unpacked_entries(entries)]
+    entries, end, _ = scan.page(4, log.frame)
+    found = [row.body for row in rows_of(entries)]
     assert found == [first, b"later"]
     assert end == (4, 0)
 
@@ -50,16 +52,16 @@ def test_a_scan_reflects_later_edits_and_deletions_of_a_message(
 @pytest.mark.parametrize("edited", [1, 40])
 def test_only_the_revised_sessions_of_a_frame_are_looked_up_and_unpacked(edited: int, is_on_disk: bool) -> None:
     log, names = Log([]), [f"s{k:02}" for k in range(50)]
-    log.append([(RUN, name, SENDERS[0], 1, 1, 5, [7], [b"old"]) for name in names])
+    log.append(as_stored([(RUN, name, SENDERS[0], 1, 1, 5, [7], [b"old"]) for name in names]))
     log.append([(EDIT, name, 1, 1, 5, b"new") for name in names[5 : 5 + edited]] + [(EXPIRY, [["other*", 2, 0]], 5)])
     index = log.index(keeper := log.keeper())
     if is_on_disk:
         keeper.tidy(FOR_EVER, rest=True)
     assert index.maybe_revised(2, {*names}) == {*names[5 : 5 + edited]}
     assert "s44" in index.maybe_revised(2, {"s00", "s44"}) or edited == 1
-    entries, _ = PatternScan(index, log.read, PageQuery(LogPosition(), [["s*"]], 1 << 20), (), lambda: True).page(3, log.frame)
+    entries, *_ = PatternScan(index, log.read, PageQuery(LogPosition(), [["s*"]], 1 << 20), (), lambda: True).page(3, log.frame)
     assert len(entries) == edited + 2
-    bodies = [run.bodies[0] for *_, run in unpacked_entries(entries)]
+    bodies = [row.body for row in rows_of(entries)]
     assert bodies == [b"old"] * 5 + [b"new"] * edited + [b"old"] * (45 - edited)
 
 
@@ -72,11 +74,10 @@ def test_only_the_edited_and_trimmed_runs_of_a_session_are_taken_singly(is_on_di
     index = log.index(keeper := log.keeper())
     if is_on_disk:
         keeper.tidy(FOR_EVER, rest=True)
-    entries, _ = PatternScan(index, log.read, PageQuery(LogPosition(), [["s"]], 1 << 20), (), lambda: True).page(4, log.frame)
-    runs = [run for *_, run in unpacked_entries(entries) if not isinstance(run, RemovedMessages)]
-    found = [pair for run in runs for pair in enumerate(run.bodies, run.first_seq)]
+    entries, *_ = PatternScan(index, log.read, PageQuery(LogPosition(), [["s"]], 1 << 20), (), lambda: True).page(4, log.frame)
+    found = [(row.seq, row.body) for row in rows_of(entries) if row.body is not None]
     assert found == [(seq, b"new" if seq in edited else b"old") for seq in range(4, 61)]
-    assert sum(type(item) is bytes for *_, item in entries) == 4
+    assert len(entries) == 1 + 4 + len(edited)  # A gap, and four stretches around the edits.
 
 
 @pytest.mark.parametrize("size_bytes", [300, 1500, 1 << 20])
@@ -86,11 +87,11 @@ def test_frames_are_taken_whole_skipped_or_split_as_their_sessions_match(pattern
     log, seqs, wanted = Log([]), Counter[str](), []
     for names in frames:
         seqs.update(names)
-        log.append([(RUN, name, SENDERS[0], seqs[name], seqs[name], 5, [7], [b"body"]) for name in names])
+        log.append(as_stored([(RUN, name, SENDERS[0], seqs[name], seqs[name], 5, [7], [b"body"]) for name in names]))
         wanted += [(name, seqs[name]) for name in names if fnmatchcase(name, pattern) and name[0] != "~"]
     index, found, position, last = log.index(log.keeper()), [], LogPosition(), len(frames) + 1
     while position.frame < last:
         scan = PatternScan(index, log.read, PageQuery(position, [[pattern]], size_bytes), (), lambda: True)
-        entries, position = scan.page(last, log.frame)
-        found += [(run.session, run.first_seq) for *_, run in unpacked_entries(entries)]
+        entries, position, _ = scan.page(last, log.frame)
+        found += [(row.session, row.seq) for row in rows_of(entries)]
     assert found == wanted

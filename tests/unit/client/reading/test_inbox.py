@@ -1,4 +1,4 @@
-"""An `Inbox` delivers seqs 1, 2, 3, … regardless of the order in which runs arrive (G7)."""
+"""An `Inbox` delivers seqs 1, 2, 3, … regardless of the order in which runs arrive."""
 
 import random
 
@@ -6,16 +6,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trilogue.actors.protocol.format.records import RUN, Run
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.reading.subscriptions import Inbox
 
 OUTBOX_ID = "0" * 32
 
 
-def run_of(first_seq: int, count: int) -> Run:
-    bodies = [str(seq).encode() for seq in range(first_seq, first_seq + count)]
-    return Run(RUN, "room", f"alice/{OUTBOX_ID}", first_seq, first_seq, 5, [1] * count, bodies)
+def run_of(first_seq: int, count: int) -> list[Message]:
+    numbers = range(first_seq, first_seq + count)
+    return [Message("room", seq, "alice", f"alice/{OUTBOX_ID}", seq, str(seq).encode(), 1, 5) for seq in numbers]
 
 
 def seqs(messages: list[Message]) -> list[int]:
@@ -24,10 +23,10 @@ def seqs(messages: list[Message]) -> list[int]:
 
 
 @st.composite
-def deliveries(draw: st.DrawFn) -> tuple[int, int, list[Run]]:
+def deliveries(draw: st.DrawFn) -> tuple[int, int, list[list[Message]]]:
     """Draw (after, head, runs): a session of `head` messages, split into overlapping runs and shuffled."""
     head = draw(st.integers(1, 40))
-    runs: list[Run] = []
+    runs: list[list[Message]] = []
     for _ in range(draw(st.integers(1, 3))):
         at = 1
         while at <= head:
@@ -40,10 +39,10 @@ def deliveries(draw: st.DrawFn) -> tuple[int, int, list[Run]]:
 
 @given(deliveries())
 @pytest.mark.guarantee("G7")
-def test_shuffled_and_duplicated_runs_are_delivered_once_in_order(delivery: tuple[int, int, list[Run]]) -> None:
+def test_shuffled_and_duplicated_runs_are_delivered_once_in_order(delivery: tuple[int, int, list[list[Message]]]) -> None:
     after, head, runs = delivery
     inbox = Inbox(after, 1000)
-    handed_on = seqs([message for run in runs for message in inbox.add([run])])
+    handed_on = seqs([message for run in runs for message in inbox.add(run)])
     assert handed_on == list(range(after + 1, head + 1))
     assert inbox.missing is None
 
@@ -51,18 +50,18 @@ def test_shuffled_and_duplicated_runs_are_delivered_once_in_order(delivery: tupl
 @given(deliveries(), st.data())
 @pytest.mark.guarantee("G7")
 def test_a_gap_is_reported_and_blocks_delivery_until_it_is_filled(
-    delivery: tuple[int, int, list[Run]], data: st.DataObject
+    delivery: tuple[int, int, list[list[Message]]], data: st.DataObject
 ) -> None:
     after, head, runs = delivery
     lost = data.draw(st.integers(1, head))
     inbox = Inbox(after, data.draw(st.sampled_from([1, 5, 1000])))  # Runs that exceed the buffer are also reported as missing.
-    handed_on = seqs(inbox.add(run for run in runs if not run.first_seq <= lost < run.first_seq + len(run.bodies)))
+    handed_on = seqs([one for run in runs if not run[0].seq <= lost <= run[-1].seq for one in inbox.add(run)])
     assert handed_on == list(range(after + 1, after + 1 + len(handed_on)))
     asked = 0
     while (missing := inbox.missing) is not None:
         hole_after, hole_upto = missing
         assert hole_after == inbox.at < hole_upto <= head
-        handed_on += seqs(inbox.add([run_of(hole_after + 1, 1)]))
+        handed_on += seqs(inbox.add(run_of(hole_after + 1, 1)))
         asked += 1
         assert asked <= head, "filling the gaps must terminate"
     assert handed_on == list(range(after + 1, inbox.at + 1))
@@ -70,15 +69,15 @@ def test_a_gap_is_reported_and_blocks_delivery_until_it_is_filled(
 
 def test_already_delivered_messages_are_dropped() -> None:
     inbox = Inbox(0, 10)
-    assert seqs(inbox.add([run_of(1, 3)])) == [1, 2, 3]
-    assert inbox.add([run_of(1, 3), run_of(2, 1)]) == []
-    assert seqs(inbox.add([run_of(2, 4)])) == [4, 5]
+    assert seqs(inbox.add(run_of(1, 3))) == [1, 2, 3]
+    assert inbox.add(run_of(1, 3)) == inbox.add(run_of(2, 1)) == []
+    assert seqs(inbox.add(run_of(2, 4))) == [4, 5]
 
 
 def test_the_buffer_of_out_of_order_messages_is_bounded() -> None:
     inbox = Inbox(0, 10)
     for first_seq in range(100, 200, 5):
-        inbox.add([run_of(first_seq, 5)])
+        inbox.add(run_of(first_seq, 5))
     assert inbox.missing == (0, 99)
-    assert seqs(inbox.add([run_of(1, 99)])) == list(range(1, 110)), "two runs of 5 were kept, the others are asked for"
+    assert seqs(inbox.add(run_of(1, 99))) == list(range(1, 110)), "two runs of 5 were kept, the others are asked for"
     assert inbox.missing == (109, 199)

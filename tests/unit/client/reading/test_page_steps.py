@@ -1,72 +1,64 @@
 """However a program mixes single messages, batches and tables, it gets each message once, and a position just after it."""
 
 import random
-from functools import partial
 
 import msgpack
 import pytest
 
-from trilogue.actors.protocol.delivery.pattern_pages import SCATTERED, LogPosition
+from trilogue import wire
+from trilogue.actors.protocol.delivery.pattern_pages import LogPosition
 from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.actors.protocol.format.records import RUN
-from trilogue.client.reading.packed_messages import messages_of_packed
-from trilogue.client.reading.page_steps import Stretch, messages_in, next_batch, steps_of, table_in
+from trilogue.client.reading import page_steps, pattern_source
+from trilogue.client.reading.page_steps import Stretch, messages_in, steps_of, table_in
 from trilogue.client.reading.pattern_source import PatternPage
 
 pytestmark = [pytest.mark.quick, pytest.mark.guarantee("G17")]
 
+ORIGIN = "/" + "0" * 32
+
 
 def generated(rng):
-    """Return a page, and for each message its position in the log and its content. A few runs fill a piece."""
+    """Return a page, and for each message its position in the log and its content."""
     entries, wanted, seq = [], [], 1
     for frame in range(rng.randint(1, 4)):
-        runs, places, passed, is_scattered = [], [], 0, rng.random() < 0.5
-        for _ in range(rng.choice([1, 5, 60])):
-            passed += rng.randrange(3) * is_scattered
-            count, sender = rng.choice([1, 1, 1, 2, 12]), rng.choice(["ann", "b/ö"])
-            bodies = [rng.randbytes(20) * 400 for _ in range(count)]
-            headers = [rng.choice([{}, {"k": str(seq + k)}]) for k in range(count)]
-            packed = [msgpack.packb(one) if one else b"" for one in headers]
-            run = [RUN, f"s{frame}", f"{sender}/{'0' * 32}", seq + 7, seq, 9, [*range(seq, seq + count)], bodies]
-            runs.append([*run, packed] if any(packed) else run)
-            places.append(passed)
-            for k in range(count):
-                fields = f"s{frame}", seq + k, sender, run[2], seq + 7 + k, bodies[k], seq + k, 9, ""
-                wanted.append(((frame, passed + k), fields, headers[k]))
-            seq, passed = seq + count, passed + count
-        entries.append((frame, places[0], [SCATTERED, msgpack.packb(runs), places] if is_scattered else msgpack.packb(runs)))
+        count, step = rng.choice([1, 5, 60]), rng.choice([1, 3])
+        places, seqs = [*range(2, 2 + count * step, step)], range(seq, seq := seq + count)
+        senders, bodies = rng.choices(["ann", "b/ö"], k=count), [rng.randbytes(20) for _ in seqs]
+        headers = [rng.choice([{}, {"k": str(one)}]) for one in seqs]
+        packed = [msgpack.packb(one) if one else b"" for one in headers]
+        batch = wire.ReaderBatch(f"s{frame}", senders, ORIGIN, seqs[0] + 7, seqs[0], 9, [*seqs], bodies, None, packed)
+        entries.append((frame, places if step > 1 else places[0], batch))
+        for place, one, sender, body, own in zip(places, seqs, senders, bodies, headers, strict=True):
+            wanted.append(((frame, place), (f"s{frame}", one, sender, sender + ORIGIN, one + 7, body, one, 9, ""), own))
     return PatternPage(entries, LogPosition(frame + 1)), wanted
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_each_position_lies_between_the_messages_that_were_taken_and_the_rest(seed):
+def test_each_position_lies_between_the_messages_that_were_taken_and_the_rest(seed, monkeypatch):
+    monkeypatch.setattr(page_steps, "BATCH_MESSAGES", 10)
     rng = random.Random(seed)
     page, wanted = generated(rng)
     steps, taken = steps_of(0, page)[::-1], 0
     while steps:
-        way = rng.choices([partial(messages_in, enough=10), table_in, None], [10, 1, 30])[0]
-        if way is not None:
-            batch, _, position, left, steps_left = next_batch(steps, way)
-            steps[left:] = steps_left
-        elif isinstance(steps[-1][-1], Stretch):
+        way = rng.choices([messages_in, table_in, None], [10, 1, 30])[0]
+        if way is None and isinstance(steps[-1][-1], Stretch):
             steps[-1:] = steps[-1][-1].steps(0, steps[-1][1])[::-1]
             continue
-        else:
-            _, position, message = steps.pop()
-            batch = [message]
+        batch, used = way(steps) if way else ([steps[-1][-1]], 1)
+        position, steps = steps[-used][1], steps[:-used]
         own, taken = wanted[taken : taken + len(batch)], taken + len(batch)
         if way is table_in:
-            assert batch["body"].to_pylist() == [fields[5] for _, fields, _ in own]
+            found = zip(*(batch[name].to_pylist() for name in ("sender_id", "body", "headers")), strict=True)
+            assert [*found] == [(fields[3], fields[5], [*headers.items()]) for _, fields, headers in own]
         else:
             assert [(one, one.headers) for one in batch] == [(fields, headers) for _, fields, headers in own]
-            assert len(batch) < 150
+            assert len(batch) < 30
         assert own[-1][0] < position <= (wanted[taken][0] if taken < len(wanted) else page.end)
     assert (taken, position) == (len(wanted), page.end)
 
 
-@pytest.mark.parametrize(("field", "value"), [(1, 5), (4, "1"), (6, []), (7, ["text"]), (7, [b"a", b"b"])])
-def test_a_malformed_run_is_refused(field, value):
-    run = [RUN, "s", "a/" + "0" * 32, 1, 1, 1, [1], [b""]]
-    run[field] = value
+@pytest.mark.parametrize(("places", "seqs"), [(0, [1]), ([0], 1), ([0, 2, 4], 1)])
+def test_a_page_whose_columns_differ_in_length_is_refused(places, seqs):
+    batch = wire.ReaderBatch("s", "ann", ORIGIN, 1, seqs, 1, 1, [b"a", b"b"])
     with pytest.raises(ProtocolError):
-        messages_of_packed(msgpack.packb([run]))
+        pattern_source._page_of(([(0, places, batch)], (1, 0), None))

@@ -4,12 +4,10 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any
 
 import msgspec
-import pyarrow as pa
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -17,13 +15,11 @@ from hypothesis import strategies as st
 from fake_session_actor import TOKEN, FakeSessionActor, NotYet, in_loop, system, until
 from trilogue import wire
 from trilogue.actors.protocol.errors import HistoryTrimmed, ProtocolError
-from trilogue.actors.protocol.format.records import RUN, SKIP, Run, Skip, messages_of, pack_records
+from trilogue.actors.protocol.format.records import RUN, SKIP, Run, Skip, pack_records
 from trilogue.actors.protocol.format.refusals import Code
-from trilogue.actors.protocol.messages import Message
 from trilogue.client import Client, InvalidRange, InvalidSession, Limits, SyncClient, Unavailable
 from trilogue.client.client import parts_of
 from trilogue.client.reading.bulk import ReadPlanner, RecordsPage, SeqRange, Window, page_problem, parse_records_page
-from trilogue.client.reading.tables import INT64_MAX, SCHEMA, RowCollector
 from trilogue.cluster import App
 from trilogue.commits.commit import GroupSessionNames, HandlerCommit, pack
 from trilogue.wire import HistoryRange
@@ -367,50 +363,3 @@ def test_a_malformed_records_response_is_refused() -> None:
 
 
 # ---------------------------------------------------------------------- columns
-
-EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-RUNS = st.lists(
-    st.builds(
-        lambda session, sender, first, stored, rows: Run(
-            RUN, session, f"{sender}/{'0' * 32}", *first, stored, [sent for sent, _ in rows], [body for _, body in rows]
-        ),
-        st.sampled_from(("s", "ü", "t" * 255)),
-        st.sampled_from(("ann", "bob/x", "")),
-        st.tuples(st.integers(1, 2**61), st.integers(1, 2**61)),
-        st.integers(0, 2**50),
-        st.lists(st.tuples(st.integers(-(2**50), 2**50), st.binary(max_size=5)), min_size=1, max_size=4),
-    ),
-    max_size=8,
-)
-
-
-def row_of(message: Message) -> dict[str, Any]:
-    row = {**message._asdict(), "headers": [*message.headers.items()]}
-    for name in ("sent_at", "stored_at"):
-        row[name] = EPOCH + timedelta(microseconds=row.pop(f"{name}_us"))
-    return {name: row[name] for name in SCHEMA.names}
-
-
-@given(RUNS, st.integers(1, 4))
-def test_table_rows_match_the_messages_for_any_batching(runs: list[Run], runs_each: int) -> None:
-    columns, parts = RowCollector(), []
-    for at in range(0, len(runs), runs_each):
-        for run in runs[at : at + runs_each]:
-            columns.take(run)
-        parts.append(columns.cut())
-    table = pa.Table.from_batches([columns.batch(part) for part in parts], SCHEMA)
-    assert table.schema == SCHEMA
-    assert table.to_pylist() == [row_of(message) for run in runs for message in messages_of(run)]
-
-
-def test_an_empty_table_has_the_full_schema() -> None:
-    batch = RowCollector().batch(RowCollector().cut())
-    assert batch.schema == SCHEMA
-    assert batch.num_rows == 0
-
-
-def test_an_out_of_range_timestamp_is_clamped() -> None:
-    columns = RowCollector()
-    columns.take(Run(RUN, "s", f"ann/{'0' * 32}", 1, 1, 7, [2**64 - 1, 5], [b"", b""]))
-    batch = columns.batch(columns.cut())
-    assert batch["sent_at"].cast(pa.int64()).to_pylist() == [INT64_MAX, 5]

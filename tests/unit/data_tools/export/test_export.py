@@ -24,7 +24,7 @@ from trilogue.actors.protocol.errors import DirectoryInUse, NewerFormat, Trilogu
 from trilogue.actors.protocol.format.records import RUN, Run
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import tuned
-from trilogue.client.reading.tables import SCHEMA
+from trilogue.client.pages.columns import SCHEMA
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.data_tools.export import exporting
 from trilogue.data_tools.export.comparison import compare

@@ -11,6 +11,7 @@ from trilogue.actors.protocol.delivery.fan_out import (
     PAGES_AT_ONCE,
     UNKNOWN_HEAD,
     BatchReadEvent,
+    CommittedEvent,
     CreditEvent,
     Deliver,
     DeliverBatch,
@@ -18,23 +19,20 @@ from trilogue.actors.protocol.delivery.fan_out import (
     PartitionSubscriptions,
     ReadPage,
     ReadSessions,
-    RunsCommittedEvent,
     SessionBatch,
     SourceBlockedEvent,
     SourceUnblockedEvent,
     SubscribedEvent,
-    cost_bytes,
 )
-from trilogue.actors.protocol.format.records import RUN, Run, messages_of, part_of
 from trilogue.actors.protocol.invariants import InvariantBroken
+from trilogue.wire import ReaderBatch, concatenated
 
 pytestmark = pytest.mark.quick
 
-SENDER_ID = "a/" + "0" * 32
 
-
-def run_at(first_seq: int, count: int) -> Run:
-    return Run(RUN, "s", SENDER_ID, first_seq, first_seq, 0, [0] * count, [b"%d" % (first_seq + k) for k in range(count)])
+def run_at(first_seq: int, count: int, session: str = "s", body_bytes: int = 0) -> ReaderBatch:
+    bodies = [bytes(body_bytes) or b"%d" % (first_seq + k) for k in range(count)]
+    return ReaderBatch(session, "a", "/" + "0" * 32, first_seq, first_seq, 0, 0, bodies)
 
 
 class Readers:
@@ -43,7 +41,7 @@ class Readers:
     def __init__(self, page_messages_max: int = 4, page_bytes_max: int = 100_000) -> None:
         self.page_messages_max = page_messages_max
         self.machine = PartitionSubscriptions(page_messages_max, page_bytes_max, 1_000_000)
-        self.runs: dict[str, list[Run]] = {"s": []}
+        self.runs: dict[str, list[ReaderBatch]] = {"s": []}
         self.pages: list[ReadPage] = []
         self.batches: list[BatchReadEvent] = []
         self.got: dict[int, list[int]] = {}
@@ -70,18 +68,19 @@ class Readers:
             elif isinstance(effect, ReadSessions):
                 self.batches.append(BatchReadEvent(effect, self.batch_for(effect)))
             elif isinstance(effect, DeliverBatch):
-                self.take([Deliver(effect.source, [effect.subscription], [run]) for run in effect.runs])
+                self.take([Deliver(effect.source, [effect.subscription], effect.batch)])
             else:
                 assert isinstance(effect, Deliver)
                 self.deliveries.append(effect)
-                messages = [message for run in effect.runs for message in messages_of(run)]
+                messages = [(row[0], row[4], row[7]) for row in effect.batch.rows()]
                 for number in effect.subscriptions:
-                    self.got[number] += [message.seq for message in messages]
-                    self.of.setdefault((number, messages[0].session), []).extend(message.seq for message in messages)
+                    for session, seq, _ in messages:
+                        self.got[number].append(seq)
+                        self.of.setdefault((number, session), []).append(seq)
                     self.credit[number] -= len(messages)
                     assert self.credit[number] >= 0, "the message credit was exceeded"
-                    largest = max(len(message.body) for message in messages) + MESSAGE_COST_BYTES
-                    self.bytes[number] -= sum(map(cost_bytes, effect.runs))
+                    largest = max(len(body) for *_, body in messages) + MESSAGE_COST_BYTES
+                    self.bytes[number] -= sum(len(body) + MESSAGE_COST_BYTES for *_, body in messages)
                     assert self.bytes[number] > -largest, "the byte credit was exceeded by more than one message"
 
     def batch_for(self, asked: ReadSessions) -> SessionBatch:
@@ -93,7 +92,7 @@ class Readers:
             own = [run for run in self.runs[session] if run.first_seq == after + 1 and len(run.bodies) <= room]
             reached.append(after + sum(len(run.bodies) for run in own))
             runs += own
-        return SessionBatch(heads, reached, runs, sum(len(run.bodies) for run in runs), sum(map(cost_bytes, runs)))
+        return SessionBatch(heads, reached, concatenated(runs) if runs else None)
 
     def subscribe(
         self, number: int, after: int, credit: int, size_bytes: int = 100_000, sessions: Any = ("s",), source: str = "c"
@@ -107,12 +106,10 @@ class Readers:
     def commit(self, *counts: int, session: str = "s", body_bytes: int = 0) -> None:
         added = []
         for count in counts:
-            run = run_at(self.head_of(session) + 1, count)._replace(session=session)
-            if body_bytes:
-                run = run._replace(bodies=[bytes(body_bytes)] * count)
+            run = run_at(self.head_of(session) + 1, count, session, body_bytes)
             self.runs[session].append(run)
             added.append(run)
-        self.take(self.machine.handle(RunsCommittedEvent(added)))
+        self.take(self.machine.handle(CommittedEvent(concatenated(added))))
 
     def give_credit(self, number: int, messages: int, size_bytes: int = 100_000) -> None:
         self.credit[number] += messages
@@ -128,9 +125,9 @@ class Readers:
             end = run.first_seq + len(run.bodies) - 1
             if end > page.after and left > 0:
                 first = max(run.first_seq, page.after + 1)
-                found.append(part_of(run, first, end - first + 1))
+                found.append(run.part(first - run.first_seq, len(run)))
                 left -= end - first + 1
-        self.take(self.machine.handle(PageReadEvent(page.session, page.after, found, self.head_of(page.session))))
+        self.take(self.machine.handle(PageReadEvent(page.session, page.after, concatenated(found), self.head_of(page.session))))
 
     def read_all(self) -> None:
         while self.pages:
@@ -258,8 +255,8 @@ def test_reader_with_a_start_seq_beyond_the_head_gets_only_the_messages_after_th
 def test_readers_of_other_sessions_get_nothing() -> None:
     readers = Readers()
     readers.subscribe(1, 0, 10)
-    assert readers.machine.handle(RunsCommittedEvent([run_at(1, 1)._replace(session="t")])) == []
-    assert (readers.machine.follows("s"), readers.machine.follows("t")) == (True, False)
+    assert readers.machine.handle(CommittedEvent(run_at(1, 1, "t"))) == []
+    assert ("s" in readers.machine.sessions, "t" in readers.machine.sessions) == (True, False)
 
 
 def test_ended_subscription_is_removed_with_its_pending_page_read() -> None:
@@ -270,7 +267,7 @@ def test_ended_subscription_is_removed_with_its_pending_page_read() -> None:
     readers.read()
     assert readers.got[1] == []
     assert readers.machine.empty
-    assert not readers.machine.follows("s")
+    assert "s" not in readers.machine.sessions
     assert (readers.machine.has("c", 1), readers.machine.count("c"), readers.machine.count()) == (False, 0, 0)
 
 
@@ -306,7 +303,7 @@ def test_page_with_a_gap_breaks_an_invariant() -> None:
     readers.commit(3)
     readers.subscribe(1, 0, 10)
     with pytest.raises(InvariantBroken, match="hole"):
-        readers.machine.handle(PageReadEvent("s", 0, [run_at(2, 1)], 3))
+        readers.machine.handle(PageReadEvent("s", 0, run_at(2, 1), 3))
 
 
 def test_run_is_sent_once_to_a_connection_with_many_readers() -> None:
@@ -315,7 +312,7 @@ def test_run_is_sent_once_to_a_connection_with_many_readers() -> None:
         readers.subscribe(number, 0, 10, source="c" if number < 3 else "d")
     readers.commit(2, 1)
     assert [(d.source, d.subscriptions) for d in readers.deliveries] == [("c", [0, 1, 2]), ("d", [3, 4])]
-    assert readers.deliveries[0].runs is readers.deliveries[1].runs, "so that they are packed once"
+    assert readers.deliveries[0].batch is readers.deliveries[1].batch, "so that they are packed once"
     assert all(readers.got[number] == [1, 2, 3] for number in range(5))
 
 
@@ -327,7 +324,7 @@ def test_readers_that_are_behind_at_the_same_seq_share_one_read_from_the_store()
     readers.subscribe(3, 0, 2)
     assert len(readers.pages) == 1
     readers.read()
-    assert [(d.subscriptions, len(d.runs)) for d in readers.deliveries] == [([1, 2], 2), ([3], 1)]
+    assert [(d.subscriptions, len(d.batch)) for d in readers.deliveries] == [([1, 2], 4), ([3], 2)]
     readers.give_credit(3, 10)
     readers.read_all()
     assert readers.got == {1: [1, 2, 3, 4], 2: [1, 2, 3, 4], 3: [1, 2, 3, 4]}
@@ -380,7 +377,7 @@ def test_sessions_can_be_added_to_an_existing_subscription() -> None:
     readers.machine.forget("c", 1)
     readers.commit(1, session="t")
     assert readers.of == {(1, "u"): [1]}
-    assert (readers.machine.empty, readers.machine.follows("t")) == (True, False)
+    assert (readers.machine.empty, "t" in readers.machine.sessions) == (True, False)
 
 
 def test_blocked_connection_is_sent_nothing_and_loses_no_message() -> None:

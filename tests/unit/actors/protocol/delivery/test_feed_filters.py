@@ -47,9 +47,9 @@ def runs_of(fed: FeedResponse) -> list[Any]:
 def test_a_worker_gets_only_matching_sessions_and_the_alarms_of_its_own_group() -> None:
     feeds = waiting(["Cart/*", "*-log"])
     others = ["chat", "~read/a-log", "$trilogue/commits/g/a-log", "$trilogue/alarms/gg/1~0", "$trilogue/alarms/h/a-log"]
-    assert feeds.committed(1, map(run, others), 0) == []
+    assert feeds.committed(1, [*map(run, others)], 0) == []
     wanted = ["Cart/1", "$trilogue/alarms/g/1~0", "a-log"]
-    [fed] = feeds.committed(2, map(run, [*others, *wanted]), 0)
+    [fed] = feeds.committed(2, [*map(run, [*others, *wanted])], 0)
     assert (fed.upto, runs_of(fed)) == (2, [*map(run, wanted)])
 
 
@@ -183,7 +183,7 @@ def test_the_work_for_a_message_does_not_grow_with_the_number_of_idle_apps(patte
         def commit(frames):
             for frame in frames:
                 sessions = [f"tenant-{frame}{k}/devices/temperature" for k in range(runs_per_commit)]
-                feeds.committed(frame, map(run, ["busy", *sessions]), 0)
+                feeds.committed(frame, [*map(run, ["busy", *sessions])], 0)
 
         commit(range(1, 11))
         return lines_run(commit, range(11, 21))

@@ -2,12 +2,12 @@
 
 import tracemalloc
 
-import msgpack
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from sizes import examples
+from trilogue.actors.protocol.format.blocks import reader_batch_of
 from trilogue.actors.protocol.format.records import FLOOR, TRIM, LowWatermark, TrimRecord
 from trilogue.actors.protocol.ids import producer_id_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
@@ -35,8 +35,8 @@ def run_of(session, first_seq, bodies, kind=PLAIN, at_us=NOW_US):
 
 def contents(hit):
     """Return (seq, n, send time, kind, body) for each message of a cache hit."""
-    runs = [msgpack.unpackb(run) for run in hit.runs]
-    return [(run[4] + k, run[3] + k, run[6][k], run[0], body) for run in runs for k, body in enumerate(run[7])]
+    rows = hit.batch.rows() if hit.batch else ()
+    return [(seq, n, sent_at_us, edit or PLAIN, body) for _, _, _, n, seq, _, sent_at_us, body, _, _, edit in rows]
 
 
 class Partition:
@@ -111,7 +111,8 @@ class Partition:
                     page[-1] = run_of(session, page[-1][4], [*page[-1][7], body])
                 else:
                     page.append(run_of(session, seq, [body], kind))
-        self.pages.append((session, tail, page))
+        if page:
+            self.pages.append((session, tail, reader_batch_of(page)))
 
     def check(self, limit, size_bytes):
         for session, log in self.log.items():
@@ -122,9 +123,9 @@ class Partition:
                 wanted = [(seq, seq, seq, *(one or ["gone"])) for seq, one in enumerate(log, 1) if start < seq <= start + limit]
                 found = contents(hit)
                 assert found == wanted[: len(found)]
-                assert (hit.head, hit.messages) == (len(log), len(found))
+                assert hit.head == len(log)
                 assert len(found) == len(wanted) or (found and size_bytes != NO_LIMIT)
-                assert sum(map(len, hit.runs[:-1])) < size_bytes + len(hit.runs[0] if hit.runs else b"")
+                assert sum(len(body) for *_, body in found[:-1]) < size_bytes
 
 
 def steps(name, last=None):

@@ -1,0 +1,229 @@
+"""A *chunk* has the messages of one frame or one commit, in the form from which pattern readers select theirs. Pure.
+
+Each message has a *place*, which is the number of messages before it that a `LogPosition` counts. Internal sessions are left
+out. A frame's blocks stay packed, except for their sessions, until a page needs only some of their rows.
+"""
+
+from bisect import bisect_left
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator, Sequence
+from functools import cached_property, lru_cache
+from itertools import chain, compress, count
+from typing import Any, Final
+
+from msgspec import Raw, Struct, msgpack
+from zlib_ng.zlib_ng import crc32
+
+from trilogue.actors.protocol.format.blocks import batch_of
+from trilogue.actors.protocol.format.inherited_frames import counted_runs
+from trilogue.actors.protocol.format.records import (
+    BODIES,
+    EDIT,
+    GONE,
+    INHERITED,
+    KEYED,
+    KIND,
+    OMITTED,
+    RUN,
+    SESSION,
+    TRIM,
+    Omitted,
+    Record,
+    TrimmedRun,
+    unpack_record,
+    unpack_records,
+)
+from trilogue.actors.protocol.ids import HIDDEN, slot_of
+from trilogue.wire import BATCH, ROW_OVERHEAD_BYTES, Batch, ReaderBatch, concatenated
+
+MESSAGE_OVERHEAD_BYTES: Final = 128
+"""What each message counts towards a page's size, besides its contents. A whole gap counts this once."""
+DECODED_ROW_BYTES: Final = 256
+"""The memory of a decoded row's objects, beyond what it counts towards a page."""
+CHUNK_OVERHEAD_BYTES: Final = 1024
+CACHED_BYTES_MAX: Final = 32 << 20
+CACHED_SLOTS_MAX: Final = 32_768
+
+_NIL: Final = Raw(msgpack.encode(None))
+
+cached_slot_of: Final = lru_cache(CACHED_SLOTS_MAX)(slot_of)
+
+
+class _PackedBatch(Struct, array_like=True, tag=BATCH, gc=False):
+    """A `Batch` whose columns, except the first, are views of the packed bytes."""
+
+    sessions: str | list[str]
+    senders: Raw
+    origins: Raw
+    ns: Raw
+    seqs: Raw
+    stored_at_us: Raw
+    sent_at_us: Raw
+    bodies: Raw
+    keys: Raw = _NIL
+    headers: Raw = _NIL
+
+
+_split: Final = msgpack.Decoder(list[Raw]).decode
+_decode_sessions: Final = msgpack.Decoder(_PackedBatch).decode
+_decode_batch: Final = msgpack.Decoder(ReaderBatch).decode
+
+
+class Block:
+    """A batch with each row's session and place. `sent` is its form in a page, of which it takes `size_bytes`."""
+
+    __slots__ = ("_record", "places", "sent", "sessions", "size_bytes")
+
+    def __init__(self, batch: ReaderBatch | Raw, places: Sequence[int] | int) -> None:
+        """`places` may be the first of consecutive ones."""
+        self.sent: ReaderBatch | _PackedBatch
+        self.sessions: list[str]
+        if isinstance(batch, Raw):
+            self._record = batch
+            self.sent = packed = _decode_sessions(batch)
+            packed.keys = _NIL
+            self.sessions = [names] * len(_split(packed.bodies)) if isinstance(names := packed.sessions, str) else names
+            size_bytes = len(batch)
+        else:
+            self.sent, self.sessions = batch, batch.listed(batch.sessions)
+            size_bytes = batch.size_bytes - ROW_OVERHEAD_BYTES * len(self.sessions)
+        self.places = range(places, places + len(self.sessions)) if isinstance(places, int) else places
+        self.size_bytes = size_bytes + MESSAGE_OVERHEAD_BYTES * len(self.sessions)
+
+    @property
+    def batch(self) -> ReaderBatch:
+        if isinstance(self.sent, _PackedBatch):
+            self.sent = _decode_batch(self._record)
+            self.sent.keys = None
+        return self.sent
+
+    def part(self, start: int, stop: int | None = None) -> Block:
+        rows = len(self.places)
+        stop = rows if stop is None else min(stop, rows)
+        return self if stop - start == rows else Block(self.batch.part(start, stop), self.places[start:stop])
+
+    def take(self, rows: Sequence[int]) -> Block:
+        """Return these ascending rows. There must be at least one."""
+        if rows[-1] - rows[0] == len(rows) - 1:
+            return self.part(rows[0], rows[-1] + 1)
+        return Block(self.batch.take(rows), [*map(self.places.__getitem__, rows)])
+
+
+class Chunk:
+    """Built from packed blocks, batches, and the arrays of runs and of what remains of them, in the order of the log.
+
+    `trimmed` has the place of each trimmed run. `messages` is the place after the last message.
+    """
+
+    def __init__(self, records: Iterable[Any], changes: Sequence[Raw] = ()) -> None:
+        self._changes = changes
+        self.blocks: list[Block] = []
+        self.trimmed: list[tuple[int, TrimmedRun]] = []
+        self.messages = 0
+        runs: list[Any] = []
+        places: list[int] = []
+        for record in chain(records, [None]):
+            if record is None or isinstance(record, Raw | Batch):
+                if runs:
+                    self.blocks.append(Block(ReaderBatch.of(batch_of(runs)), places))
+                    runs, places = [], []
+                if record is not None:
+                    self._add_block(Block(record if isinstance(record, Raw) else ReaderBatch.of(record), self.messages))
+            elif record[KIND] == OMITTED:
+                self.messages += sum(Omitted._make(record).messages)
+            elif record[SESSION].startswith(HIDDEN):
+                continue
+            elif record[KIND] == GONE:
+                if (trimmed := TrimmedRun._make(record)).session:
+                    self.trimmed.append((self.messages, trimmed))
+                self.messages += trimmed.messages
+            else:
+                runs.append(record)
+                places += range(self.messages, self.messages + len(record[BODIES]))
+                self.messages += len(record[BODIES])
+
+    def _add_block(self, block: Block) -> None:
+        if any(map("".join(block.sessions).__contains__, HIDDEN)):  # This is much faster than a look at each name.
+            if not (rows := [row for row, session in enumerate(block.sessions) if not session.startswith(HIDDEN)]):
+                return
+            block = block.take(rows)
+            block.places = range(self.messages, self.messages + len(rows))
+        self.blocks.append(block)
+        self.messages += len(block.places)
+
+    @classmethod
+    def of_frame(cls, payload: bytes | memoryview) -> Chunk:
+        """Return the chunk of a frame's records, which an index has validated."""
+        records: list[Any] = []
+        changes: list[Raw] = []
+        is_inherited = False
+        for record in _split(payload):
+            kind = memoryview(record)[1]  # Both the length of a record and its kind take one byte.
+            if kind == BATCH:
+                records.append(record)
+            elif kind in (EDIT, TRIM):
+                changes.append(record)
+            elif kind == INHERITED:
+                is_inherited = True
+            elif kind in (RUN, KEYED, GONE, OMITTED) and not is_inherited:
+                records.append(msgpack.decode(record))
+        # An inherited frame says after which runs other partitions have messages, so its blocks must become runs.
+        return cls(counted_runs(unpack_records(payload)) if is_inherited else records, changes)
+
+    @property
+    def changes(self) -> list[Record]:
+        """A frame's edits and trims."""
+        return [unpack_record(msgpack.decode(record)) for record in self._changes]
+
+    @property
+    def memory_bytes(self) -> int:
+        """The approximate size in memory, once it is decoded."""
+        rows = sum([len(block.places) for block in self.blocks]) + len(self.trimmed) + len(self._changes)
+        return CHUNK_OVERHEAD_BYTES + sum([block.size_bytes for block in self.blocks]) + DECODED_ROW_BYTES * rows
+
+    def blocks_in(self, first: int, end: int) -> Iterator[Block]:
+        """Yield the rows from the hash slot `first` to before `end`. After the first call, the other rows cost nothing."""
+        if self.blocks:
+            block, slots, order = self._by_slot
+            start, stop = (bisect_left(order, slot, key=slots.__getitem__) for slot in (first, end))
+            if start < stop:
+                yield block.take(sorted(order[start:stop]))
+
+    @cached_property
+    def _by_slot(self) -> tuple[Block, list[int], list[int]]:
+        places = [*chain.from_iterable(block.places for block in self.blocks)]
+        block = Block(concatenated([block.batch for block in self.blocks]), places)
+        slots = [*map(cached_slot_of, block.sessions)]
+        return block, slots, sorted(range(len(slots)), key=slots.__getitem__)
+
+
+def rows_where(flags: Iterable[object]) -> list[int]:
+    """Return the positions of the true items."""
+    return [*compress(count(), flags)]
+
+
+class ChunkCache:
+    """The frames that a store has last read for shares, which all request the same frames at about the same time.
+
+    A chunk is looked up by its frame's bytes, so it is never outdated. For one thread.
+    """
+
+    def __init__(self, bytes_max: int = CACHED_BYTES_MAX) -> None:
+        self._bytes_max = bytes_max
+        self._cached = OrderedDict[int, tuple[bytes, Chunk, int]]()
+        self._size_bytes = 0
+
+    def of_frame(self, payload: bytes | memoryview) -> Chunk:
+        """Like `Chunk.of_frame`."""
+        payload = bytes(payload)
+        known, chunk, size_bytes = self._cached.pop(key := crc32(payload), (b"", None, 0))
+        self._size_bytes -= size_bytes
+        if chunk is None or known != payload:
+            known, chunk = payload, Chunk.of_frame(payload)
+            size_bytes = len(payload) + chunk.memory_bytes
+        self._cached[key] = known, chunk, size_bytes
+        self._size_bytes += size_bytes
+        while self._size_bytes > self._bytes_max:
+            _, (_, _, size_bytes) = self._cached.popitem(last=False)
+            self._size_bytes -= size_bytes
+        return chunk

@@ -1,0 +1,1 @@
+"""Turns the batches that readers get into messages or a table."""

@@ -1,0 +1,34 @@
+"""Reads a pattern reader's page as it arrives, without the client's code."""
+
+from typing import NamedTuple
+
+import msgpack
+
+from trilogue import wire
+
+
+class Row(NamedTuple):
+    """A message with the position before it. A gap has no body, and counts `messages`."""
+
+    frame: int
+    passed: int
+    session: str
+    seq: int
+    body: bytes | None
+    messages: int = 1
+    first_available: int = 0
+
+
+def rows_of(entries):
+    """Yield the messages and gaps of a page's entries, also those in changes."""
+    for frame, passed, item in msgpack.unpackb(wire.encoder.encode(entries)):
+        kind, *fields = item[2] if item[0] == 2 else item
+        if kind == 1:
+            session, first_seq, messages, first_available, _ = fields
+            yield Row(frame, passed, session, first_seq, None, messages, first_available)
+            continue
+        sessions, _, _, _, seqs, _, _, bodies, keys, *_ = fields
+        assert keys is None
+        for k, body in enumerate(bodies):
+            place, seq = (column[k] if isinstance(column, list) else column + k for column in (passed, seqs))
+            yield Row(frame, place, sessions[k] if isinstance(sessions, list) else sessions, seq, body)

@@ -33,7 +33,10 @@ PLAIN_SCHEMA: Final = pa.schema([one.with_type(pa.string()) if one.type == _NAME
 """`SCHEMA` without dictionaries. Those take 30 times as long to convert to Python, and Ray cannot join different ones."""
 
 INT64_MAX: Final = 2**63 - 1
+MAPS_AT_ONCE: Final = 64
+"""Python reuses the memory of so many dicts, which halves their cost."""
 
+_EMPTY_MAP: Final = msgspec.msgpack.encode({})
 _decode_maps: Final = msgspec.msgpack.Decoder(list[dict[str, str]]).decode
 
 
@@ -78,10 +81,15 @@ def headers_column(rows: int, packed: Sequence[bytes] = ()) -> pa.Array:
     indexes, distinct = (encoded := pa.array(packed, pa.binary()).dictionary_encode()).indices, encoded.dictionary
     if len(distinct) < rows:
         packed = distinct.to_pylist()
-    maps = _decode_maps(array_head(len(packed)) + b"".join([one or b"\x80" for one in packed]))  # An empty map
-    ends = np.fromiter(chain([0], map(len, maps)), np.int32, len(maps) + 1).cumsum(dtype=np.int32)
-    names, values = (pa.array([*chain.from_iterable(texts)], pa.string()) for texts in (maps, map(dict.values, maps)))
-    column = pa.MapArray.from_arrays(ends, names, values)
+    sizes, names, values = [0], list[str](), list[str]()
+    for at in range(0, len(packed), MAPS_AT_ONCE):
+        some = [one or _EMPTY_MAP for one in packed[at : at + MAPS_AT_ONCE]]
+        maps = _decode_maps(array_head(len(some)) + b"".join(some))
+        sizes += map(len, maps)
+        names += chain.from_iterable(maps)
+        values += chain.from_iterable(map(dict.values, maps))
+    ends = pc.cumulative_sum(pa.array(sizes, pa.int32()))
+    column = pa.MapArray.from_arrays(ends, pa.array(names, pa.string()), pa.array(values, pa.string()))
     return column.take(indexes) if len(distinct) < rows else column
 
 

@@ -1,17 +1,19 @@
-"""Serves FOLLOW, a pattern reader's long poll for new messages. The messages come from the partition's feed. Rules:
+"""Serves FOLLOW, a pattern reader's long poll for new messages. The messages come from the partition's feed.
 
-1. A request carries the reader's position, so nothing is queued per reader. If the feed no longer reaches back to that
-   position, the reader reads from a store.
-2. A request waits until a commit has a matching message. Other commits do not wake it, and it skips them without a look at
-   the feed (``pattern_index``). Readers of changes have their own index, so that edits and removals wake only them.
-3. A newer writer may have removed messages that are still in this writer's feed. The feed is therefore served only while this
-   writer holds the cache lease (rule 5 of ``message_cache``), or right after the stores have confirmed its epoch.
-4. A restricted token gets only the sessions that it may read, and is charged for the time that its pages take to build.
-5. A request may carry the reader's mark, and is refused if the log does not have it (``log_marks``). Readers that use the
-   stores get their marks with MARK.
-6. One commit may wake thousands of requests. They take turns, and pause for acks after each `TURN_S` of work. Requests with
-   costly patterns have their own queue, which gets only a principal's share of the time, because a gateway's connection is not
-   charged for its members.
+- **No queues.** A request carries the reader's position, so nothing is queued per reader. If the feed no longer reaches back to
+  that position, the reader reads from a store.
+- **Waking.** A request waits until a commit has a matching message. Other commits do not wake it, and it skips them without a
+  look at the feed (``pattern_index``). Readers of changes have their own index, so that edits and removals wake only them.
+- **The lease.** A newer writer may have removed messages that are still in this writer's feed. The feed is therefore served
+  only while this writer holds the cache lease (``message_cache``), or right after the stores have confirmed its
+  epoch.
+- **Restricted tokens.** A restricted token gets only the sessions that it may read, and is charged for the time that its pages
+  take to build.
+- **Marks.** A request may carry the reader's mark, and is refused if the log does not have it (``log_marks``). Readers that use
+  the stores get their marks with MARK.
+- **Turns.** One commit may wake thousands of requests. They take turns, and pause for acks after each `TURN_S` of work.
+  Requests with costly patterns have their own queue, which gets only a principal's share of the time, because a gateway's
+  connection is not charged for its members.
 """
 
 import asyncio
@@ -199,7 +201,7 @@ class Followers:
             index.remove(filters, woken, self._partition.now_ms())
 
     async def _await_turn(self, connection: Connection, frame: int, turns: _Turns) -> bool:
-        """Wait until the request may build a page, and return whether the runs after `frame` may be served (rule 3)."""
+        """Wait until the request may build a page, and return whether the messages after `frame` may be served."""
         await connection.drained()
         if wait_s := connection.rate_limit_wait_s():
             await asyncio.sleep(wait_s)

@@ -1,9 +1,8 @@
-"""Lists sessions by merging the sorted listings of all partitions. Rules:
+"""Lists sessions by merging the sorted listings of all partitions.
 
-1. Names are spread evenly over the partitions, so each partition is first asked for a little more than its share of the page.
-2. A partition is asked again until it has no more sessions, or until its next session would sort after the end of the page.
-3. A store spends a bounded time on each response. So if a pattern matches only a few of many names, the listing needs many
-   requests.
+Names are spread evenly, so each partition is first asked for a little more than its share of the page. It is asked again until
+it has no more sessions, or until its next one would sort after the end of the page. A store spends a bounded time on each
+response, so a pattern that matches only a few of many names needs many requests.
 """
 
 import asyncio

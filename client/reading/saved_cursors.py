@@ -1,10 +1,10 @@
-"""A subscription's named cursor in the outbox file, and the check that no restore has taken its messages back. Rules:
+"""A subscription's named cursor in the outbox file, and the check that no restore has taken its messages back.
 
-1. A cursor has the last confirmed seq of each session. After a restore, other messages get those seqs again.
-2. A confirmation therefore also saves a *witness*: the message's seq and a digest of its time, in one number that grows with
-   the seq. Witnesses are saved like a second cursor.
-3. A cursor is refused if a session ends before it, or has another message at the witness's seq. A trimmed witness cannot be
-   compared, but then the cursor skips no message that could be read.
+- **Seqs.** A cursor has the last confirmed seq of each session. After a restore, other messages get those seqs again.
+- **Witnesses.** A confirmation therefore also saves a *witness*: the message's seq and a digest of its time, in one number that
+  grows with the seq. Witnesses are saved like a second cursor.
+- **The check.** A cursor is refused if a session ends before it, or has another message at the witness's seq. A trimmed witness
+  cannot be compared, but then the cursor skips no message that could be read.
 """
 
 import asyncio
@@ -50,7 +50,7 @@ class SavedCursor:
         return self.save(message.session, message.seq)
 
     async def load(self, sessions: Mapping[str, object]) -> dict[str, int]:
-        """Return the saved seqs of these sessions. Raises `InvalidRange` (rule 3), and waits while the system is down."""
+        """Return the saved seqs of these sessions. Raises `InvalidRange` after a restore, and waits while the system is down."""
         seqs = {name: seq for name, seq in (await self._file.cursors(self._name)).items() if name in sessions}
         witnesses = await self._file.cursors(self._witnesses)
         await retry_until(math.inf, partial(self._history.links.across, partial(self._check_heads, seqs)))

@@ -1,9 +1,10 @@
-"""Decides which sessions a user's texts select, for tables, datasets and exports. Rules:
+"""Decides which sessions a user's texts select, for tables, datasets and exports.
 
-1. A text is a name if it has no wildcards, names an internal session, or a session has ever had it. Any other is a pattern,
-   which never matches internal sessions.
-2. A name that also matches other sessions is refused, because either may be meant. So is a text that selects nothing.
-3. A session that several texts select counts once.
+- **Names and patterns.** A text is a name if it has no wildcards, names an internal session, or a session has ever had it. Any
+  other is a pattern, which never matches internal sessions.
+- **Refusals.** A name that also matches other sessions is refused, because either may be meant. So is a text that selects
+  nothing.
+- **Overlaps.** A session that several texts select counts once.
 """
 
 import glob

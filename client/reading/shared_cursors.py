@@ -1,13 +1,15 @@
-"""The cursor of a reader that has a *share* of the sessions, and the change to another number of shares. Pure. Rules:
+"""The cursor of a reader that has a *share* of the sessions, and the change to another number of shares. Pure.
 
-1. Share k of n has the hash slots that partition k of n would have. So a share concerns few partitions, and no division changes
-   its sessions.
-2. A cursor names its share, and is refused for any other. It consists of *pieces*: ranges of slots that each have one
-   position in their partitions.
-3. `reshare` only cuts and regroups pieces. So each session keeps its position, however far the old shares were apart.
-4. The text is "c4" and an encoded array, as in ``cursors``: the system's digest, k, n, and an array for each piece. That has
-   the end of its slots and, unless it is at the start, the number of partitions and the numbers of a "c2" or "c3" position.
-5. A reader of all sessions with one position in each partition has a plain cursor, which datasets take too.
+- **Slots.** Share k of n has the hash slots that partition k of n would have. So a share concerns few partitions, and no
+  division changes its sessions.
+- **Pieces.** A cursor names its share, and is refused for any other. It consists of *pieces*: ranges of slots that each have
+  one position in their partitions.
+- **Resharing.** `reshare` only cuts and regroups pieces. So each session keeps its position, however far the old shares were
+  apart.
+- **Text.** The text is "c4" and an encoded array, as in ``cursors``: the system's digest, k, n, and an array for each piece.
+  That has the end of its slots and, unless it is at the start, the number of partitions and the numbers of a "c2" or "c3"
+  position.
+- **Plain cursors.** A reader of all sessions with one position in each partition has a plain cursor, which datasets take too.
 """
 
 import contextlib

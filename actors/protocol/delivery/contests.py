@@ -1,13 +1,15 @@
 """Asks a group's workers what they have begun in a session, before a client cancels one of its events. Pure.
 
-A commit does not show that a brief call is running. So the client first *contests* the commit that it has read. Rules:
+A commit does not show that a brief call is running. So the client first *contests* the commit that it has read.
 
-1. Every connected worker of the group is asked, because a former owner of the session may still run its call.
-2. A worker reports what it began last. It then begins no event on the contested commit without a claim. That claim
-   and the cancellation need the same commit number, so only one of them is stored.
-3. A worker that connects gets the contests of the last `KEPT_MS` before any work, because their clients may not have written.
-4. After a takeover, and after the loss of a worker's connection, responses wait briefly, so that live workers can reconnect.
-5. A worker that has owed an answer for twice `feed_silent_ms` counts as crashed until it answers again.
+- **All are asked.** Every connected worker of the group is asked, because a former owner of the session may still run its call.
+- **No start without a claim.** A worker reports what it began last. It then begins no event on the contested commit without a
+  claim. That claim and the cancellation need the same commit number, so only one of them is stored.
+- **Newcomers.** A worker that connects gets the contests of the last `KEPT_MS` before any work, because their clients may not
+  have written.
+- **Reconnection.** After a takeover, and after the loss of a worker's connection, responses wait briefly, so that live workers
+  can reconnect.
+- **Silence.** A worker that has owed an answer for twice `feed_silent_ms` counts as crashed until it answers again.
 """
 
 from collections import OrderedDict
@@ -61,7 +63,7 @@ class Contests:
         self._workers: dict[Hashable, _Worker] = {}
         self._tickets = count(1)
         self._limits = limits
-        self._reconnected_ms = now_ms + limits.feed_silent_ms * is_takeover  # rule 4
+        self._reconnected_ms = now_ms + limits.feed_silent_ms * is_takeover
 
     def ask(self, source: Any, request: int, group: str, session: str, number: int, now_ms: int) -> tuple[Question, list[Any]]:
         """Open a contest. Return its question, and the workers that must get it."""
@@ -75,7 +77,7 @@ class Contests:
         return question, [*asked]
 
     def joined(self, source: Hashable, group: str, name: str, now_ms: int) -> list[Question]:
-        """Note a worker's request for work, and return the questions that it must get first (rule 3)."""
+        """Note a worker's request for work, and return the questions that it must get first."""
         if source in self._workers:
             return []
         worker = self._workers[source] = _Worker(group, name)
@@ -109,7 +111,7 @@ class Contests:
             self._reconnected_ms = max(self._reconnected_ms, now_ms + self._limits.feed_tick_ms)
 
     def due(self, tickets: Iterable[int], now_ms: int) -> list[Contest]:
-        """Close and return those of these contests that wait for no worker any more (rules 4 and 5)."""
+        """Close and return those of these contests that wait for no worker any more."""
         if now_ms < self._reconnected_ms:
             return []
         crashed_ms = now_ms - 2 * self._limits.feed_silent_ms

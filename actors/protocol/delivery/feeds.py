@@ -1,33 +1,35 @@
-"""A partition's *feed*: its newly committed runs, delivered to the workers of each handler group, and to pattern readers.
+"""A partition's *feed*: its newly committed messages, delivered to the workers of each handler group, and to pattern readers.
 
 Pure. In each group, one worker *owns* each of the partition's shares (``shares``), and gets the runs of its sessions. Ownership
-only decides which worker does the work, so two simultaneous owners duplicate work but cause no harm. Rules:
+only decides which worker does the work, so two simultaneous owners duplicate work but cause no harm.
 
-1. The shares are divided among the responsive workers of the newest wire version, because an older worker may be unable to load
-   what they have stored.
-2. After a response, a worker must send its next request within `feed_silent_ms`, or it cannot be the owner. A worker that has
-   lost a share is always notified of the loss before it owns that share again, because its in-memory state is stale. A worker
-   that reports a blocking call keeps that call's share for another `feed_silent_ms`. Otherwise the call would block each worker
-   in turn. One that reports to be busy keeps all its shares in the same way.
-3. Workers use long polling. A request names a frame, and gets a response once there are runs after that frame, when ownership
-   changes, or after `feed_wait_ms`.
-4. The newest runs, up to `feed_bytes_max`, stay in memory while any worker is connected. A worker reads from the stores if a
-   frame is no longer in memory, or was committed before the worker connected.
-5. Internal `$trilogue/` sessions are left out of the feed, except those that schedule handler timers (`ALARMS`). An alarm
-   belongs to the share of the session that it wakes.
-6. After a pattern reader's request, the feed also stays in memory for twice `feed_wait_ms`. A pattern reader must get each
-   message once, and in its current form. It therefore reads from a store if its position is inside a group of frames that were
-   committed together, or before an imported gap, or if one of its sessions was trimmed, edited or deleted after its position.
-   The feed has no changes, so a reader that asks for those reads from a store even if there is no new message.
-7. After a takeover, the workers reconnect one by one, and the placement for some of them differs from that for all. So for
-   `REGROUP_MS`, those that have just served this partition keep it among themselves.
-8. A request concerns only its worker, and a commit only the owners in the groups that want its runs. All workers of a group are
-   *reviewed* only when one of them comes, goes or recovers, and otherwise every `REVIEW_MS`. So idle apps, and workers that
-   serve other partitions, add no cost to a commit.
-9. A worker that names its patterns gets only the runs that concern it (``feed_filters``). Runs that concern no worker are kept
-   only for pattern readers.
-10. A response that *skips* runs, of other shares or other patterns, makes the worker write a checkpoint. A successor must read
-    the log from the last one. So skipped runs end a request after `checkpoint_ms`, once the log has grown by `RESCAN_BYTES`.
+- **Newest version.** The shares are divided among the responsive workers of the newest wire version, because an older worker
+  may be unable to load what they have stored.
+- **Silence.** After a response, a worker must send its next request within `feed_silent_ms`, or it cannot be the owner. A
+  worker that has lost a share is always notified of the loss before it owns that share again, because its in-memory state is
+  stale. A worker that reports a blocking call keeps that call's share for another `feed_silent_ms`. Otherwise the call would
+  block each worker in turn. One that reports to be busy keeps all its shares in the same way.
+- **Long polling.** Workers use long polling. A request names a frame, and gets a response once there are runs after that frame,
+  when ownership changes, or after `feed_wait_ms`.
+- **Memory.** The newest runs, up to `feed_bytes_max`, stay in memory while any worker is connected. A worker reads from the
+  stores if a frame is no longer in memory, or was committed before the worker connected.
+- **Internal sessions.** Internal `$trilogue/` sessions are left out of the feed, except those that schedule handler timers
+  (`ALARMS`). An alarm belongs to the share of the session that it wakes.
+- **Pattern readers.** After a pattern reader's request, the feed also stays in memory for twice `feed_wait_ms`. A pattern
+  reader must get each message once, and in its current form. It therefore reads from a store if its position is inside a group
+  of frames that were committed together, or before an imported gap, or if one of its sessions was trimmed, edited or deleted
+  after its position. The feed has no changes, so a reader that asks for those reads from a store even if there is no new
+  message.
+- **Regrouping.** After a takeover, the workers reconnect one by one, and the placement for some of them differs from that for
+  all. So for `REGROUP_MS`, those that have just served this partition keep it among themselves.
+- **Reviews.** A request concerns only its worker, and a commit only the owners in the groups that want its runs. All workers of
+  a group are *reviewed* only when one of them comes, goes or recovers, and otherwise every `REVIEW_MS`. So idle apps, and
+  workers that serve other partitions, add no cost to a commit.
+- **Filters.** A worker that names its patterns gets only the runs that concern it (``feed_filters``). Runs that concern no
+  worker are kept only for pattern readers.
+- **Skipped runs.** A response that *skips* runs, of other shares or other patterns, makes the worker write a checkpoint. A
+  successor must read the log from the last one. So skipped runs end a request after `checkpoint_ms`, once the log has grown by
+  `RESCAN_BYTES`.
 """
 
 from collections import OrderedDict, deque
@@ -139,11 +141,11 @@ class _Follower:
     blocked_ms: int = 0  # the time at which it last reported that call
     blocking: tuple[str, int] | None = None  # that call's session and the time of its first report, until the next request
     ends: bool = False
-    preferred_until_ms: int = 0  # rule 7
+    preferred_until_ms: int = 0  # while the workers regroup
 
 
 class _Review(NamedTuple):
-    """The result of a group's last review (rule 8)."""
+    """The result of a group's last review."""
 
     until_ms: int
     owners: list[_Follower]
@@ -155,12 +157,12 @@ def _vacant(slots: list[WorkerSlot]) -> int:
 
 
 def in_feed[Record: Sequence[Any]](runs: Iterable[Record]) -> list[Record]:
-    """Filter out the runs of internal `$trilogue/` sessions, except those that schedule handler timers (rule 5)."""
+    """Filter out the runs of internal `$trilogue/` sessions, except those that schedule handler timers."""
     return [run for run in runs if not run[SESSION].startswith(RESERVED) or run[SESSION].startswith(ALARMS)]
 
 
 def share_of_run(run: Sequence[Any]) -> int:
-    """Return the share to which a run belongs (rule 5). All alarms of a run wake the same session."""
+    """Return the share to which a run belongs. All alarms of a run wake the same session."""
     session = run[SESSION]
     if session.startswith(ALARMS):
         try:
@@ -179,7 +181,7 @@ class Feeds:
         self._reviews: dict[str, _Review] = {}  # by group
         self._partition = partition
         self._partitions = partitions
-        self._regrouped_ms = 0  # when rule 7 ends; 0 before the first request
+        self._regrouped_ms = 0  # when the regrouping ends; 0 before the first request
         self._limits = limits
         self.is_kept = False  # whether any worker or pattern reader uses the feed
         self._commits: deque[_Commit] = deque()
@@ -187,11 +189,11 @@ class Feeds:
         self._dropped = self._committed = 0  # the last frame evicted from memory, and the last committed frame
         self._revised = OrderedDict[str, int]()  # the last frame that revised each session, in ascending order
         self._all_revised = 0  # the last frame that may have revised any other session
-        self._gap = 0  # the last frame with seqs that pattern readers cannot get here: an imported gap, or runs of rule 9
+        self._gap = 0  # the last frame that pattern readers cannot get here: it has an imported gap, or no chunk
         self._groups_by_filter: dict[bytes | None, set[str]] = {}  # for all workers
         self._filters: FeedFilters | None = None  # built by the first commit after a change
         self._unreviewed_bytes = 0  # what the feed has gained since all groups were last answered
-        self._last_with_runs = 0  # the last frame with runs that rule 5 admits
+        self._last_with_runs = 0  # the last frame with messages of sessions that are in the feed
         self._log_bytes = 0
         self._followed_until_ms = 0
 
@@ -236,7 +238,7 @@ class Feeds:
         return self._answers(slot.group, now_ms, one)
 
     def blocked(self, group: str, worker: str, session: str, now_ms: int) -> None:
-        """Note that the session's call blocks the worker with this name, or for "" that the worker is busy (rule 2)."""
+        """Note that the session's call blocks the worker with this name, or for "" that the worker is busy."""
         self._reviews.pop(group, None)
         for one in self.groups.get(group, {}).values():
             if one.slot.worker == worker and not session:
@@ -250,7 +252,7 @@ class Feeds:
     def committed(self, upto: int, messages: Messages, now_ms: int, log_bytes: int = 0) -> list[FeedResponse]:
         """Add the newly committed messages of the frames up to `upto`. Call this only while the feed is in use (`is_kept`).
 
-        `log_bytes` grows with the log (rule 10).
+        `log_bytes` grows with the log.
         """
         self._log_bytes = log_bytes
         after = self._committed
@@ -320,7 +322,7 @@ class Feeds:
             self._filters = None
 
     def revised(self, upto: int, session: str | None = None, *, is_gap: bool = False) -> None:
-        """Note that a frame up to `upto` has trimmed, edited or deleted messages of this session, or of any (rule 6)."""
+        """Note that a frame up to `upto` has trimmed, edited or deleted messages of this session, or of any."""
         if is_gap:
             self._gap = upto
         if session is None:
@@ -463,7 +465,7 @@ class Feeds:
         return answers
 
     def _assign(self, group: str, followers: list[_Follower], now_ms: int) -> None:
-        """Set each worker's `assigned` shares (rules 1, 2 and 7)."""
+        """Set each worker's `assigned` shares."""
         newest = max([one.version for one in followers if not one.ends], default=0)
         current = [one for one in followers if one.version == newest and not one.ends]
         silent_ms = now_ms - self._limits.feed_silent_ms

@@ -1,13 +1,13 @@
 """Which of a SessionActor's clients are *light users*: they send or read a little, and wait for each response.
 
 Pure: the time is passed in. A client that does bulk work asks every partition about them (`BULK`), and limits its work in
-flight while there is one (``client.outbox.bulk_window``). Rules:
+flight while there is one (``client.outbox.bulk_window``).
 
-1. A connection is a light user for `LIGHT_S` after it has sent or read something, unless it closes.
-2. A connection is not a light user for `BULK_S` after it has declared bulk work. So a client does not yield to itself, and
-   several heavy clients do not slow each other down.
-3. A worker is never a light user. Its load only follows that of other clients.
-4. A heavy client that was told of no light user is notified as soon as one appears.
+- **Light users.** A connection is a light user for `LIGHT_S` after it has sent or read something, unless it closes.
+- **Heavy clients.** A connection is not a light user for `BULK_S` after it has declared bulk work. So a client does not yield
+  to itself, and several heavy clients do not slow each other down.
+- **Workers.** A worker is never a light user. Its load only follows that of other clients.
+- **Notice.** A heavy client that was told of no light user is notified as soon as one appears.
 """
 
 from collections.abc import Collection, Hashable
@@ -24,10 +24,10 @@ class LightUsers:
         self._used_at: dict[Hashable, float] = {}
         self._bulk_until: dict[Hashable, float] = {}
         self._any_bulk_until = 0.0
-        self._unaware: set[Hashable] = set()  # The heavy clients of rule 4.
+        self._unaware: set[Hashable] = set()  # The heavy clients that know of no light user.
 
     def used(self, connection: Hashable, now_s: float) -> Collection[Any]:
-        """Record that the connection has sent or read something, and return the connections to notify (rule 4)."""
+        """Record that the connection has sent or read something, and return the connections to notify."""
         self._used_at[connection] = now_s
         if not self._unaware or now_s <= self._bulk_until.get(connection, 0.0):
             return ()
@@ -39,7 +39,7 @@ class LightUsers:
         return now_s < self._any_bulk_until and now_s > self._bulk_until.get(connection, 0.0)
 
     def is_worker(self, connection: Hashable) -> None:
-        """Record that the connection belongs to a worker (rule 3)."""
+        """Record that the connection belongs to a worker."""
         self._bulk_until[connection] = float("inf")
 
     def declares_bulk(self, connection: Hashable, now_s: float) -> bool:

@@ -1,16 +1,18 @@
 """The table of the named limits (`App.limit`), which partition 0's SessionActor hosts beside the ``permits``.
 
 Pure, and kept only in memory. A worker declares its new and withdrawn *uses*, how many it holds, and the cost that it has
-*spent*. The worker itself decides when a cost stops counting. Rules:
+*spent*. The worker itself decides when a cost stops counting.
 
-1. A use is granted only while the held uses are below the concurrency, and its cost fits into the rate beside what is spent.
-   Uses in flight count. If busy workers declare different numbers, the lowest apply.
-2. Parties take turns, and so do the sessions of a party. No use overtakes the one whose turn it is, however costly that is.
-3. A worker that has been silent for `feed_silent_ms` loses its held uses and its turns. What it has spent counts for one
-   period after its last use, or for the shorter period of a later deploy.
-4. If a period outlasts the pause after a takeover, each grant tells several *witnesses* what all workers have spent. They pass
-   that on to the next table, for the workers that do not reconnect.
-5. A *renewal* takes the cost of a held use again, so the concurrency does not apply to it. Renewals are served first.
+- **Granting.** A use is granted only while the held uses are below the concurrency, and its cost fits into the rate beside what
+  is spent. Uses in flight count. If busy workers declare different numbers, the lowest apply.
+- **Turns.** Parties take turns, and so do the sessions of a party. No use overtakes the one whose turn it is, however costly
+  that is.
+- **Silence.** A worker that has been silent for `feed_silent_ms` loses its held uses and its turns. What it has spent counts
+  for one period after its last use, or for the shorter period of a later deploy.
+- **Witnesses.** If a period outlasts the pause after a takeover, each grant tells several *witnesses* what all workers have
+  spent. They pass that on to the next table, for the workers that do not reconnect.
+- **Renewals.** A *renewal* takes the cost of a held use again, so the concurrency does not apply to it. Renewals are served
+  first.
 """
 
 from collections import OrderedDict, deque
@@ -50,7 +52,7 @@ class WantedUse(NamedTuple):
 
     @property
     def is_renewal(self) -> bool:
-        """Whether rule 5 applies."""
+        """Whether this is a renewal."""
         return self.party.startswith(RENEWAL)
 
 
@@ -95,7 +97,7 @@ class _QueuedUse(NamedTuple):
 
 
 class _UseQueue:
-    """The waiting uses of one limit, in the order of rule 2."""
+    """The waiting uses of one limit, in the order of their turns."""
 
     def __init__(self) -> None:
         self._turns = FairQueue[_QueuedUse]()

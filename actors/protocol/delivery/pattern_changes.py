@@ -1,13 +1,14 @@
-"""The edits and removals in the pages of a pattern reader that has asked for *changes* (``pattern_pages``). Pure. Rules:
+"""The edits and removals in the pages of a pattern reader that has asked for *changes* (``pattern_pages``). Pure.
 
-1. A change has no place in a `LogPosition`, because compaction and divisions remove such records without a count. Instead, a
-   frame's changes follow its messages, in the order of their `ChangeKey`. A key does not depend on the frame's other records.
-2. A change reports the current state: the message in its current form, or the session's first available seq. So it never has
-   an erased text, and a reader may apply it twice.
-3. Retention names frames, not sessions. So a *sweep* searches the newly expired frames for their sessions. It is independent of
-   the reader's position, and comes before any further message.
-4. Folding removes a session's trims and edits only before a trimmed run that stays (``folds``). A reader that has missed them
-   meets that run as a gap, and so does a sweep.
+- **Order.** A change has no place in a `LogPosition`, because compaction and divisions remove such records without a count.
+  Instead, a frame's changes follow its messages, in the order of their `ChangeKey`. A key does not depend on the frame's other
+  records.
+- **Current state.** A change reports the current state: the message in its current form, or the session's first available seq.
+  So it never has an erased text, and a reader may apply it twice.
+- **Sweeps.** Retention names frames, not sessions. So a *sweep* searches the newly expired frames for their sessions. It is
+  independent of the reader's position, and comes before any further message.
+- **Folds.** Folding removes a session's trims and edits only before a trimmed run that stays (``folds``). A reader that has
+  missed them meets that run as a gap, and so does a sweep.
 """
 
 import hashlib
@@ -48,7 +49,7 @@ class ChangePosition(NamedTuple):
 
 
 def changes_in(records: Iterable[object], matches: Callable[[str], object]) -> list[tuple[ChangeKey, Edit | TrimRecord]]:
-    """Return the changes of the matching sessions among a frame's records, in the order of rule 1."""
+    """Return the changes of the matching sessions among a frame's records, in the order of their keys."""
     found: dict[ChangeKey, Edit | TrimRecord] = {}
     for record in records:
         if isinstance(record, Edit | TrimRecord) and matches(record.session):

@@ -1,12 +1,14 @@
-"""Finds the pattern readers that a commit may concern, so that all others cost nothing. Pure. Rules:
+"""Finds the pattern readers that a commit may concern, so that all others cost nothing. Pure.
 
-1. Readers with equal filters share a *watch*, which is indexed by the filters' *anchors*. An anchor is a literal name, or the
-   literal text that a pattern has at its start, at its end and inside. Every name that passes the filters fits an anchor.
-2. A commit *hits* the watches with an anchor that one of its sessions fits, and wakes their readers. A hit does not prove a
-   match, so a reader still applies its filters.
-3. A watch remembers its last hits. Its readers may skip all other frames, even those that the feed no longer has.
-4. A watch outlives its last waiting reader by `IDLE_MS`, to cover the time between two polls, and a reconnection.
-5. The work for a commit has a bound. If its sessions need more look-ups, the commit hits all watches.
+- **Watches.** Readers with equal filters share a *watch*, which is indexed by the filters' *anchors*. An anchor is a literal
+  name, or the literal text that a pattern has at its start, at its end and inside. Every name that passes the filters fits an
+  anchor.
+- **Hits.** A commit *hits* the watches with an anchor that one of its sessions fits, and wakes their readers. A hit does not
+  prove a match, so a reader still applies its filters.
+- **Skipping.** A watch remembers its last hits. Its readers may skip all other frames, even those that the feed no longer has.
+- **Idle watches.** A watch outlives its last waiting reader by `IDLE_MS`, to cover the time between two polls, and a
+  reconnection.
+- **Bounded work.** The work for a commit has a bound. If its sessions need more look-ups, the commit hits all watches.
 """
 
 from collections import Counter, OrderedDict, deque
@@ -130,7 +132,7 @@ class PatternIndex[Waiter: Hashable]:
         return bool(self._watches)
 
     def skip(self, filters: FilterKey, position: LogPosition) -> int:
-        """Return the last frame up to which no message after `position` passes the filters (rule 3)."""
+        """Return the last frame up to which no message after `position` passes the filters."""
         watch = self._watches.get(filters)
         if watch is None or position.passed or position.frame < watch.known_after:
             return position.frame

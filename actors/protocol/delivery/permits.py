@@ -1,16 +1,16 @@
 """The permits that cap the concurrent calls of actor classes, across all workers. Partition 0's SessionActor hosts them.
 
 Pure, and kept only in memory. A worker *declares* how many permits it holds and how many it wants, whenever either number
-changes. While either is positive, it repeats the declaration every `feed_tick_ms`. Rules:
+changes. While either is positive, it repeats the declaration every `feed_tick_ms`.
 
-1. A permit is granted only while the number of permits that are held or in flight is below the cap. If workers declare
-   different caps, as during a deploy, the lowest cap applies.
-2. The next permit goes to the worker that holds the fewest permits. A tie goes to the worker that has waited longest since it
-   last got or returned a permit.
-3. A worker that has declared nothing for `feed_silent_ms` loses its permits. Closing its connection does not free them, because
-   the worker may still be running its calls and may reconnect. The timeout pauses while all workers are silent, because the
-   fault may then lie with the SessionActor.
-4. After a takeover, nothing is granted for `feed_silent_ms`, so that the workers can declare what they hold.
+- **The cap.** A permit is granted only while the number of permits that are held or in flight is below the cap. If workers
+  declare different caps, as during a deploy, the lowest cap applies.
+- **Fairness.** The next permit goes to the worker that holds the fewest permits. A tie goes to the worker that has waited
+  longest since it last got or returned a permit.
+- **Silence.** A worker that has declared nothing for `feed_silent_ms` loses its permits. Closing its connection does not free
+  them, because the worker may still be running its calls and may reconnect. The timeout pauses while all workers are silent,
+  because the fault may then lie with the SessionActor.
+- **Takeover.** After a takeover, nothing is granted for `feed_silent_ms`, so that the workers can declare what they hold.
 """
 
 from collections.abc import Hashable
@@ -39,12 +39,12 @@ class _Holder:
     held: int = 0  # Includes the permits in flight.
     wanted: int = 0
     granted: int = 0  # All permits that were sent on this connection.
-    heard_ms: int = 0  # When the worker last declared, on the clock that pauses while all workers are silent (rule 3).
+    heard_ms: int = 0  # When the worker last declared, on the clock that pauses while all workers are silent.
     ticket: int = 0  # The worker's place in the queue.
 
 
 class TableClock:
-    """The times of rules 3 and 4, which also apply to the ``named_limits``."""
+    """The times of silence and of the pause after a takeover, which also apply to the ``named_limits``."""
 
     def __init__(self, limits: Limits) -> None:
         self.silent_ms = limits.feed_silent_ms
@@ -77,7 +77,7 @@ class PermitTable:
         self._tickets = count()
 
     def open(self, now_ms: int, *, is_takeover: bool) -> None:
-        """Begin to grant permits, with a delay after a takeover (rule 4). Declarations made before this call stay valid."""
+        """Begin to grant permits, with a delay after a takeover. Declarations made before this call stay valid."""
         self.clock.grants_from_ms = now_ms + (self.clock.silent_ms if is_takeover else 0)
 
     def declare(self, source: Hashable, declared: wire.Permits, now_ms: int, *, may_grant: bool = True) -> list[Grant]:

@@ -1,22 +1,25 @@
 """Tracks which connections wait for the results of calls to durable actors, and matches them with the actors' commits.
 
-Pure. A *source* is a client's connection. Rules:
+Pure. A *source* is a client's connection.
 
-1. A result is delivered only once the actor's commit is stored, so a caller never sees an effect that can be lost.
-2. A source can ask for the results of all its calls to certain actor classes (`listen`). The wait for each result starts when
-   the call is acked. No worker has seen the call at that point, so the commit with the result cannot be missed. The
-   same holds for the awaited calls that a worker writes.
-3. A waiter is *late* if it starts to wait after the call was stored, so the call may already be handled. For a late waiter, a
-   *lookup* also searches the log for the result.
-4. If a commit has handled a call but has no result for it, the wait ends with None. For a late waiter, the lookup is repeated
-   instead, because an earlier commit may have the result. A lookup is also used if the source cannot receive at the moment, so
-   that its result need not be buffered.
-5. Once a source waits for `result_waiters_max` calls, its further requests are ignored. Its client is then told to repeat them
-   (`is_full`).
-6. The results in a commit that forgets its actor are *held* until the worker has deleted the actor's messages, or has written
-   the next commit. A caller that has such a result therefore finds the actor's idempotency keys free.
-7. A wait ends as soon as a commit lists its call as cancelled on request, even if the actor is parked at an earlier call.
-8. A waiter is told when its call gets or loses a `Stall`, and goes on waiting. A source that asks again is told again.
+- **Stored first.** A result is delivered only once the actor's commit is stored, so a caller never sees an effect that can be
+  lost.
+- **Listening.** A source can ask for the results of all its calls to certain actor classes (`listen`). The wait for each result
+  starts when the call is acked. No worker has seen the call at that point, so the commit with the result cannot be missed. The
+  same holds for the awaited calls that a worker writes.
+- **Late waiters.** A waiter is *late* if it starts to wait after the call was stored, so the call may already be handled. For a
+  late waiter, a *lookup* also searches the log for the result.
+- **Missing results.** If a commit has handled a call but has no result for it, the wait ends with None. For a late waiter, the
+  lookup is repeated instead, because an earlier commit may have the result. A lookup is also used if the source cannot receive
+  at the moment, so that its result need not be buffered.
+- **The bound.** Once a source waits for `result_waiters_max` calls, its further requests are ignored. Its client is then told
+  to repeat them (`is_full`).
+- **Held results.** The results in a commit that forgets its actor are *held* until the worker has deleted the actor's messages,
+  or has written the next commit. A caller that has such a result therefore finds the actor's idempotency keys free.
+- **Cancellations.** A wait ends as soon as a commit lists its call as cancelled on request, even if the actor is parked at an
+  earlier call.
+- **Stalls.** A waiter is told when its call gets or loses a `Stall`, and goes on waiting. A source that asks again is told
+  again.
 """
 
 from collections import defaultdict
@@ -62,7 +65,7 @@ class StallNotice(NamedTuple):
 
 
 class _Held(NamedTuple):
-    """The cursor and the results of a commit that forgets its actor (rule 6). `name` is a key of `ResultWaiters.actors`."""
+    """The cursor and the results of a commit that forgets its actor. `name` is a key of `ResultWaiters.actors`."""
 
     name: str
     cursor: int
@@ -94,7 +97,7 @@ class ResultWaiters:
         self._held: dict[str, _Held] = {}  # By session, only for awaited actors.
 
     def listen(self, source: Hashable, groups: Mapping[str, str]) -> None:
-        """Declare {actor class: group} for a source (rule 2). Raises `ProtocolError` if the declaration is malformed."""
+        """Declare {actor class: group} for a source. Raises `ProtocolError` if the declaration is malformed."""
         known = self.listeners.setdefault(source, {})
         known.update(groups)
         names = (*groups, *groups.values())
@@ -102,7 +105,7 @@ class ResultWaiters:
             raise ProtocolError("a LISTEN message has too long a name, or too many classes")
 
     def acked(self, source: Hashable, acks: Iterable[Sequence[Any]]) -> list[ResultLookup]:
-        """Make a source wait for the results of its newly acked calls. Return lookups for calls stored earlier (rule 3)."""
+        """Make a source wait for the results of its newly acked calls. Return lookups for calls stored earlier."""
         groups = self.listeners[source]
         lookups: list[ResultLookup] = []
         for session, _, _, count, first_seq, duplicate in acks:
@@ -143,11 +146,11 @@ class ResultWaiters:
         return (actor := self.actors.get(_commits_of(group, session))) is not None and source in actor.waiters.get(seq, ())
 
     def is_full(self, source: Hashable) -> bool:
-        """Return whether `wait_late` ignores the source's further calls (rule 5)."""
+        """Return whether `wait_late` ignores the source's further calls."""
         return self._counts.get(source, 0) >= self._waiters_max
 
     def committed(self, runs: Iterable[Sequence[Any]]) -> tuple[Returned, list[ResultLookup]]:
-        """Return the awaited results in these newly committed runs, and the lookups that are still needed (rule 4)."""
+        """Return the awaited results in these newly committed runs, and the lookups that are still needed."""
         returned: Returned = {}
         lookups: list[ResultLookup] = []
         for run in runs:
@@ -181,13 +184,13 @@ class ResultWaiters:
             self.stalls.append(StallNotice(lookup.source, lookup.session, seq, stall))
 
     def hold(self, lookup: ResultLookup, cursor: int, results: Results) -> None:
-        """End a lookup that has found a commit to hold (rule 6). Its source keeps waiting."""
+        """End a lookup that has found a commit to hold. Its source keeps waiting."""
         name = _commits_of(lookup.group, lookup.session)
         if name in self.actors:
             self._held.setdefault(lookup.session, _Held(name, cursor, results))
 
     def deleted(self, session: str, upto: int) -> tuple[Returned, list[ResultLookup]]:
-        """Like `committed`, for the results that were held until the session is deleted up to the seq `upto` (rule 6)."""
+        """Like `committed`, for the results that were held until the session is deleted up to the seq `upto`."""
         returned: Returned = {}
         lookups: list[ResultLookup] = []
         held = self._held.get(session)

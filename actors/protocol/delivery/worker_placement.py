@@ -3,13 +3,14 @@
 A worker's batches shrink with each further partition that it serves, so it should serve few. Every SessionActor applies these
 rules alone. They arrive at the same result, because it depends only on the workers' names and the number of partitions.
 
-1. All workers get the same load. With W workers and P partitions, a partition has W *units*, and a worker takes P.
-2. Each worker bids for each partition with a hash. In the order of the bids, it takes as many units as it can. Bids do not
-   depend on the other workers, so most units stay where they are when a worker joins or leaves.
-3. If one count divides the other, this gives each worker whole partitions, or a part of just one. Otherwise the last bidders
-   collect remnants. They trade these with other workers, until they serve at most ceil(P / W) + 1 partitions. Trades move
-   actors, so they merge only about `REMNANTS_MERGED_MAX` remnants into one. A worker that has more, or that finds no partner,
-   stays above that number.
+- **Equal load.** All workers get the same load. With W workers and P partitions, a partition has W *units*, and a worker takes
+  P.
+- **Bids.** Each worker bids for each partition with a hash. In the order of the bids, it takes as many units as it can. Bids do
+  not depend on the other workers, so most units stay where they are when a worker joins or leaves.
+- **Trades.** If one count divides the other, this gives each worker whole partitions, or a part of just one. Otherwise the last
+  bidders collect remnants. They trade these with other workers, until they serve at most ceil(P / W) + 1 partitions. Trades
+  move actors, so they merge only about `REMNANTS_MERGED_MAX` remnants into one. A worker that has more, or that finds no
+  partner, stays above that number.
 """
 
 import struct

@@ -50,7 +50,7 @@ class SavedCursor:
         return self.save(message.session, message.seq)
 
     async def load(self, sessions: Mapping[str, object]) -> dict[str, int]:
-        """Return the saved seqs of these sessions. Raises `InvalidRange` after a restore, and waits while the system is down."""
+        """Return these sessions' saved seqs. Raises `InvalidRange` after a restore, and waits while the system is down."""
         seqs = {name: seq for name, seq in (await self._file.cursors(self._name)).items() if name in sessions}
         witnesses = await self._file.cursors(self._witnesses)
         await retry_until(math.inf, partial(self._history.links.across, partial(self._check_heads, seqs)))

@@ -9,7 +9,7 @@ only decides which worker does the work, so two simultaneous owners duplicate wo
   worker that has lost a share is always notified of the loss before it owns that share again, because its in-memory state is
   stale. A worker that reports a blocking call keeps that call's share for another `feed_silent_ms`. Otherwise the call would
   block each worker in turn. One that reports to be busy keeps all its shares in the same way.
-- **Long polling.** Workers use long polling. A request names a frame, and gets a response once there are runs after that frame,
+- **Long polling.** A worker's request names a frame, and gets a response once there are runs after that frame,
   when ownership changes, or after `feed_wait_ms`.
 - **Memory.** The newest runs, up to `feed_bytes_max`, stay in memory while any worker is connected. A worker reads from the
   stores if a frame is no longer in memory, or was committed before the worker connected.
@@ -25,8 +25,8 @@ only decides which worker does the work, so two simultaneous owners duplicate wo
 - **Reviews.** A request concerns only its worker, and a commit only the owners in the groups that want its runs. All workers of
   a group are *reviewed* only when one of them comes, goes or recovers, and otherwise every `REVIEW_MS`. So idle apps, and
   workers that serve other partitions, add no cost to a commit.
-- **Filters.** A worker that names its patterns gets only the runs that concern it (``feed_filters``). Runs that concern no
-  worker are kept only for pattern readers.
+- **Filters.** A worker that names its patterns gets only the runs that concern it (``feed_filters``). No runs are built
+  for other messages.
 - **Skipped runs.** A response that *skips* runs, of other shares or other patterns, makes the worker write a checkpoint. A
   successor must read the log from the last one. So skipped runs end a request after `checkpoint_ms`, once the log has grown by
   `RESCAN_BYTES`.

@@ -3,14 +3,10 @@
 from collections.abc import Iterator
 from typing import Any
 
-import msgpack
-
-from trilogue.actors.index.disk_index import DiskIndexDamaged
 from trilogue.actors.index.entries import ReadRecord
 from trilogue.actors.index.partition import MayContinue, PartitionIndex
 from trilogue.actors.index.session_folds import read_fold
 from trilogue.actors.protocol.format.folds import FoldedNumbers
-from trilogue.actors.protocol.format.records import SENDER_ID, SESSION
 from trilogue.actors.protocol.ids import sender_of
 
 
@@ -46,9 +42,5 @@ def _runs_from(index: PartitionIndex, session: str, seq: int, read: ReadRecord) 
         fold = read_fold(session, entry, read)
         yield from FoldedNumbers.of(fold).runs(fold)
         seq = fold.before
-    for location in index.entries_from(session, seq):
-        if location.messages and location.first_seq + location.messages > seq:
-            record = msgpack.unpackb(read(session, location))
-            if record[SESSION] != session:
-                raise DiskIndexDamaged(f"another record is where seq {location.first_seq} of session {session!r} should be")
-            yield record[SENDER_ID], range(location.first_seq, location.first_seq + location.messages)
+    for location in index.locations_from(session, seq):
+        yield location.sender_id, range(location.first_seq, location.first_seq + location.messages)

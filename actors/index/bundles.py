@@ -1,168 +1,196 @@
-"""Bundles: rows of the on-disk index that each hold a range of a sorted map. A row for each name would be far slower.
+"""Bundles: the rows of the on-disk index, each of which holds a few kilobytes of a sorted map. A row for each item would be far
+slower to write.
 
-1. The table `bundles` has the *small* sessions: those with at most `index_bundled_entries_max` entries in a segment. The table
-   `key_bundles` has all idempotency keys (``disk_keys``).
-2. In one segment, a session is either in a bundle or in the tables `parts` and `senders`, never in both.
-3. The bundles of a segment cover disjoint ranges of names. A range stays the same when a name is taken out.
-4. The tables are created with the first flush or merge, and the file then has `FORMAT_WITH_BUNDLES`.
+A segment has two such maps: its entries and its keys (``entries``). Both are sorted by session, and then by the first two
+numbers of an item. A bundle holds the items of many small sessions, or a part of those of a large one. A row's *position* is
+that of its last item, so the first row at or after a position has the item there:
 
-    (segment, last) -> first, sessions: in `bundles`, a msgpack map from the names, in order, to their values
+    id -> segment, (last, major, minor), content
+
+    7  -> 1, ("bob", 2, 14), Bundle(["amy", "ann", "bob"], …)     bob's entries up to seq 2, which is in frame 14
+    8  -> 1, ("bob", 57, 90), Bundle(["bob"], …)
 """
 
 import sqlite3
-from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
-from itertools import accumulate, islice
-from typing import Any, Final
+import struct
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from itertools import accumulate, pairwise
+from typing import Any, Final, NamedTuple
 
-import msgpack
 import msgspec
 from zlib_ng.zlib_ng import crc32
 
-from trilogue.actors.index.rows import DiskIndexDamaged, Job, add_tables, has_table, insert, segments_in
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.index.rows import DiskIndexDamaged, Job, insert, segments_in
 from trilogue.actors.protocol.name_filter import just_after
 
-FORMAT_WITH_BUNDLES: Final = 11
-_COLUMNS: Final = (
-    "segment INTEGER NOT NULL, first TEXT NOT NULL, last TEXT NOT NULL, sessions BLOB NOT NULL, crc INTEGER NOT NULL"
-)
-_TABLES: Final = "bundles", "key_bundles"
+type Position = tuple[str, int, int]
 
-Bundle = dict[str, Any]
-"""A session's value has the fields of `SessionEntries`. Plain tuples are several times as cheap to build and to pack."""
+_ORDER: Final = struct.Struct("<QQ")
+_COLUMNS: Final = "last, major, minor, id, content, crc"
+_new = tuple.__new__
 
 
-def add_bundle_tables(database: sqlite3.Connection) -> None:
-    """Create the tables of bundles, unless the file has them."""
-    if not has_table(database, "key_bundles"):
-        schema = [f"CREATE TABLE IF NOT EXISTS {table} ({_COLUMNS}, UNIQUE (segment, last)) STRICT" for table in _TABLES]
-        add_tables(database, schema, FORMAT_WITH_BUNDLES)
+class Bundle(msgspec.Struct, array_like=True, gc=False):
+    """The content of a row."""
+
+    sessions: list[str]
+    ends: list[int]  # For each session, the offset after its last item.
+    items: bytes
+    sender_ids: list[str]
+
+    def of(self, session: str) -> bytes:
+        """Return the session's items, which may be none."""
+        at = bisect_left(self.sessions, session)
+        if at == len(self.sessions) or self.sessions[at] != session:
+            return b""
+        return self.items[self.ends[at - 1] if at else 0 : self.ends[at]]
 
 
-class BundleRow:
-    """A row of a table of bundles."""
-
-    __slots__ = ("content", "first", "last", "packed")
-
-    def __init__(self, first: str, last: str, packed: bytes) -> None:
-        self.first = first
-        self.last = last
-        self.packed = packed
-        self.content: Any = None  # Until it is unpacked.
-
-    @property
-    def crc(self) -> int:
-        """The row's CRC."""
-        return crc32(self.packed, crc32(f"{self.first}\0{self.last}".encode()))
+class BundleRow(NamedTuple):
+    position: Position
+    id: int
+    bundle: Bundle
 
 
-class BundleTable[Content]:
-    """One table of bundles in an index file, whose rows `unpack` decodes."""
+_decode: Final = msgspec.msgpack.Decoder(Bundle).decode
 
-    def __init__(self, database: sqlite3.Connection, table: str, unpack: Callable[[bytes], Content], limits: Limits) -> None:
-        self._database = database
-        self._limits, self._step_bundles = limits, limits.index_step_bundles_max
-        self._table = table
-        self._unpack = unpack
-        self._select = f"SELECT first, last, sessions, crc FROM {table} WHERE segment = ? AND last >= ? ORDER BY last LIMIT 1"
-        self.segments = {*segments_in(database, table)} if has_table(database, table) else set[int]()
+
+def schema_of(table: str) -> tuple[str, str]:
+    return (
+        f"CREATE TABLE {table} (id INTEGER PRIMARY KEY, segment INTEGER NOT NULL, last TEXT NOT NULL, major INTEGER NOT NULL,"
+        " minor INTEGER NOT NULL, content BLOB NOT NULL, crc INTEGER NOT NULL) STRICT",
+        f"CREATE INDEX {table}_in_order ON {table} (segment, last, major, minor)",
+    )
+
+
+class BundleTable:
+    """The entries or the keys of an index file. Items may have equal positions, so the ids of rows ascend too."""
+
+    def __init__(self, database: sqlite3.Connection, table: str, item_bytes: int) -> None:
+        self.item_bytes = item_bytes
+        self.segments = {*segments_in(database, table)}
         """The segments that may have bundles."""
-        # Each segment's last search: the name, and the first bundle from there on. Listings ask for one name after the other.
-        self._searched: dict[int, tuple[str, BundleRow | None]] = {}
+        self._database = database
+        self._table = table
+        select = f"SELECT {_COLUMNS} FROM {table} WHERE segment = ? AND"
+        self._from = f"{select} (last, major, minor) >= (?, ?, ?) ORDER BY last, major, minor, id LIMIT 1"
+        self._after = f"{select} (last, major, minor, id) > (?, ?, ?, ?) ORDER BY last, major, minor, id LIMIT 1"
+        self._from_minor = f"{select} (last, minor) >= (?, ?) ORDER BY last, minor, id LIMIT 1"
+        self._ending_with = f"{select} last = ? ORDER BY major DESC, minor DESC, id DESC LIMIT 1"
+        self._by_id = f"{select} id = ?"
+        (self._last_id,) = database.execute(f"SELECT coalesce(max(id), 0) FROM {table}").fetchone()
+        # Each segment's last search, and the row that it has found. Lookups and listings ask for names in order.
+        self._searched: dict[int, tuple[Position, BundleRow | None]] = {}
 
-    def end_of_slice(self, segments: Sequence[int], after: str) -> str | None:
-        """Return the name that lies one step's bundles of these segments past `after`, or None if fewer remain."""
-        query = f"SELECT last FROM {self._table} WHERE segment = ? AND last > ? ORDER BY last LIMIT ?"
-        found = (self._database.execute(query, (one, after, self._step_bundles)).fetchall() for one in segments)
-        lasts: list[str] = sorted(last for rows in found for (last,) in rows)
-        return lasts[self._step_bundles - 1] if len(lasts) >= self._step_bundles else None
+    # ------------------------------------------------------------------ reading
 
-    def sweep(self, segment: int) -> Job:
-        """Delete the bundles of a segment that is not live."""
-        delete = f"DELETE FROM {self._table} WHERE rowid IN (SELECT rowid FROM {self._table} WHERE segment = ? LIMIT ?)"
-        while segment in self.segments and self._database.execute(delete, (segment, self._step_bundles)).rowcount:
-            yield
-        self.segments.discard(segment)
-        self._searched.pop(segment, None)
-
-    def _content_of(self, row: BundleRow) -> Content:
-        if row.content is None:
-            row.content = self._unpack(row.packed)
-        content: Content = row.content
-        return content
-
-    def _rows_between(self, segment: int, low: str, high: str) -> Iterator[BundleRow]:
-        while low < high and (row := self._first_from(segment, low)) is not None and row.first < high:
-            yield row
-            low = just_after(row.last)
-
-    def _first_from(self, segment: int, name: str) -> BundleRow | None:
-        if segment in self._searched:
-            low, row = self._searched[segment]
-            if low <= name and (row is None or name <= row.last):
+    def first_from(self, segment: int, position: Position) -> BundleRow | None:
+        if (searched := self._searched.get(segment)) is not None:
+            low, row = searched
+            if low <= position and (row is None or position <= row.position):
                 return row
         if segment not in self.segments:
             return None
-        row = None
-        for first, last, packed, crc in self._database.execute(self._select, (segment, name)).fetchall():
-            if (row := BundleRow(first, last, packed)).crc != crc:
-                raise DiskIndexDamaged(f"the bundle that ends with {last!r} fails its CRC")
+        row = self._row(self._from, (segment, *position))
         if not self._database.in_transaction:  # It could be rolled back.
-            self._searched[segment] = name, row
+            self._searched[segment] = position, row
         return row
 
-    def _insert(self, segment: int, rows: list[BundleRow], verb: str = "INSERT") -> None:
+    def rows_from(self, segment: int, position: Position) -> Iterator[BundleRow]:
+        row = self.first_from(segment, position)
+        while row is not None:
+            yield row
+            row = self._row(self._after, (segment, *row.position, row.id))
+
+    def rows_of(self, segment: int, session: str, major: int = 0, minor: int = 0) -> Iterator[BundleRow]:
+        """Yield the rows that may have the session's items, from the first whose `major`, or else `minor`, is that high."""
+        row = self._row(self._from_minor, (segment, session, minor)) if minor else self.first_from(segment, (session, major, 0))
+        while row is not None:
+            yield row
+            row = self._row(self._after, (segment, *row.position, row.id)) if row.position[0] == session else None
+
+    def last_of(self, segment: int, session: str) -> BundleRow | None:
+        """Return the last row that has items of the session, or else one that has none."""
+        row = self.first_from(segment, (session, 0, 0))
+        if row is None or row.position[0] != session:
+            return row
+        following = self.first_from(segment, (just_after(session), 0, 0))
+        if following is not None and following.bundle.sessions[0] == session:
+            return following
+        return self._row(self._ending_with, (segment, session))
+
+    def by_id(self, segment: int, row_id: int) -> BundleRow | None:
+        return self._row(self._by_id, (segment, row_id))
+
+    def names_between(self, segment: int, low: str, high: str) -> Iterator[str]:
+        """Yield the sessions from `low` up to, but excluding, `high`, in order."""
+        while low < high and (row := self.first_from(segment, (low, 0, 0))) is not None:
+            names = row.bundle.sessions
+            yield from names[bisect_left(names, low) : bisect_left(names, high)]
+            low = just_after(names[-1])
+
+    def end_of_slice(self, segments: Sequence[int], after: Position, rows: int) -> Position | None:
+        """Return the position that lies this many rows of the segments past `after`, or None if fewer remain."""
+        query = f"SELECT last, major, minor FROM {self._table} WHERE segment = ? AND (last, major, minor) > (?, ?, ?)"
+        found = (self._database.execute(f"{query} ORDER BY 1, 2, 3 LIMIT ?", (one, *after, rows)) for one in segments)
+        positions: list[Position] = sorted(position for cursor in found for position in cursor)
+        return positions[rows - 1] if len(positions) >= rows else None
+
+    def _row(self, query: str, arguments: tuple[Any, ...]) -> BundleRow | None:
+        for last, major, minor, row_id, content, crc in self._database.execute(query, arguments).fetchall():
+            if crc32(content) != crc or self._position_of(bundle := _decode(content)) != (position := (last, major, minor)):
+                raise DiskIndexDamaged(f"the bundle that ends with {last!r} fails its CRC")
+            return _new(BundleRow, (position, row_id, bundle))
+        return None
+
+    def _position_of(self, bundle: Bundle) -> Position:
+        major, minor = _ORDER.unpack_from(bundle.items, -self.item_bytes)
+        return bundle.sessions[-1], major, minor
+
+    # ------------------------------------------------------------------ writing
+
+    def add(self, segment: int, bundles: Sequence[Bundle]) -> range:
+        """Write bundles that follow those which the segment has, and return their ids."""
+        ids = range(self._last_id + 1, self._last_id + 1 + len(bundles))
+        self._last_id += len(ids)
         self.segments.add(segment)
+        self._write("INSERT", segment, ids, bundles)
+        return ids
+
+    def remove(self, segment: int, session: str, word: int, before: int) -> int:
+        """Remove the session's items in which this word is below `before`. Return the highest id of a deleted row, or 0."""
+        deleted, size = 0, self.item_bytes
+        for _, row_id, bundle in self.rows_of(segment, session):
+            own = bundle.of(session)
+            values = memoryview(own).cast("Q")[word :: size // 8]
+            if values and min(values) >= before and not word:
+                break  # The items are sorted by it.
+            if not values or min(values) >= before:
+                continue
+            parts = dict(zip(bundle.sessions, (bundle.items[a:b] for a, b in pairwise([0, *bundle.ends])), strict=True))
+            parts[session] = b"".join([own[k * size : (k + 1) * size] for k, value in enumerate(values) if value >= before])
+            if parts := {name: items for name, items in parts.items() if items}:
+                rest = Bundle([*parts], [*accumulate(map(len, parts.values()))], b"".join(parts.values()), bundle.sender_ids)
+                self._write("REPLACE", segment, [row_id], [rest])
+            else:
+                self._searched.pop(segment, None)
+                self._database.execute(f"DELETE FROM {self._table} WHERE id = ?", (deleted := row_id,))
+        return deleted
+
+    def _write(self, verb: str, segment: int, ids: Sequence[int], bundles: Sequence[Bundle]) -> None:
         self._searched.pop(segment, None)
-        values = [(segment, row.first, row.last, row.packed, row.crc) for row in rows]
-        insert(self._database, f"{verb} INTO {self._table}", values)
+        contents = map(msgspec.msgpack.encode, bundles)
+        rows = [
+            (row_id, segment, *self._position_of(bundle), content, crc32(content))
+            for row_id, bundle, content in zip(ids, bundles, contents, strict=True)
+        ]
+        insert(self._database, f"{verb} INTO {self._table}", rows)
 
-    def _replace(self, segment: int, row: BundleRow, packed: bytes | None) -> None:
-        """Give a row another content, or delete it."""
-        if packed is not None:
-            self._insert(segment, [BundleRow(row.first, row.last, packed)], "REPLACE")
-        else:
-            self._searched.pop(segment, None)
-            self._database.execute(f"DELETE FROM {self._table} WHERE segment = ? AND last = ?", (segment, row.last))
-
-
-class DiskBundles(BundleTable[Bundle]):
-    """The small sessions of an index file."""
-
-    def __init__(self, database: sqlite3.Connection, limits: Limits) -> None:
-        super().__init__(database, "bundles", partial(msgpack.unpackb, use_list=False), limits)
-
-    def find(self, segment: int, name: str) -> Any:
-        """Return the name's value, or None if no bundle of the segment has it."""
-        row = self._first_from(segment, name) if segment in self.segments else None
-        # A search of its bytes is much cheaper than unpacking them.
-        if row is None or name < row.first or name.encode() not in row.packed:
-            return None
-        return self._content_of(row).get(name)
-
-    def between(self, segment: int, low: str, high: str) -> Iterator[Bundle]:
-        """Yield, in order, the segment's names from `low` up to, but excluding, `high`, with their values."""
-        for row in self._rows_between(segment, low, high):
-            bundle, is_within = self._content_of(row), low <= row.first and row.last < high
-            yield bundle if is_within else {name: value for name, value in bundle.items() if low <= name < high}
-
-    def add(self, segment: int, names: Sequence[str], values: Iterable[Any], sizes_bytes: Iterable[int]) -> None:
-        """Write names that are in order, and follow those that the segment has. Their packed sizes may be estimates."""
-        ends = [0, *accumulate(sizes_bytes)]
-        items, pack, rows = zip(names, values, strict=True), msgspec.msgpack.encode, []
-        first = 0
-        while first < len(names):
-            end = max(first + 1, bisect_right(ends, ends[first] + self._limits.index_bundle_bytes_max) - 1)
-            rows.append(BundleRow(names[first], names[end - 1], pack(dict(islice(items, end - first)))))
-            first = end
-        if rows:
-            self._insert(segment, rows)
-
-    def take(self, segment: int, name: str) -> Any:
-        """Like `find`, but also remove the name."""
-        if (value := self.find(segment, name)) is not None and (row := self._first_from(segment, name)) is not None:
-            rest = {other: its for other, its in self._content_of(row).items() if other != name}
-            self._replace(segment, row, msgpack.packb(rest) if rest else None)
-        return value
+    def sweep(self, segment: int, step_rows: int) -> Job:
+        """Delete the bundles of a segment that is not live."""
+        delete = f"DELETE FROM {self._table} WHERE id IN (SELECT id FROM {self._table} WHERE segment = ? LIMIT ?)"
+        while segment in self.segments and self._database.execute(delete, (segment, step_rows)).rowcount:
+            yield
+        self.segments.discard(segment)
+        self._searched.pop(segment, None)

@@ -1,45 +1,45 @@
-"""Flushes, merges and deletes the segments of the on-disk index. The module ``disk_index`` has the tables and the rules."""
+"""Flushes, merges and deletes the segments of the on-disk index (``disk_index``), in short steps.
+
+Segments are arranged in levels, as in an LSM tree. Once a level has `index_merge_segments_max` segments, they are merged into
+one of the next level, up to `LEVELS_MAX`. So an entry is written only a few times. A merge drops the keys that have expired.
+
+An interrupted flush or merge leaves orphaned rows. They are deleted later, and their segment's id is not reused before that.
+"""
 
 from bisect import bisect_left
-from collections.abc import Callable, Collection, Generator, Iterable, Iterator
-from itertools import chain, islice
-from typing import Any, Final
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate, chain, count, islice
+from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
 from zlib_ng.zlib_ng import crc32
 
-from trilogue.actors.index.bundles import Bundle, add_bundle_tables
-from trilogue.actors.index.disk_index import DiskIndex, Segment, part_crc
-from trilogue.actors.index.entries import ENTRY_BYTES, POSITION_BITS, SessionEntries, sender_crc, seq_at, unpack_entry
-from trilogue.actors.index.filters import Filter
+from trilogue.actors.index.bundles import Bundle, BundleTable, Position
+from trilogue.actors.index.disk_index import DiskIndex, Segment, numbering_of
+from trilogue.actors.index.entries import KEY_BYTES, LAST_SEQ_WORD, SEQ_WORD, IndexPart
 from trilogue.actors.index.folds import CountedFold
 from trilogue.actors.index.recent import Recent
-from trilogue.actors.index.recent_sessions import RecentSessions
 from trilogue.actors.index.rows import Job, crc_of, insert, segments_in, transaction
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES, just_after
 from trilogue.actors.protocol.timing.log_clock import expiry_cutoff_us
 from trilogue.actors.runtime.clocks import wall_us
 
+if TYPE_CHECKING:
+    from trilogue.actors.index.columns import GrowingFilter, Items
+
 LEVELS_MAX: Final = 3
 RELEASES_AT_ONCE: Final = 8
-SPANNED_PARTS_MAX: Final = 64
-"""A row of `senders` spans one row of `parts` for each sender of the session, up to this many."""
-BUNDLED_SESSION_BYTES: Final = 110
-"""About what a session takes in a bundle apart from its entries."""
 FREE_SHARE: Final = 4
 """The file is shrunk when more than 1 / FREE_SHARE of its pages are free."""
 FREE_PAGES_MIN: Final = 64
 SHRUNK_PAGES: Final = 16
-_TABLES: Final = {
-    "parts": "session, first_seq, at, last_seq, entries, crc",
-    "senders": "session, sender_id, first_n, last_n, first_seq, at, crc",
-    "keys": "session, key, seq, stored_at_us, digest, crc",
-    "trims": "session, before, crc",
+_COPIED: Final = {
+    "streams": "session, number, crc",
+    "trims": "session, number, crc",
     "properties": "session, revision, says, crc",
     "edits": "session, seq, erases, revision, frame, start, size, record_crc, crc",
 }
-_COPIED: Final = [table for table in _TABLES if table != "keys"]
+_TABLES: Final = "senders", *_COPIED
 
 
 class DiskIndexWriter:
@@ -52,17 +52,17 @@ class DiskIndexWriter:
         self._disk_index = disk_index
         self._limits = limits
         self._database = disk_index.database
-        self._bundles = disk_index.bundles
-        self._keys = disk_index.keys
-        there = self._bundles.segments.union(self._keys.segments, *(segments_in(self._database, table) for table in _TABLES))
+        self._maps = disk_index.entries, disk_index.keys
+        there = disk_index.entries.segments.union(
+            disk_index.keys.segments, *(segments_in(self._database, one) for one in _TABLES)
+        )
         self._garbage = there - {segment.id for segment in disk_index.segments}
         self._has_swept = True  # Rows were deleted, so the file may have free pages.
         self._merged: Segment | None = None  # The target of the latest merge.
         self._next_id = max((0, *there, *(segment.id for segment in disk_index.segments))) + 1
 
     def _new_id(self) -> int:
-        """Allocate an id for a new segment. Rows with this id count as orphaned until the segment becomes live (rule 2)."""
-        add_bundle_tables(self._database)
+        """Allocate an id for a new segment. Rows with this id count as orphaned until the segment becomes live."""
         self._next_id += 1
         self._garbage.add(self._next_id - 1)
         return self._next_id - 1
@@ -71,19 +71,19 @@ class DiskIndexWriter:
 
     def flush(self, partition: int, recent: Recent) -> Job:
         """Write `recent` as the partition's newest segment. `recent` must not change until the job has finished."""
+        from trilogue.actors.index.columns import GrowingFilter
+
         floor, expiries = recent.watermarks
         newest = recent.upto, recent.frame_crc, recent.last_stored_at_us, floor
         segment = Segment(self._new_id(), partition, 0, *newest, msgpack.packb(recent.jumps), msgpack.packb(expiries))
-        before = self._disk_index.newest(partition)
-        made = Filter.empty(partition, before.upto if before else 0, segment.upto, len(recent.sessions))
-        names: list[str] = []
-        for some in _sorted(recent.sessions, self._limits.index_step_entries_max):
-            made.add(some)
-            names += some
-            yield
-        yield from self._insert_sessions(segment.id, names, recent.sessions)
-        trims = ((segment.id, name, before, crc_of(name, before)) for name, before in sorted(recent.trims.items()))
-        yield from self._insert("trims", trims)
+        sessions, (entries, keys) = recent.sessions, self._maps
+        made = GrowingFilter(
+            len(sessions.entries) + len(sessions.numbered) + sum(map(len, sessions.keys.values())) // KEY_BYTES
+        )
+        yield from self._flush_items(entries, segment.id, sessions.entries, sessions.sender_ids, made)
+        yield from self._flush_items(keys, segment.id, sessions.keys, (), made)
+        for table, numbers in ("streams", recent.streams), ("trims", recent.trims):
+            yield from self._insert(table, ((segment.id, *row, crc_of(*row)) for row in sorted(numbers.items())))
         packed = ((name, one.revision, msgpack.packb(one)) for name, one in sorted(recent.properties.items()))
         properties = ((segment.id, name, revision, says, crc_of(name, says)) for name, revision, says in packed)
         yield from self._insert("properties", properties)
@@ -91,8 +91,39 @@ class DiskIndexWriter:
         yield from self._insert("edits", ((segment.id, *row, crc_of(*row)) for row in edits))
         folds = [(name, entry) for name, entries in sorted(recent.folds.items()) for entry in entries]
         yield from self._disk_index.folds.write(partition, folds)
-        self._register(segment, [])
-        self._disk_index.add_filter(made, self._limits.index_filters_max)
+        self._register(segment, made, [])
+
+    def _flush_items(
+        self, table: BundleTable, segment: int, items: Mapping[str, bytearray], sender_ids: Sequence[str], made: GrowingFilter
+    ) -> Job:
+        from trilogue.actors.index.columns import Items
+
+        step = self._limits.index_step_entries_max
+        for names in _sorted(items, step):
+            packed = [*map(items.__getitem__, names)]
+            ends = [0, *accumulate(map(len, packed))]
+            first = 0
+            while first < len(names):
+                end = bisect_left(ends, ends[first] + step * table.item_bytes, first + 1)
+                some = Items.of_sessions(names[first:end], packed[first:end], table.item_bytes, sender_ids)
+                some = some if sender_ids else some.sorted()  # Entries are in order already.
+                steps = max(1, len(some) // step)
+                for k in range(steps):
+                    self._add(table, segment, some.chosen(slice(k * len(some) // steps, (k + 1) * len(some) // steps)), made)
+                    yield
+                first = end
+            yield
+
+    def _add(self, table: BundleTable, segment: int, items: Items, made: GrowingFilter) -> None:
+        """Write sorted items that follow those which the segment has."""
+        if not len(items):
+            return
+        bundles, hashes = items.bundled(self._limits.index_bundle_bytes_max)
+        made.add(hashes)
+        with transaction(self._database):
+            listed = zip(table.add(segment, bundles), bundles, strict=True)
+            rows = [row for row_id, one in listed if one.sender_ids and len(one.sessions) == 1 for row in _senders(row_id, one)]
+            insert(self._database, "INSERT INTO senders", [(segment, *row, crc_of(*row)) for row in rows])
 
     def merge(self) -> Job | None:
         """Return the job for the next merge, or None if no merge is due."""
@@ -105,50 +136,59 @@ class DiskIndexWriter:
         return None
 
     def _merge(self, old: list[Segment]) -> Job:
+        from trilogue.actors.index.columns import GrowingFilter
+
         new = self._merged = old[-1]._replace(id=self._new_id(), level=old[0].level + 1)
-        keys_over_us = expiry_cutoff_us(new.jumps, new.last_stored_at_us, wall_us(), self._limits.key_kept_us)
         ids = [segment.id for segment in old]
-        yield from self._keys.convert(ids)
-        # The bundles come first, because a purge may move a session from a bundle into the tables at any step.
-        after = "" if self._bundles.segments.intersection(ids) else None
-        while after is not None:
-            after = self._copy_bundles(ids, new.id, after)
+        made = GrowingFilter(
+            *self._database.execute(f"SELECT coalesce(sum(hashes), 0) FROM filters WHERE segment IN ({_list(ids)})").fetchone()
+        )
+        entries, keys = self._maps
+        for items in self._merged_items(entries, ids):
+            self._add(entries, new.id, items, made)
+            yield
+        over_us = expiry_cutoff_us(new.jumps, new.last_stored_at_us, wall_us(), self._limits.key_kept_us)
+        for items in self._merged_items(keys, ids):
+            released: dict[str, int] = {}  # Calls may need their keys for longer (``call_keys``).
+            for session in items.sessions_with_keys_from(over_us):
+                released[session] = self._keys_released_upto(new.partition, session, over_us)
+                if not len(released) % RELEASES_AT_ONCE:
+                    yield
+            # A purge may have come in between. The keys that it has removed are folded, so no search returns them.
+            self._add(keys, new.id, items.without_keys(released, over_us) if released else items, made)
             yield
         for table in _COPIED:
-            after = ""
+            after: str | None = ""
             while after is not None:
                 after = self._copy(table, ids, new.id, after)
                 yield
-        after = "" if self._keys.segments.intersection(ids) else None
+        self._register(new, made, old)
+
+    def _merged_items(self, table: BundleTable, old: list[int]) -> Iterator[Items]:
+        """Yield the segments' items in order, a few at a time. Each step reads anew, because a purge may come in between."""
+        from trilogue.actors.index.columns import Items
+
+        after: Position | None = "", 0, 0
         while after is not None:
-            after = yield from self._copy_keys(ids, new, after, keys_over_us)
-            yield
-        self._register(new, old)
-
-    def _copy_keys(self, old: list[int], new: Segment, after: str, over_us: int) -> Generator[None, None, str | None]:
-        """Like `_copy`, for the keys. Those stored by `over_us` are dropped, unless calls need them (``call_keys``)."""
-        end = self._keys.end_of_slice(old, after)
-        keys = self._keys.between(old, after, end)
-        released: dict[str, int] = {}
-        for session in keys.sessions_stored_by(over_us):
-            released[session] = self._keys_released_upto(new.partition, session, over_us)
-            if not len(released) % RELEASES_AT_ONCE:
-                yield
-        # A purge may have come in between. The keys that it has removed are folded, so no search returns them.
-        yield from self._keys.add(new.id, keys.without(released, over_us))
-        return end
-
-    def convert(self) -> Job | None:
-        """Return a job that converts the keys of an earlier format, or None if there are none."""
-        return self._keys.convert([*self._keys.unconverted]) if self._keys.unconverted else None
+            end = table.end_of_slice(old, after, self._limits.index_step_bundles_max)
+            bundles = []
+            for segment in old:
+                for row in table.rows_from(segment, (*after[:2], after[2] + 1)):
+                    bundles.append(row.bundle)
+                    if end is not None and row.position > end:
+                        break
+            if bundles:
+                yield Items.of_bundles(bundles, table.item_bytes).between(after, end)
+            after = end
 
     def sweep(self) -> Job | None:
         """Return a job that deletes orphaned rows, or None if there are none."""
         return self._sweep(min(self._garbage)) if self._garbage else None
 
     def _sweep(self, segment: int) -> Job:
-        yield from self._bundles.sweep(segment)
-        yield from self._keys.sweep(segment)
+        for bundles in self._maps:
+            yield from bundles.sweep(segment, self._limits.index_step_bundles_max)
+        self._database.execute("DELETE FROM filters WHERE segment = ?", (segment,))
         for table in _TABLES:
             after: str | None = ""
             while after is not None:
@@ -185,19 +225,18 @@ class DiskIndexWriter:
         self._take_out(gone)
 
     def purge(self, partition: int, folds: list[CountedFold]) -> None:
-        """Delete the entries that pending folds cover, also from what a running merge has copied."""
+        """Delete what pending folds cover, also from what a running merge has copied."""
         disk_index = self._disk_index
         segments = [one.id for one in (*disk_index.segments, self._merged) if one is not None and one.partition == partition]
         disk_index.forget_senders()
         with transaction(self._database):
             for session, entry, _ in folds:
-                for segment in self._bundles.segments.intersection(segments):
-                    if small := self._bundles.take(segment, session):
-                        self._unbundle(segment, [(session, small)])
-                for segment in self._keys.segments.intersection(segments):
-                    self._keys.remove(segment, session, entry.before)
-        tables = [table for table in _TABLES if table == "parts" or disk_index.filled(table, partition)]
-        disk_index.folds.purge(partition, folds, segments, tables)
+                for segment in {*disk_index.segments_with(partition, session), *segments[-1:]}:
+                    disk_index.keys.remove(segment, session, SEQ_WORD, entry.before)
+                    if deleted := disk_index.entries.remove(segment, session, LAST_SEQ_WORD, entry.before):
+                        query = "DELETE FROM senders WHERE segment = ? AND session = ? AND bundle <= ?"
+                        self._database.execute(query, (segment, session, deleted))
+            disk_index.folds.purge(partition, folds, segments, [one for one in _COPIED if disk_index.filled(one, partition)])
         self._has_swept = True
 
     def note_counted(self, values: bytes) -> None:
@@ -211,73 +250,6 @@ class DiskIndexWriter:
             insert(self._database, f"INSERT INTO {table}", some)
             yield
 
-    def _insert_sessions(self, segment: int, names: list[str], sessions: RecentSessions) -> Job:
-        from trilogue.actors.index import bulk, key_columns
-
-        step_entries, part_entries = self._limits.index_step_entries_max, self._limits.index_part_entries_max
-        numbers, ranks = yield from bulk.ranked(sessions, names, step_entries)
-        for keys in key_columns.in_name_order(sessions.keyed, names, ranks, 2 * step_entries) if sessions.keyed else ():
-            yield from self._keys.add(segment, keys)
-        tables: dict[str, list[tuple[Any, ...]]] = {"parts": [], "senders": []}
-        most_bytes = self._limits.index_bundled_entries_max * ENTRY_BYTES
-        for small in bulk.in_name_order(sessions, names, numbers, ranks, step_entries):
-            for name in [name for name, fields in small.items() if len(fields[0]) > most_bytes]:
-                entry = SessionEntries._make(small.pop(name))
-                for table, build in ("parts", _part_rows), ("senders", _sender_rows):
-                    rows = tables[table]
-                    for row in build(segment, name, entry, part_entries):
-                        rows.append(row)
-                        if (
-                            len(rows) >= self._limits.index_insert_rows_max
-                        ):  # Each other length would need its own prepared statement.
-                            insert(self._database, f"INSERT INTO {table}", rows)
-                            rows.clear()
-                            yield
-            self._add_small(segment, [*small], small.values())
-            yield
-        for table, rows in tables.items():
-            yield from self._insert(table, iter(rows))
-
-    def _add_small(self, segment: int, names: list[str], values: Collection[Any]) -> None:
-        # A sender's id takes about as much as an entry.
-        sizes = [BUNDLED_SESSION_BYTES + len(entries) * (1 if type(senders) is str else 2) for entries, _, _, senders in values]
-        self._bundles.add(segment, names, values, sizes)
-
-    def _unbundle(self, segment: int, sessions: Iterable[tuple[str, Any]]) -> None:
-        """Write rows of `parts` and `senders` for small sessions, which are given with their names."""
-        entries = [(name, SessionEntries._make(fields)) for name, fields in sessions]
-        for table, build in ("parts", _part_rows), ("senders", _sender_rows):
-            rows = [row for one in entries for row in build(segment, *one, self._limits.index_part_entries_max)]
-            insert(self._database, f"INSERT OR IGNORE INTO {table}", rows)
-
-    def _copy_bundles(self, old: list[int], new: int, after: str) -> str | None:
-        """Like `_copy`, for the bundles. The entries of a session in several segments are joined, if it stays small."""
-        ends = self._end_of_slice("parts", old, after), self._bundles.end_of_slice(old, after)
-        end = min(filter(None, ends), default=None)
-        low, high = just_after(after), just_after(end) if end is not None else ABOVE_ALL_NAMES
-        within = f"WHERE segment IN ({_list(old)}) AND session >= ?1 AND session < ?2"
-        in_rows = f"SELECT session FROM parts {within} UNION SELECT session FROM senders {within}"
-        large = {name for (name,) in self._database.execute(in_rows, (low, high))}
-        small: Bundle = {}
-        unbundled: list[tuple[str, Any]] = []
-        for bundle in chain.from_iterable(self._bundles.between(segment, low, high) for segment in old):
-            joined = {}
-            for name in bundle.keys() & small.keys():
-                earlier, later = SessionEntries._make(small[name]), SessionEntries._make(bundle[name])
-                is_small = len(earlier.entries) + len(later.entries) <= self._limits.index_bundled_entries_max * ENTRY_BYTES
-                if is_small and seq_at(later.entries, 0) == earlier.last_seq + 1:  # Folding can leave a gap.
-                    joined[name] = earlier.followed_by(later)
-                else:
-                    unbundled.append((name, earlier))
-                    large.add(name)
-            small |= bundle
-            small |= joined
-        unbundled += [(name, small.pop(name)) for name in sorted(large & small.keys())]
-        self._unbundle(new, unbundled)
-        names = sorted(small)
-        self._add_small(new, names, [*map(small.__getitem__, names)])
-        return end
-
     def _copy(self, table: str, old: list[int], new: int, after: str) -> str | None:
         """Do one step of a merge: copy the rows of a few sessions from the segments `old` to the segment `new`.
 
@@ -285,10 +257,10 @@ class DiskIndexWriter:
         """
         end = self._end_of_slice(table, old, after)
         until = "" if end is None else "AND session <= ?3"
-        columns = _TABLES[table]
+        columns = _COPIED[table]
         self._database.execute(
             f"INSERT OR IGNORE INTO {table} SELECT ?1, {columns} FROM {table}"
-            f" WHERE segment IN ({_list(old)}) AND session > ?2 {until} ORDER BY 2, 3, 4",
+            f" WHERE segment IN ({_list(old)}) AND session > ?2 {until} ORDER BY 2, 3",
             (new, after) if end is None else (new, after, end),
         )
         return end
@@ -305,11 +277,13 @@ class DiskIndexWriter:
         ]
         return min(ends, default=None)
 
-    def _register(self, segment: Segment, replaced: list[Segment]) -> None:
+    def _register(self, segment: Segment, made: GrowingFilter, replaced: list[Segment]) -> None:
         with transaction(self._database):
             if replaced:
                 self._database.execute(f"DELETE FROM segments WHERE id IN ({_list(one.id for one in replaced)})")
-            self._database.execute("INSERT INTO segments VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", segment.row)
+            self._database.execute("INSERT INTO segments VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", (*segment, crc_of(*segment)))
+            words = made.packed()
+            self._database.execute("REPLACE INTO filters VALUES (?, ?, ?, ?)", (segment.id, made.hashes, crc32(words), words))
         self._take_out(replaced)
         self._garbage.discard(segment.id)
         self._disk_index.use([*self._disk_index.segments, segment])
@@ -343,39 +317,11 @@ def _list(ids: Iterable[int]) -> str:
     return ", ".join(map(str, ids))
 
 
-def _part_rows(segment: int, session: str, entry: SessionEntries, part_entries: int) -> Iterator[tuple[Any, ...]]:
-    entries = entry.entries
-    for start in range(0, len(entries), part_entries * ENTRY_BYTES):
-        end = start + part_entries * ENTRY_BYTES
-        some = bytearray(entries[start:end])  # SQLite binds a bytearray faster than bytes.
-        if end < len(entries):
-            last_seq = seq_at(entries, end) - 1
-        else:
-            last_seq = entry.last_seq
-            some += entry.last_stored_at_us.to_bytes(8, "little", signed=True)
-        first_seq, _, frame_index, offset, _, _, _ = unpack_entry(some)
-        at = frame_index << POSITION_BITS | offset
-        yield segment, session, first_seq, at, last_seq, some, part_crc(session, first_seq, at, last_seq, some)
-
-
-def _sender_rows(segment: int, session: str, entry: SessionEntries, part_entries: int) -> Iterator[tuple[Any, ...]]:
-    """Yield one row for each sender in each span of rows of `parts`, so that many senders do not mean a row for each entry."""
-    entries, sender_ids = entry.entries, entry.sender_ids
-    distinct = {entry.senders} if isinstance(entry.senders, str) else {*sender_ids}
-    is_ambiguous = len({*map(sender_crc, distinct)}) < len(distinct)
-    span = part_entries * (1 if is_ambiguous else min(len(distinct), SPANNED_PARTS_MAX))
-    name = repr(session)
-    for start in range(0, len(sender_ids), span):
-        some = sender_ids[start : start + span]
-        positions = range(start, start + len(some))
-        firsts = dict(zip(reversed(some), reversed(positions), strict=True))
-        for sender_id, last in sorted(dict(zip(some, positions, strict=True)).items()):
-            first, end = firsts[sender_id], (last + 1) * ENTRY_BYTES
-            first_seq, _, frame_index, offset, _, _, _ = unpack_entry(entries, (first - first % part_entries) * ENTRY_BYTES)
-            _, first_n, _, _, _, _, _ = unpack_entry(entries, first * ENTRY_BYTES)
-            seq, n, _, _, _, _, _ = unpack_entry(entries, end - ENTRY_BYTES)
-            messages = (seq_at(entries, end) if end < len(entries) else entry.last_seq + 1) - seq
-            last_n, at = n + (messages or 1) - 1, frame_index << POSITION_BITS | offset
-            # This is the text that `crc_of` checks, built in half the time.
-            crc = crc32(f"({name}, {sender_id!r}, {first_n}, {last_n}, {first_seq}, {at})".encode())
-            yield segment, session, sender_id, first_n, last_n, first_seq, at, crc
+def _senders(row_id: int, bundle: Bundle) -> list[tuple[str, str, int, int, int]]:
+    """Return the rows of `senders` for a bundle of one session, without their segment and their CRC."""
+    part = IndexPart(bundle.items, bundle.sender_ids)
+    names = [*map([*map(numbering_of, bundle.sender_ids)].__getitem__, part.senders())]
+    firsts = dict(zip(reversed(names), count(len(names) - 1, -1)))
+    lasts = dict(zip(names, count()))
+    [session] = bundle.sessions
+    return [(session, name, part.place(k).last_n, part.place(firsts[name]).first_n, row_id) for name, k in lasts.items()]

@@ -1,38 +1,41 @@
-"""Index entries. Each entry gives the location of one record of a session.
+"""What an index keeps for a run and for an idempotency key, in the same packed form in memory and on disk. Pure.
 
-1. An `IndexPart` holds consecutive entries of one session, in log order. An entry stores only its first seq, because its
-   messages end where the next entry's begin. The part's `last_seq` ends the last entry. A skip record, which marks a sender's
-   `n` as skipped, has an entry but no messages.
-2. An entry holds the CRC of its record's bytes, computed from a fully verified frame.
-3. An entry stores only a CRC of the sender_id, so the full sender_id must be compared when the record is read.
+A run's *entry* has its numbers, and the place and the CRC of the record that holds it, which is usually a block. A skip or an
+alias has an entry without messages. For a key, the index has only a hash, with the seq and the time of its message.
+
+Both begin with the two numbers by which a session's items are sorted. An entry's sender is a position in a list of sender ids.
 """
 
 import struct
+from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from itertools import count
 from typing import Final, NamedTuple
 
 from zlib_ng.zlib_ng import crc32
 
-from trilogue.actors.protocol.format.compacted_frame import A_FOLD, NO_SENDER
+from trilogue.actors.protocol.format.compacted_frame import A_FOLD, AN_EDIT
 from trilogue.actors.protocol.format.folds import SenderRange
+from trilogue.actors.protocol.ids import is_streamed
 
-_ENTRY: Final = struct.Struct("<QQQIIII")
-ENTRY_BYTES: Final = _ENTRY.size
-_FIRST_SEQ: Final = struct.Struct("<Q")
-_FIRST_SEQ_FIELD: Final = 0  # in an unpacked entry
-_SENDER_BYTES: Final = 4  # An entry ends with its sender.
-POSITION_BITS: Final = 24  # Enough for any byte offset within a frame.
+ENTRY: Final = struct.Struct("<QQQQqIIIIII")
+"""last_seq, frame_index, first_seq, first_n, stored_at_us, offset, size, crc, share_bytes, row, sender"""
+ENTRY_BYTES: Final = ENTRY.size
+KEY: Final = struct.Struct("<QQq")
+"""hash, seq, stored_at_us"""
+KEY_BYTES: Final = KEY.size
+# Positions among the 64-bit words of an entry, and of a key:
+LAST_SEQ_WORD, FRAME_WORD, FIRST_SEQ_WORD, FIRST_N_WORD = range(4)
+HASH_WORD, SEQ_WORD, TIME_WORD = range(3)
 
+type Packed = bytes | bytearray
+
+_WORDS: Final = ENTRY_BYTES // 8
 _new = tuple.__new__
-
-pack_entry = _ENTRY.pack
-"""Pack (first_seq, first_n, frame_index, offset, size, crc, sender) into bytes."""
-unpack_entry = _ENTRY.unpack_from
 
 
 class RecordLocation(NamedTuple):
-    """A record's first seq and first `n`, and where its bytes are in frame `frame_index`."""
+    """A run's first seq and first `n`, and where the record that holds it is in the frame `frame_index`."""
 
     first_seq: int
     first_n: int
@@ -40,22 +43,19 @@ class RecordLocation(NamedTuple):
     offset: int
     size: int
     crc: int
-    sender: int  # The `sender_crc` of the sender_id.
-    messages: int  # The message count; 0 for a record that only skips an `n`.
+    sender_id: str
+    messages: int = 0  # 0 for a record that only uses up an `n`.
+    share_bytes: int = 0  # The part of `size` that its messages take. It is 0 if they were gone when it was indexed.
+    row: int = 0  # Where it begins in its block.
+    stored_at_us: int = 0
 
     @property
     def last_n(self) -> int:
-        """The `n` (the sender's own message number) of the last message in this record."""
-        return self.first_n + max(self.messages, 1) - 1
-
-    @property
-    def at(self) -> int:
-        """The record's location in the log as a single integer, which increases from record to record."""
-        return self.frame_index << POSITION_BITS | self.offset
+        return self.first_n + (self.messages or 1) - 1
 
 
 type ReadRecord = Callable[[str, RecordLocation], bytes]
-"""Reads the bytes of one record of a session."""
+"""Reads the record at a session's location. If compaction has moved it, this returns the session's run alone."""
 
 
 class FoldEntry(NamedTuple):
@@ -72,8 +72,7 @@ class FoldEntry(NamedTuple):
 
     @property
     def place(self) -> RecordLocation:
-        """The location of the fold's record."""
-        return RecordLocation(self.before, self.upto_frame, self.frame_index, self.offset, self.size, self.crc, A_FOLD, 0)
+        return RecordLocation(self.before, self.upto_frame, self.frame_index, self.offset, self.size, self.crc, A_FOLD)
 
 
 class EditEntry(NamedTuple):
@@ -93,103 +92,54 @@ class EditEntry(NamedTuple):
 
     @property
     def place(self) -> RecordLocation:
-        """The location of the edit's record."""
-        return RecordLocation(self.seq, self.revision, self.frame_index, self.offset, self.size, self.crc, NO_SENDER, 0)
+        return RecordLocation(self.seq, self.revision, self.frame_index, self.offset, self.size, self.crc, AN_EDIT)
 
 
 class IndexPart(NamedTuple):
-    """One or more consecutive index entries of one session, packed into bytes."""
+    """One or more consecutive entries of one session."""
 
-    entries: bytes | bytearray
-    last_seq: int
-    last_stored_at_us: int = 0  # When the message `last_seq` was stored, or 0 if that must be read from the journal.
+    entries: Packed
+    sender_ids: Sequence[str]
 
     def __len__(self) -> int:
         return len(self.entries) // ENTRY_BYTES
 
     @property
-    def first_seq(self) -> int:
-        """The first seq of the first index entry."""
-        return seq_at(self.entries, 0)
+    def last_seq(self) -> int:
+        return last_seq_in(self.entries)
 
     def place(self, k: int) -> RecordLocation:
-        """Unpack entry number `k`."""
-        at = k * ENTRY_BYTES
-        fields = _ENTRY.unpack_from(self.entries, at)
-        at += ENTRY_BYTES
-        end = seq_at(self.entries, at) if at < len(self.entries) else self.last_seq + 1
-        return _new(RecordLocation, (*fields, end - fields[_FIRST_SEQ_FIELD]))
+        """Unpack an entry. A negative `k` counts from the end."""
+        last, frame, first, n, time_us, offset, size, crc, share, row, sender = ENTRY.unpack_from(self.entries, k * ENTRY_BYTES)
+        fields = first, n, frame, offset, size, crc, self.sender_ids[sender], last + 1 - first, share, row, time_us
+        return _new(RecordLocation, fields)
 
-    def from_seq(self, seq: int) -> int:
-        """Return the position of the last index entry that starts at or before `seq`, or 0 if there is none."""
-        low, high = 0, len(self)
-        while low < high:
-            middle = (low + high) // 2
-            if seq_at(self.entries, middle * ENTRY_BYTES) <= seq:
-                low = middle + 1
-            else:
-                high = middle
-        return max(0, low - 1)
+    def places(self, word: int = LAST_SEQ_WORD, least: int = 0) -> Iterator[RecordLocation]:
+        """Unpack the entries from the first whose last seq, or whose frame, is at least `least`."""
+        return map(self.place, range(bisect_left(memoryview(self.entries).cast("Q")[word::_WORDS], least), len(self)))
 
-    def frames_between(self, first: int, before: int) -> list[int]:
-        """Return the frame of each entry whose first seq is at least `first` and below `before`."""
-        return [frame_index for seq, _, frame_index, _, _, _, _ in _ENTRY.iter_unpack(self.entries) if first <= seq < before]
-
-    def places_of(self, sender: int) -> list[RecordLocation]:
-        """Unpack the entries with this `sender_crc`."""
-        found, packed, at = [], sender.to_bytes(_SENDER_BYTES, "little"), -1
-        while (at := self.entries.find(packed, at + 1)) >= 0:
-            if at % ENTRY_BYTES == ENTRY_BYTES - _SENDER_BYTES:
-                found.append(self.place(at // ENTRY_BYTES))
-        return found
-
-    def places(self, first: int = 0) -> Iterator[RecordLocation]:
-        """Unpack the entries from number `first` on."""
-        fields = _ENTRY.unpack_from(self.entries, first * ENTRY_BYTES)
-        for at in range((first + 1) * ENTRY_BYTES, len(self.entries), ENTRY_BYTES):
-            following = _ENTRY.unpack_from(self.entries, at)
-            yield _new(RecordLocation, (*fields, following[_FIRST_SEQ_FIELD] - fields[_FIRST_SEQ_FIELD]))
-            fields = following
-        yield _new(RecordLocation, (*fields, self.last_seq + 1 - fields[_FIRST_SEQ_FIELD]))
-
-
-class SessionEntries(NamedTuple):
-    """All entries of one session in an index segment, with their senders."""
-
-    entries: bytes
-    last_seq: int
-    last_stored_at_us: int
-    senders: str | Sequence[str]  # The id of the only sender, or one for each entry.
-
-    @property
-    def part(self) -> IndexPart:
-        """The entries."""
-        return IndexPart(self.entries, self.last_seq, self.last_stored_at_us)
-
-    @property
-    def sender_ids(self) -> Sequence[str]:
-        """The sender of each entry."""
-        return [self.senders] * (len(self.entries) // ENTRY_BYTES) if isinstance(self.senders, str) else self.senders
+    def senders(self) -> list[int]:
+        """Return each entry's position in `sender_ids`."""
+        return memoryview(self.entries).cast("I")[2 * _WORDS - 1 :: 2 * _WORDS].tolist()
 
     def last_ns(self) -> dict[str, int]:
-        """Return each sender with the `n` of its last message."""
-        part = self.part
-        last = {self.senders: len(part) - 1} if isinstance(self.senders, str) else dict(zip(self.senders, count()))
-        return {sender_id: part.place(k).last_n for sender_id, k in last.items()}
-
-    def followed_by(self, later: SessionEntries) -> SessionEntries:
-        """Append the entries of the next segment."""
-        is_same = isinstance(self.senders, str) and self.senders == later.senders
-        senders = self.senders if is_same else (*self.sender_ids, *later.sender_ids)
-        return SessionEntries(self.entries + later.entries, later.last_seq, later.last_stored_at_us, senders)
+        """Return each sender that is not streamed, with the `n` of its last message."""
+        ids = self.sender_ids
+        last = dict(zip(self.senders(), count()))
+        return {ids[sender]: self.place(k).last_n for sender, k in last.items() if not is_streamed(ids[sender])}
 
 
-def seq_at(entries: bytes | bytearray, at: int) -> int:
-    """Return the first seq of the entry at byte offset `at`."""
-    first: int = _FIRST_SEQ.unpack_from(entries, at)[0]
-    return first
+def last_seq_in(entries: Packed) -> int:
+    seq: int = _first_word(entries, -ENTRY_BYTES)[0]
+    return seq
 
 
-def sender_crc(sender_id: str) -> int:
-    """Return the CRC that represents a sender in index entries."""
-    return crc32(sender_id.encode())
+_first_word: Final = struct.Struct("<Q").unpack_from
+
+
+def name_hash(session: str) -> int:
+    return crc32(session.encode())
+
+
+def key_hash(session: str, key: str) -> int:
+    return crc32((session + key).encode())

@@ -5,21 +5,16 @@
 2. Extending a fold rewrites it, so it needs one new record for every `REWRITTEN_BYTES_MAX` of its size.
 3. A session with idempotency keys is folded only up to the last frame whose keys have expired, and not beyond a call
    that may still need its key (``call_keys``).
-4. An index entry has only a CRC of its sender's id. If that is ambiguous, the record is read.
 """
 
-from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-import msgpack
-
-from trilogue.actors.index.entries import FoldEntry, ReadRecord, RecordLocation, sender_crc
+from trilogue.actors.index.entries import FoldEntry, ReadRecord, RecordLocation
 from trilogue.actors.index.partition import PartitionIndex
-from trilogue.actors.index.rows import DiskIndexDamaged
 from trilogue.actors.index.session_folds import read_fold
 from trilogue.actors.protocol.format.folds import FULL_NAME_BYTES, FoldedNumbers
-from trilogue.actors.protocol.format.records import FOLD, Alias, Fold, Unnumbered, unpack_record
+from trilogue.actors.protocol.format.records import FOLD, Alias, Fold, unpack_record
 from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES, just_after
 
 RECORDS_MIN: Final = 32
@@ -27,8 +22,6 @@ OLD_RECORDS_MIN: Final = 2
 REWRITTEN_BYTES_MAX: Final = 128
 RECORDS_AT_ONCE: Final = 8192
 """A fold ends at the first frame after this many new records, so that building it takes about 30 ms."""
-KNOWN_SENDERS_MAX: Final = 4096
-"""The sender of each record is read from the journal if a session has more unfolded senders."""
 PAGE_BYTES_MAX: Final = 256 * 1024
 NAMES_AT_ONCE: Final = 32
 
@@ -117,7 +110,7 @@ class FoldSearch:
             first_available = min(first_available, self._released_upto(session) + 1)
         records: list[RecordLocation] = []
         count = 0
-        for location in self._index.entries_from(session, first_seq):
+        for location in self._index.entries_from(session, first_seq - 1):
             if location.frame_index <= after_frame or (newest and not records and not location.messages):
                 continue  # The newest fold has all records before its run that stays.
             if location.first_seq != first_seq:
@@ -136,20 +129,13 @@ class FoldSearch:
 
     def _add(self, numbers: FoldedNumbers, session: str, dead: list[RecordLocation]) -> RecordLocation:
         """Add the records before the last one, or fewer if their senders' ids fill the fold. Return the run that stays."""
-        ids: defaultdict[int, list[str]] = defaultdict(list)
-        if len(senders := self._index.unfolded_senders(session, KNOWN_SENDERS_MAX + 1)) <= KNOWN_SENDERS_MAX:
-            for sender_id in senders:
-                ids[sender_crc(sender_id)].append(sender_id)
         for at, location in enumerate(dead[:-1]):
             if numbers.name_bytes >= FULL_NAME_BYTES and _may_stay(dead, at):
                 return location
-            if location.messages and len(known := ids[location.sender]) == 1:
-                numbers.add(known[0], location.first_n, location.messages)
-                continue
-            record = unpack_record(msgpack.unpackb(self._read(session, location)))
-            if isinstance(record, Unnumbered) or record.session != session:
-                raise DiskIndexDamaged(f"another record is where a message of session {session!r} should be")
-            numbers.add(record.sender_id, location.first_n, -record.seq if isinstance(record, Alias) else location.messages)
+            size = location.messages
+            if not size and isinstance(record := unpack_record(self._index.item_at(session, location, self._read)), Alias):
+                size = -record.seq
+            numbers.add(location.sender_id, location.first_n, size)
         return dead[-1]
 
 

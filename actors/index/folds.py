@@ -1,9 +1,9 @@
 """The on-disk index of folds (``protocol.format.folds``), and the removal of the index entries that they cover.
 
-1. The tables are created with the first fold, and the file then has at least `FORMAT_WITH_FOLDS`.
-2. Unlike the other tables, these are updated in place. An interrupted flush may leave rows for frames that are not indexed yet.
-   Those rows are true, because the frames are committed.
-3. A new fold is *pending* until the compactor has counted the space that it frees. `purge` then deletes the covered entries.
+Unlike the other tables, these are updated in place. An interrupted flush may leave rows for frames that are not indexed yet.
+Those rows are true, because the frames are committed.
+
+A new fold is *pending* until the compactor has counted the space that it frees. `purge` then deletes the covered entries.
 
     folds         (partition, session, after_frame, upto_frame) -> the other fields of `FoldEntry`, and is_pending
     fold_senders  (partition, session, sender_id, first_n) -> last_n, and the after_frame of the fold with these numbers
@@ -16,12 +16,21 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.index.entries import FoldEntry
-from trilogue.actors.index.rows import SLICE_ROWS, DiskIndexDamaged, Job, add_tables, crc_of, has_table, insert, transaction
+from trilogue.actors.index.rows import (
+    AFTER_STREAMED,
+    SLICE_ROWS,
+    STREAMED_MARK,
+    DiskIndexDamaged,
+    Job,
+    crc_of,
+    insert,
+    transaction,
+)
 from trilogue.actors.protocol.format.folds import SenderRange
+from trilogue.actors.protocol.ids import is_streamed
 from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES
 
-FORMAT_WITH_FOLDS: Final = 9
-_SCHEMA: Final = (
+SCHEMA: Final = (
     "CREATE TABLE folds (partition INTEGER NOT NULL, session TEXT NOT NULL, after_frame INTEGER NOT NULL,"
     " upto_frame INTEGER NOT NULL, before INTEGER NOT NULL, frame INTEGER NOT NULL, start INTEGER NOT NULL,"
     " size INTEGER NOT NULL, record_crc INTEGER NOT NULL, crc INTEGER NOT NULL, is_pending INTEGER NOT NULL,"
@@ -41,16 +50,14 @@ _FOLD_BELOW: Final = (
 )
 _PENDING: Final = f"{_FOLDS} INDEXED BY pending_folds WHERE partition = ? AND is_pending AND frame <= ? LIMIT ?"
 _SENDERS: Final = "SELECT sender_id, first_n, last_n, after_frame, crc FROM fold_senders WHERE partition = ?1 AND session = ?2"
-_SENDER_BELOW: Final = f"{_SENDERS} AND sender_id < ?3 ORDER BY sender_id DESC, first_n DESC LIMIT 1"
+_SENDER_BELOW: Final = f"{_SENDERS} AND sender_id < ?3 AND sender_id > ?4 ORDER BY sender_id DESC, first_n DESC LIMIT 1"
 _NEWEST_OF_SENDER: Final = f"{_SENDERS} AND sender_id = ?3 ORDER BY first_n DESC LIMIT 1"
 _NUMBERS: Final = (
     f"{_SENDERS} AND sender_id = ?3 AND first_n <= ?5 AND first_n >= coalesce((SELECT max(first_n) FROM fold_senders"
     " WHERE partition = ?1 AND session = ?2 AND sender_id = ?3 AND first_n <= ?4), 0)"
 )
 _COVERED: Final = {
-    "parts": "first_seq < :before AND last_seq < :before",
-    "keys": "seq < :before",
-    "trims": "before < :before",
+    "trims": "number < :before",
     "edits": "frame <= :upto AND (NOT erases OR revision < 0)",
     "properties": "revision < (SELECT max(revision) FROM properties WHERE {own})",
 }
@@ -69,11 +76,10 @@ class DiskFolds:
 
     def __init__(self, database: sqlite3.Connection) -> None:
         self._database = database
-        self._has_tables = has_table(database, "folds")
         self.partitions: set[int] = set()
         """The partitions that have folds."""
         found = -1
-        while self._has_tables and (found := self._next_partition(found)) >= 0:
+        while (found := self._next_partition(found)) >= 0:
             self.partitions.add(found)
 
     def _next_partition(self, after: int) -> int:
@@ -92,27 +98,27 @@ class DiskFolds:
         return self._folds(_PENDING, partition, upto, count)
 
     def senders(self, partition: int, session: str, count: int) -> dict[str, int]:
-        """Return up to `count` of the session's folded senders, each with its last folded number."""
+        """Return up to `count` of the session's folded senders that are not streamed, each with its last folded number."""
         found: dict[str, int] = {}
         below = ABOVE_ALL_NAMES
-        while len(found) < count and (rows := self._senders(_SENDER_BELOW, partition, session, below)):
+        while len(found) < count and (rows := self._senders(_SENDER_BELOW, partition, session, below, AFTER_STREAMED)):
             [((below, _, last_n), _)] = rows
             found[below] = last_n
         return found
 
     def last_n(self, partition: int, session: str, sender_id: str) -> int:
         """Return the sender's last folded number, or 0."""
-        return next((one.last_n for one, _ in self._senders(_NEWEST_OF_SENDER, partition, session, sender_id)), 0)
+        return next((one.last_n for one, _ in self._senders(_NEWEST_OF_SENDER, partition, session, _marked(sender_id))), 0)
 
     def with_numbers(self, partition: int, session: str, wanted: SenderRange) -> list[int]:
         """Return the `after_frame` of each fold that may have some of these numbers."""
-        rows = self._senders(_NUMBERS, partition, session, *wanted)
+        rows = self._senders(_NUMBERS, partition, session, _marked(wanted.sender_id), wanted.first_n, wanted.last_n)
         return [after_frame for one, after_frame in rows if one.last_n >= wanted.first_n]
 
     def journal_segments(self, partition: int, session: str) -> list[int]:
         """Return the journal segments that may still have records of the session whose entries are purged."""
         query = "SELECT journal_segment FROM fold_remains WHERE partition = ? AND session = ?"
-        return [one for (one,) in self._database.execute(query, (partition, session))] if self._has_tables else []
+        return [one for (one,) in self._database.execute(query, (partition, session))]
 
     def _folds(self, query: str, partition: int, *arguments: Any) -> list[tuple[str, FoldEntry]]:
         return [(session, FoldEntry(*values)) for session, *values in self._rows(query, partition, (), arguments)]
@@ -133,16 +139,14 @@ class DiskFolds:
 
     def write(self, partition: int, folds: Sequence[tuple[str, FoldEntry]]) -> Job:
         """Add folds, which are in log order for each session."""
-        if folds and not self._has_tables:
-            add_tables(self._database, _SCHEMA, FORMAT_WITH_FOLDS)
-            self._has_tables = True
         rows: list[tuple[Any, ...]] = []
         senders: list[tuple[Any, ...]] = []
         for number, (session, entry) in enumerate(folds, 1):
             *values, _senders = entry
             after = entry.after_frame
             rows.append((partition, session, *values, crc_of(session, *values), 1))
-            senders += [(partition, session, *one, after, crc_of(session, *one, after)) for one in entry.senders]
+            own = [(session, _marked(sender_id), first_n, last_n, after) for sender_id, first_n, last_n in entry.senders]
+            senders += [(partition, *one, crc_of(*one)) for one in own]
             if len(rows) + len(senders) >= SLICE_ROWS or number == len(folds):
                 with transaction(self._database):
                     insert(self._database, "REPLACE INTO folds", rows)
@@ -153,11 +157,10 @@ class DiskFolds:
                 yield
 
     def purge(self, partition: int, folds: Sequence[CountedFold], segments: Sequence[int], tables: Collection[str]) -> None:
-        """Delete what pending folds cover in these index segments, and the folds that they supersede.
+        """Delete the rows that pending folds cover in these index segments, and the folds that they supersede.
 
         `tables` are those in which the segments have any rows.
         """
-        execute = self._database.execute
         own = f"segment IN ({', '.join(map(str, segments))}) AND session = :session"
         its = "partition = :partition AND session = :session AND after_frame = :after"
         statements = [
@@ -165,25 +168,17 @@ class DiskFolds:
             f"DELETE FROM folds WHERE {its} AND upto_frame < :upto",
             f"UPDATE folds SET is_pending = 0 WHERE {its} AND upto_frame = :upto",
         ]
-        # `fold_senders` describes the newest fold with this `after_frame`. An earlier one leaves the senders to that.
-        is_newest = f":upto = (SELECT max(upto_frame) FROM folds WHERE {its})"
-        senders = f"SELECT sender_id, last_n FROM fold_senders WHERE {its} AND {is_newest}"
-        covered = f"DELETE FROM senders WHERE {own} AND sender_id = :sender AND first_n <= :n AND last_n <= :n"
-        with transaction(self._database):
-            remains = [(partition, fold.session, one) for fold in folds for one in fold.journal_segments]
-            insert(self._database, "INSERT OR IGNORE INTO fold_remains", remains)
-            for session, entry, _ in folds:
-                values = {"partition": partition, "session": session, "before": entry.before}
-                values |= {"after": entry.after_frame, "upto": entry.upto_frame}
-                for sender_id, last_n in execute(senders, values).fetchall():
-                    execute(covered, values | {"sender": sender_id, "n": last_n})
-                for statement in statements:
-                    execute(statement, values)
+        remains = [(partition, fold.session, one) for fold in folds for one in fold.journal_segments]
+        insert(self._database, "INSERT OR IGNORE INTO fold_remains", remains)
+        for session, entry, _ in folds:
+            values = {"partition": partition, "session": session, "before": entry.before}
+            values |= {"after": entry.after_frame, "upto": entry.upto_frame}
+            for statement in statements:
+                self._database.execute(statement, values)
 
     def compacted(self, journal_segment: int) -> None:
         """Note that a journal segment has lost its covered records."""
-        if self._has_tables:
-            self._database.execute("DELETE FROM fold_remains WHERE journal_segment = ?", (journal_segment,))
+        self._database.execute("DELETE FROM fold_remains WHERE journal_segment = ?", (journal_segment,))
 
     def forget(self, partition: int) -> None:
         """Remove the partition's folds."""
@@ -191,3 +186,7 @@ class DiskFolds:
             for table in ("fold_remains", "fold_senders", "folds"):
                 self._database.execute(f"DELETE FROM {table} WHERE partition = ?", (partition,))
             self.partitions.discard(partition)
+
+
+def _marked(sender_id: str) -> str:
+    return STREAMED_MARK + sender_id if is_streamed(sender_id) else sender_id

@@ -28,13 +28,13 @@ from time import monotonic
 import msgpack
 
 from trilogue.actors.index.call_keys import CallKeys
-from trilogue.actors.index.decoded_runs import DecodedRuns
 from trilogue.actors.index.disk_index import FILE, DiskIndex, DiskIndexDamaged, remove
 from trilogue.actors.index.disk_writer import DiskIndexWriter
 from trilogue.actors.index.entries import RecordLocation
 from trilogue.actors.index.folds import CountedFold
 from trilogue.actors.index.partition import SEQ_END, PartitionIndex, ReadFrame
 from trilogue.actors.index.rows import Job
+from trilogue.actors.index.stored_runs import StoredRuns
 from trilogue.actors.protocol.format.handler_sessions import may_be_actor
 from trilogue.actors.protocol.format.watermarks import Watermarks
 from trilogue.actors.protocol.limits import Limits
@@ -85,7 +85,7 @@ class IndexManager:
         self.disk_index = disk_index
         self._segments = DiskIndexWriter(disk_index, self._limits, self.keys_released_upto)
         self._call_keys: CallKeys | None = None
-        self._decoded = DecodedRuns(self._limits.index_decoded_bytes_max)
+        self._stored = StoredRuns(self._limits.index_decoded_bytes_max)
         self._writing: PartitionIndex | None = None
         self._flush: Job | None = None
         self._tidying: Job | None = None
@@ -109,7 +109,7 @@ class IndexManager:
             elif newest is None:
                 self.disk_index.folds.forget(partition)  # An interrupted flush may have left some.
             read = partial(self._read, partition)
-            index = self.indexes[partition] = PartitionIndex(partition, self.disk_index, self._decoded, read)
+            index = self.indexes[partition] = PartitionIndex(partition, self.disk_index, self._stored, read)
         return index
 
     def _read(self, partition: int, session: str, location: RecordLocation) -> bytes:
@@ -139,6 +139,7 @@ class IndexManager:
             self._writing = self._flush = None
         self.indexes.pop(partition, None)
         self._call_keys = None
+        self._stored.forget(partition)
         if self.disk_index.newest(partition) is not None:
             self._segments.forget(partition)
             self._tidying = None
@@ -173,7 +174,7 @@ class IndexManager:
         clock = self._clock
         full_bytes = self._limits.index_recent_bytes_max - self._recent_bytes() + recent.size_bytes
         while True:
-            index.take_some(upto, read_frame, full_bytes - recent.size_bytes)
+            index.take(read_frame(recent.upto + 1))
             if recent.upto >= upto or recent.size_bytes >= full_bytes or clock() >= deadline:
                 return
 
@@ -201,7 +202,7 @@ class IndexManager:
         """Return an index to which rule 6 applies."""
         for index in self.indexes.values():
             recent = index.recent
-            if recent.folds and recent.size_bytes >= EARLY_FLUSH_SESSION_BYTES_MIN * len(recent.sessions):
+            if recent.folds and recent.size_bytes >= EARLY_FLUSH_SESSION_BYTES_MIN * len(recent.sessions.entries):
                 least_bytes = self._limits.index_recent_bytes_max // EARLY_FLUSH_SHARE // len(self.indexes)
                 if recent.size_bytes >= least_bytes and self._may_write():
                     return index
@@ -253,9 +254,7 @@ class IndexManager:
         """Do one step of an index segment merge, or delete some old rows. Return False if there is nothing to do."""
         try:
             if self._tidying is None:
-                self._tidying = (
-                    self._segments.sweep() or self._segments.convert() or self._segments.merge() or self._segments.shrink()
-                )
+                self._tidying = self._segments.sweep() or self._segments.merge() or self._segments.shrink()
             if self._tidying is None or not self._may_write():
                 return False
             if next(self._tidying, self) is self:
@@ -312,10 +311,10 @@ class IndexManager:
             values = None
         rows, gone_bytes = msgpack.unpackb(values) if values is not None else ([], [])
         counted = {}
-        for partition, upto, crc, floor, *expiries in rows:
+        for partition, upto, crc, floor, expiries in rows:
             newest = self.disk_index.newest(partition)
             if crc == self._crc_at(partition, upto) and (newest is None or newest.upto <= upto):
-                counted[partition] = upto, Watermarks.of(floor, expiries[0] if expiries else ())  # Format 7 saved `floor` only.
+                counted[partition] = upto, Watermarks.of(floor, expiries)
         return counted, dict(gone_bytes)
 
     # ------------------------------------------------------------------ status

@@ -1,42 +1,31 @@
-"""One partition's index. It has three parts: the on-disk index, `leaving` (frames being flushed) and `recent` (newer frames).
+"""One partition's index. Each committed frame is in one of three parts: on disk, in `leaving` while it is being flushed, or in
+`recent`. Not thread-safe.
 
-Not thread-safe. Rules:
+Messages are returned with their *effective* edit applied: an erasure if there is one, otherwise the newest edit. Trimmed
+messages are not returned, but their seqs and numbers are never reused. A session's entries in the frames that a fold covers may
+be missing, wholly or in part, and their numbers then come from the fold. Any other gap means that the index is damaged.
 
-1. Frames are indexed in order. Only committed frames are indexed, because a committed frame is never replaced.
-2. The on-disk index ends at its newest segment's `upto`. `leaving` covers the next frames, and `recent` covers the rest. Each
-   frame is in exactly one of the three parts.
-3. A gap in a session's messages is never skipped: it means that the on-disk index is damaged or an invariant is violated.
-4. An index entry could be wrong, so each record that is read is checked to be the requested one. The method `records` returns
-   records without unpacking them, so it checks only the session name and leaves the seqs for the client to check.
-5. Trimmed messages are no longer returned, but their seq and `n` are never reused. A request for a trimmed message gets the
-   session's first available seq instead (see `runs` and `records`).
-6. No iterator is kept between calls, because the on-disk index may change.
-7. Messages are returned with their *effective* edit applied: an erasure if there is one, otherwise the newest edit.
-8. A session's entries in the frames that a fold covers may be missing, wholly or in part. Their numbers come from the fold.
+No iterator is kept between calls, because the on-disk index may change.
 """
 
-from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
 from heapq import merge, nsmallest
-from itertools import chain, groupby, islice, repeat
+from itertools import chain, groupby, islice, repeat, takewhile
 from math import inf
 from operator import itemgetter
 from typing import Any
 
 import msgpack
+import msgspec
 
-from trilogue.actors.index.decoded_runs import DecodedRuns
 from trilogue.actors.index.disk_index import DiskIndex, DiskIndexDamaged
-from trilogue.actors.index.entries import POSITION_BITS, EditEntry, IndexPart, RecordLocation
+from trilogue.actors.index.entries import FRAME_WORD, LAST_SEQ_WORD, EditEntry, IndexPart, RecordLocation, last_seq_in
 from trilogue.actors.index.entries import ReadRecord as ReadRecord
-from trilogue.actors.index.frame_batches import next_frames
-from trilogue.actors.index.neighbours import newest_in_range
 from trilogue.actors.index.recent import Recent, TrimOrEdit
-from trilogue.actors.index.recent_sessions import RecentSession
-from trilogue.actors.index.revised import maybe_revised
 from trilogue.actors.index.session_folds import SessionFolds
 from trilogue.actors.index.session_keys import SessionKeys
+from trilogue.actors.index.stored_runs import StoredRuns
 from trilogue.actors.protocol.format.body_forms import FORM_REVISION_MAX, FORM_SENDER_ID, BodyForm, form_numbers
 from trilogue.actors.protocol.format.folds import SenderRange
 from trilogue.actors.protocol.format.records import (
@@ -46,7 +35,6 @@ from trilogue.actors.protocol.format.records import (
     FIRST_SEQ,
     FORMED,
     GONE,
-    KEYED,
     KIND,
     OMITTED,
     RUN,
@@ -65,6 +53,8 @@ from trilogue.actors.protocol.format.records import (
     unpack_record,
 )
 from trilogue.actors.protocol.format.watermarks import NO_WATERMARKS, Watermarks
+from trilogue.actors.protocol.globs import matcher
+from trilogue.actors.protocol.ids import STREAMS, is_streamed
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES, just_after
@@ -81,7 +71,10 @@ EDITS_AT_ONCE = 256
 SEQ_END = 1 << 62
 KEY_ITEM_BYTES = 64
 
-_RUN_SHAPES = (RUN, 8), (KEYED, 9), (RUN, 9), (KEYED, 10)  # (record kind, array length), without and with headers
+LISTED_PER_SESSION_MAX = 8
+"""If the disk has more revised sessions than this for each one in question, it is faster to look those up."""
+WHOLE_KEYS_SESSIONS_MAX = 64
+"""A longer STATES request gets only the keys that it names, because listing a session's keys reads their records."""
 
 type ReadFrame = Callable[[int], bytes]
 """Reads and verifies the frame with the given index."""
@@ -93,10 +86,10 @@ type MayContinue = Callable[[int], bool]
 class PartitionIndex:
     """Locates the messages of one partition's sessions."""
 
-    def __init__(self, partition: int, disk_index: DiskIndex, decoded: DecodedRuns, read: ReadRecord) -> None:
+    def __init__(self, partition: int, disk_index: DiskIndex, stored: StoredRuns, read: ReadRecord) -> None:
         self.partition = partition
         self.limits = limits = disk_index.limits
-        self._decoded = decoded
+        self._stored = stored
         self._disk_index = disk_index
         newest = disk_index.newest(partition)
         start = (
@@ -104,8 +97,13 @@ class PartitionIndex:
         )
         self.recent = Recent(*start, limits)
         self.leaving: Recent | None = None  # The entries that are being flushed to disk.
-        self.folds = SessionFolds(partition, disk_index.folds, lambda: filter(None, (self.leaving, self.recent)))
+        self.folds = SessionFolds(partition, disk_index.folds, lambda: self.memories)
         self.keys = SessionKeys(self, disk_index, read)
+
+    @property
+    def memories(self) -> tuple[Recent, ...]:
+        """The parts that are not on disk, oldest first."""
+        return (self.recent,) if self.leaving is None else (self.leaving, self.recent)
 
     @property
     def has_folds(self) -> bool:
@@ -140,18 +138,9 @@ class PartitionIndex:
         """The approximate memory usage in bytes."""
         return self.recent.size_bytes + (self.leaving.size_bytes if self.leaving is not None else 0)
 
-    def catch_up(self, upto: int, read_frame: ReadFrame) -> None:
-        """Index the frames up to `upto`, which must be committed."""
-        while self.recent.upto < upto:
-            self.take_some(upto, read_frame)
-
-    def take_some(self, upto: int, read_frame: ReadFrame, memory_bytes: float = inf) -> None:
-        """Like `catch_up`, but stop after one batch of frames, which takes about `memory_bytes` at most."""
-        recent = self.recent
-        frames, compacted = next_frames(recent.upto + 1, upto, read_frame, self.limits.index_batch_bytes, memory_bytes)
-        recent.take_all(frames, self.last_seq, self.trimmed)
-        if compacted is not None:
-            recent.take(compacted, self.last_seq, self.trimmed)
+    def take(self, frame: bytes) -> None:
+        """Index the next frame, which must be committed, because only such a frame is never replaced."""
+        self.recent.take(frame, self.last_seq, self.trimmed)
 
     def leave(self) -> Recent:
         """Start a flush: move `recent` to `leaving`, start a new `recent`, and return `leaving`."""
@@ -164,27 +153,31 @@ class PartitionIndex:
         """Drop the in-memory entries in `leaving`, now that they have been flushed to disk."""
         self.leaving = None
 
-    def _in_memory(self, session: str) -> list[RecentSession]:
+    def _in_memory(self, session: str) -> list[IndexPart]:
         """Return the session's entries that are not on disk yet, oldest first."""
-        found = [entry] if (entry := self.recent.sessions.get(session)) is not None else []
-        if self.leaving is not None and (entry := self.leaving.sessions.get(session)) is not None:
-            found.insert(0, entry)
-        return found
+        return [part for memory in self.memories if (part := memory.sessions.part(session)) is not None]
 
     def last_seq(self, session: str) -> int:
         """Return the session's last seq, or 0 if it never had a message."""
-        for entry in reversed(self._in_memory(session)):
-            return entry.last_seq
-        return self._disk_index.last_seq(self._disk_index.segments_with(self.partition, session), session)
+        return self._last_seq(session, None)
+
+    def _last_seq(self, session: str, segments: list[int] | None) -> int:
+        for memory in reversed(self.memories):
+            if entries := memory.sessions.entries.get(session):
+                return last_seq_in(entries)
+        if segments is None:
+            segments = self._disk_index.segments_with(self.partition, session)
+        return self._disk_index.last_seq(segments, session) if segments else 0
 
     # ------------------------------------------------------------------ states
 
     def states(
         self,
-        asked: Iterable[SessionStateQuery],
+        asked: Sequence[SessionStateQuery],
         senders_max: int,
         bytes_max: int,
         renew: Callable[[str, list[str], dict[str, list[Any]]], None] | None = None,
+        has_time: Callable[[], bool] = lambda: True,
     ) -> list[Any]:
         """Build the STATES response: the sessions' states in request order, at least one and up to about `bytes_max` bytes.
 
@@ -192,54 +185,45 @@ class PartitionIndex:
         """
         found: list[list[Any]] = []
         size = 0
+        disk_index, partition, memories, has_folds = self._disk_index, self.partition, self.memories, self.has_folds
+        has_properties = bool(disk_index.filled("properties", partition)) or any(one.properties for one in memories)
         for session, senders, keys in asked:
-            if size >= bytes_max:
+            if found and (size >= bytes_max or not has_time()):
                 break
-            segments = self._disk_index.segments_with(self.partition, session)
-            if not segments and self._is_unknown(session):
-                found.append([0, {}, True, {}, bool(keys)])
-                size += STATE_ITEM_BYTES
+            size += STATE_ITEM_BYTES
+            if session == STREAMS:
+                found.append([0, {stream: n for stream in senders if (n := self._last_n_of_stream(stream))}, False, {}, False])
+                size += len(senders) * KEY_ITEM_BYTES
                 continue
-            state = self._state(segments, session, senders, keys, senders_max)
+            segments = disk_index.segments_with(partition, session)
+            last_seq = self._last_seq(session, segments)
+            last_n = disk_index.senders(partition, session, senders_max + 1) if segments else {}
+            for memory in memories:
+                if session in memory.sessions.numbered:
+                    last_n = last_n | memory.sessions.last_ns(session, senders_max + 1)
+            if has_folds:
+                folded = self.folds.senders(session, senders_max + 1)
+                last_n = last_n | {sender_id: max(n, last_n.get(sender_id, 0)) for sender_id, n in folded.items()}
+            if not (whole := len(last_n) <= senders_max):
+                last_n = {one: n for one in senders if not is_streamed(one) and (n := self._last_n(session, one))}
+            if last_n:
+                size += STATE_ITEM_BYTES * len(last_n) + 4 * sum(map(len, last_n))
+            known_keys: dict[str, list[Any]] = {}
+            state = [last_seq, last_n, whole, known_keys, bool(keys) and not last_seq]
+            if keys and last_seq:
+                known, state[-1] = self.keys.look_up(session, segments, keys, may_list=len(asked) <= WHOLE_KEYS_SESSIONS_MAX)
+                if known:
+                    known_keys |= {key: [*one[:3]] for key, one in known.items()}
+                    size += sum(KEY_ITEM_BYTES + 4 * len(key) for key in known)
+                    if renew is not None:
+                        renew(session, keys, known_keys)
+            if has_properties and (properties := self._properties(segments, session)).revision:
+                state.append(properties)
             found.append(state)
-            _, last_n, _, known_keys, *_ = state
-            if known_keys and renew is not None:
-                renew(session, keys, known_keys)
-            size += STATE_ITEM_BYTES + sum(STATE_ITEM_BYTES + 4 * len(sender_id) for sender_id in last_n)
-            size += sum(KEY_ITEM_BYTES + 4 * len(key) for key in known_keys)
         return [self.recent.last_stored_at_us, self.upto, found, self.recent.jumps]
 
-    def _is_unknown(self, session: str) -> bool:
-        """Return True only if a session that no index segment has is not in memory either, and has no fold."""
-        old, new = self.leaving or self.recent, self.recent
-        if session in new.sessions or session in old.sessions or session in new.properties or session in old.properties:
-            return False
-        return not self.has_folds or self.folds.newest(session) is None
-
-    def _state(self, segments: list[int], session: str, asked: list[str], keys: list[str], senders_max: int) -> list[Any]:
-        disk_index = self._disk_index
-        memory = self._in_memory(session)
-        last_n: dict[str, int] = {}
-        for entry in memory:
-            last_n |= entry.last_ns(senders_max + 1)
-        if segments and len(last_n) <= senders_max:
-            last_n = disk_index.senders(segments, session, senders_max + 1) | last_n
-        if self.has_folds:
-            folded = self.folds.senders(session, senders_max + 1)
-            last_n.update((sender_id, max(n, last_n.get(sender_id, 0))) for sender_id, n in folded.items())
-        whole = len(last_n) <= senders_max
-        if not whole:
-            last_n = {sender_id: n for sender_id in asked if (n := self._last_n(segments, memory, session, sender_id))}
-        last_seq = disk_index.last_seq(segments, session)
-        for entry in memory:
-            if (first_seq := entry.first_seq) != last_seq + 1 and first_seq > self.trimmed(session):
-                raise DiskIndexDamaged(f"session {session!r} has a hole after seq {last_seq}")
-            last_seq = entry.last_seq
-        # Most sessions have no keys, and a search costs one query per segment.
-        known, keys_whole = self.keys.look_up(session, segments, keys) if keys else ({}, False)
-        state = [last_seq, last_n, whole, {key: [*one[:3]] for key, one in known.items()}, keys_whole]
-        properties = self._properties(segments, session)
-        return [*state, properties] if properties.revision else state
+    def _last_n_of_stream(self, stream: str) -> int:
+        return max(self._disk_index.stream(self.partition, stream), *(one.streams.get(stream, 0) for one in self.memories))
 
     def properties(self, session: str) -> Properties:
         """Return the session's current properties."""
@@ -252,17 +236,12 @@ class PartitionIndex:
             segments = revised  # The segment with the properties may have lost the session's entries.
         return found or self._disk_index.properties(self.partition, segments, session)
 
-    def _last_n(self, segments: list[int], memory: list[RecentSession], session: str, sender_id: str) -> int:
+    def _last_n(self, session: str, sender_id: str) -> int:
         folded = self.folds.last_n(session, sender_id)
-        for entry in reversed(memory):
-            if last_n := entry.last_n(sender_id):
+        for memory in reversed(self.memories):
+            if last_n := memory.sessions.last_n(session, sender_id):
                 return max(folded, last_n)
-        return max(folded, self._disk_index.last_n(segments, session, sender_id))
-
-    def unfolded_senders(self, session: str, count: int) -> set[str]:
-        """Return the senders that have index entries in the session: all of them, or at least `count`."""
-        flushed = self._disk_index.senders(self._disk_index.segments_with(self.partition, session), session, count)
-        return {*flushed}.union(*(entry.last_ns(count) for entry in self._in_memory(session)))
+        return max(folded, self._disk_index.last_n(self.partition, session, sender_id))
 
     # ------------------------------------------------------------------ all sessions
 
@@ -282,9 +261,11 @@ class PartitionIndex:
 
         Each name comes with a list for `newest_part`: the newest segment that has the session, or [] if it is in memory.
         """
-        segments = [one.id for one in reversed(self._disk_index.segments) if one.partition == self.partition]
-        sources = [zip(one.names_between(low, high), repeat(-1)) for one in (self.leaving, self.recent) if one is not None]
-        sources += (zip(self._disk_index.names_between(one, low, high), repeat(age)) for age, one in enumerate(segments))
+        segments = self._disk_index.segments_of(self.partition)[::-1]
+        sources = [zip(one.names_between(low, high), repeat(-1)) for one in self.memories]
+        sources += (
+            zip(self._disk_index.entries.names_between(one, low, high), repeat(age)) for age, one in enumerate(segments)
+        )
         previous = None
         for name, age in merge(*sources):
             if name != previous:
@@ -299,49 +280,24 @@ class PartitionIndex:
 
     def names_with_properties(self, start: str, count: int, others: Iterable[str] = ()) -> list[Any]:
         """Build the WITH_PROPERTIES response, which is like that of `known_names`. `others` are further names, in order."""
-        end = ABOVE_ALL_NAMES
         disk_index = self._disk_index
         sources = [others]
-        in_memory = filter(None, (self.leaving, self.recent))
-        sources += (nsmallest(count + 1, (name for name in one.properties if name >= start)) for one in in_memory)
-        segments = (one.id for one in disk_index.segments if one.partition == self.partition)
-        sources += (disk_index.names_between(one, start, end, by_properties=True) for one in segments)
+        sources += (nsmallest(count + 1, (name for name in one.properties if name >= start)) for one in self.memories)
+        segments = disk_index.filled("properties", self.partition)
+        sources += (disk_index.names_in("properties", one, start, ABOVE_ALL_NAMES) for one in segments)
         names = [*islice((name for name, _ in groupby(merge(*sources))), count + 1)]
         return [names[:count], names[count] if len(names) > count else None]
 
     def newest_part(self, session: str, segments: list[int] | None = None) -> IndexPart | None:
         """Return the session's last index entries, or None if it has none. Passing `segments` saves a search for them."""
-        for entry in reversed(self._in_memory(session)):
-            return entry.newest_part
+        for part in reversed(self._in_memory(session)):
+            return part
         disk_index = self._disk_index
         return disk_index.newest_part(segments or disk_index.segments_with(self.partition, session), session)
-
-    def newest_parts(self, sessions: list[str]) -> Iterator[IndexPart | None]:
-        """Yield each session's `newest_part`. This is much faster if few other names lie between theirs."""
-        if (on_disk := newest_in_range(sessions, self._disk_index, self.partition)) is None:
-            yield from map(self.newest_part, sessions)
-            return
-        for memory in filter(None, (self.leaving, self.recent)):
-            on_disk |= dict.fromkeys(memory.sessions.numbers.keys() & sessions)
-        for session in sessions:
-            if fields := on_disk.get(session):
-                yield tuple.__new__(IndexPart, fields[:3])
-            else:
-                yield self.newest_part(session) if session in on_disk else None
 
     def exists(self, session: str, last_seq: int) -> bool:
         """Return whether the session was created or got a message since its last deletion."""
         return self.properties(session).exists_at(last_seq)
-
-    def run_locator(self, session: str) -> Callable[[int], Iterator[RecordLocation]]:
-        """Return a function that takes a seq, and yields the locations of the session's runs from that seq on.
-
-        The cost of calling the function does not grow with the number of index segments. The function is valid until the index
-        changes.
-        """
-        disk_index = self._disk_index
-        ends = {one: disk_index.last_seq([one], session) for one in disk_index.segments_with(self.partition, session)}
-        return lambda seq: self.locations_from(session, seq, [one for one, last_seq in ends.items() if last_seq >= seq])
 
     # ------------------------------------------------------------------ runs
 
@@ -363,12 +319,12 @@ class PartitionIndex:
             if location.frame_index <= floor:
                 return self.first_available(session)
             count = min(limit, location.first_seq + location.messages - next_seq)
-            room = bytes_max - size - location.size
+            room = bytes_max - size - location.share_bytes
             edits = self._in_force_for(session, next_seq, count, room) if next_seq <= last_edited else {}
-            is_part = count < location.messages
-            run = self._run_at(session, location, read, is_part=is_part, needs_bodies=len(edits) < count)
-            if isinstance(run, TrimmedRun):  # The bodies are gone: lost, or removed by a trim that is not indexed yet.
-                return found or run.first_seq + run.messages
+            item = self.item_at(session, location, read, is_part=count < location.messages)
+            if item[KIND] == GONE:  # The bodies are gone: lost, or removed by a trim that is not indexed yet.
+                return found or location.first_seq + location.messages
+            run = tuple.__new__(Run, item) if len(item) == RUN_FIELDS else readable_run(item)
             if edits:
                 runs, count, more = self._edited(part_of(run, next_seq, count), edits, room, read)
                 found += runs
@@ -377,51 +333,34 @@ class PartitionIndex:
                 found.append(part_of(run, next_seq, count))
             next_seq += count
             limit -= count
-            size += location.size
+            size += location.share_bytes
             if limit <= 0 or size >= bytes_max:  # The search for the next run would pass the entry of every edit before it.
                 break
         return found
 
-    def runs_without_bodies(self, session: str, after: int, limit: int, bytes_max: int, read: ReadRecord) -> list[Run] | int:
-        """Like `runs`, with senders and erasures alone. It reads one record of each sender, up to about `bytes_max`."""
+    def runs_without_bodies(self, session: str, after: int, limit: int, bytes_max: int) -> list[Run] | int:
+        """Like `runs`, with senders and erasures alone. It reads no record."""
         if after + 1 < (first := self.first_available(session)):
             return first
         found: list[Run] = []
-        sender_ids: dict[int, str] = {}  # By their CRC.
         upto, last_edited = after + limit, self.last_edited(session)
         for location in self.locations_from(session, after + 1):
             if after >= upto or bytes_max <= 0:
                 break
-            if location.sender not in sender_ids:
-                run = self._run_at(session, location, read, is_part=False, needs_bodies=False)
-                if isinstance(run, TrimmedRun):
-                    return found or run.first_seq + run.messages
-                sender_ids[location.sender] = run.sender_id
-                bytes_max -= location.size
+            if not location.share_bytes:
+                return found or location.first_seq + location.messages
             skipped = after + 1 - location.first_seq
             count = min(upto - after, location.messages - skipped)
             edits = self._in_force(session, after + 1, count) if after < last_edited else {}
-            run = Run(
-                RUN, session, sender_ids[location.sender], location.first_n + skipped, after + 1, 0, [0] * count, [b""] * count
-            )
+            run = Run(RUN, session, location.sender_id, location.first_n + skipped, after + 1, 0, [0] * count, [b""] * count)
             found += edited(run, {seq: None for seq, edit in edits.items() if edit.erases})
+            bytes_max -= RECORD_OVERHEAD_BYTES + len(location.sender_id) + len(session)
             after += count
         return found
 
-    def _run_at(
-        self, session: str, location: RecordLocation, read: ReadRecord, *, is_part: bool, needs_bodies: bool
-    ) -> Run | TrimmedRun:
-        """Read a run. If the caller needs only a part of it, keep it for the next one (``decoded_runs``)."""
-        kept = self._decoded.get(self.partition, location, needs_bodies=needs_bodies) if is_part else None
-        run = kept or unpack_record(msgpack.unpackb(read(session, location), raw=False))
-        if isinstance(run, TrimmedRun):
-            return run
-        expected = session, location.first_seq, location.messages
-        if not isinstance(run, Run) or (run.session, run.first_seq, len(run.bodies)) != expected:
-            raise DiskIndexDamaged(f"another record is where seq {location.first_seq} of session {session!r} should be")
-        if is_part and kept is None:
-            self._decoded.keep(self.partition, location, run, needs_bodies=needs_bodies)
-        return run
+    def item_at(self, session: str, location: RecordLocation, read: ReadRecord, *, is_part: bool = False) -> list[Any]:
+        """Return the array of an entry's record (``stored_runs``)."""
+        return self._stored.read(self.partition, session, location, read, is_part=is_part)
 
     def records(self, asked: Iterable[HistoryRange], may_continue: MayContinue, read: ReadRecord) -> list[Any]:
         """Build the RECORDS response: consecutive packed runs for each requested seq range.
@@ -435,8 +374,6 @@ class PartitionIndex:
             if number >= PIECES_AT_LEAST and not may_continue(size):
                 break
             trimmed, floor = self.removed(session)
-            heads = tuple(_heads_of(session, *shape) for shape in _RUN_SHAPES)
-            gone = _heads_of(session, GONE, 8)
             last_edited = self.last_edited(session)
             for location in self.locations_from(session, after + 1):
                 if location.first_seq <= after and not inside:
@@ -447,17 +384,16 @@ class PartitionIndex:
                     return [b"".join(found), None]
                 if after + 1 < trimmed or location.frame_index <= floor:
                     return [b"".join(found), [session, self.first_available(session)]]
-                record = read(session, location)
-                if record.startswith(gone):  # The bodies are gone: lost, or removed by a trim that is not indexed yet.
+                item = self.item_at(session, location, read)
+                if item[KIND] == GONE:  # The bodies are gone: lost, or removed by a trim that is not indexed yet.
                     return [b"".join(found), [session, location.first_seq + location.messages]]
-                if not record.startswith(heads):
-                    raise DiskIndexDamaged(f"another record is where seq {location.first_seq} of session {session!r} should be")
+                record = msgspec.msgpack.encode(item)
                 if location.first_seq <= last_edited and (
                     edits := self._in_force(session, location.first_seq, location.messages)
                 ):
                     first, end = max(location.first_seq, after + 1), location.first_seq + location.messages
-                    run = part_of(readable_run(msgpack.unpackb(record)), first, end - first)
-                    runs, count, _ = self._edited(run, edits, DEFAULT_LIMITS.history_bytes_max - size - location.size, read)
+                    run = part_of(readable_run(item), first, end - first)
+                    runs, count, _ = self._edited(run, edits, DEFAULT_LIMITS.history_bytes_max - size - len(record), read)
                     record = b"".join(map(msgpack.packb, runs))
                     if first + count < end:
                         return [b"".join([*found, record]), None]
@@ -470,12 +406,8 @@ class PartitionIndex:
 
         A gap raises `DiskIndexDamaged`, unless it is trimmed.
         """
-        for part in self._parts_from(session, seq, segments):
-            if part.last_seq < seq:
-                continue
-            for location in part.places(part.from_seq(seq)):
-                if not location.messages or location.first_seq + location.messages <= seq:
-                    continue
+        for location in self.entries_from(session, seq, segments):
+            if location.messages:
                 if location.first_seq > seq and location.first_seq > self.trimmed(session):
                     raise DiskIndexDamaged(f"session {session!r} has a hole at seq {seq}")
                 yield location
@@ -486,27 +418,23 @@ class PartitionIndex:
         fold = self.folds.newest(session) if self.has_folds else None
         return fold.before if fold is not None else 0
 
-    def entries_from(self, session: str, seq: int) -> Iterator[RecordLocation]:
-        """Yield the locations of the session's numbered records, including skips, from a few before the seq `seq` on."""
-        for part in self._parts_from(session, seq - 1, None):
-            if part.last_seq >= seq - 1:
-                yield from part.places(part.from_seq(seq - 1))
-
-    def _parts_from(self, session: str, seq: int, segments: list[int] | None) -> Iterator[IndexPart]:
+    def entries_from(self, session: str, seq: int, segments: list[int] | None = None) -> Iterator[RecordLocation]:
+        """Yield the locations of the session's numbered records, including skips, from the run that has `seq`."""
         memory = self._in_memory(session)
-        if not memory or seq < memory[0].first_seq:
+        parts: Iterable[IndexPart] = memory
+        if not memory or seq < memory[0].place(0).first_seq:
             if segments is None:
                 segments = self._disk_index.segments_with(self.partition, session)
-            yield from self._disk_index.parts(segments, session, seq)
-        for entry in memory:
-            yield entry.part_from(seq)
+            parts = chain(self._disk_index.parts(segments, session, seq=seq), memory)
+        for part in parts:
+            yield from part.places(LAST_SEQ_WORD, seq)
 
     # ------------------------------------------------------------------ edited messages
 
     def _edit_below(self, session: str, bound: tuple[int, ...]) -> EditEntry | None:
         found = self._disk_index.edits_below(self.partition, session, bound)
-        for memory in (self.leaving, self.recent):
-            if memory is not None and session in memory.edits and (entry := memory.edit_below(session, bound)):
+        for memory in self.memories:
+            if session in memory.edits and (entry := memory.edit_below(session, bound)):
                 found.append(entry)
         return max(found) if found else None
 
@@ -597,7 +525,7 @@ class PartitionIndex:
         """
         found = self._disk_index.edits_behind(self.partition, above, after, last, EDITS_AT_ONCE)
         first, _ = after
-        for memory in filter(None, (self.leaving, self.recent)):
+        for memory in self.memories:
             names = [last] if first == last else memory.edits
             found += ((name, one) for name in names for one in memory.edits.get(name, ()) if (name, one.revision) > after)
         return nsmallest(EDITS_AT_ONCE, found, key=_edit_order)
@@ -671,7 +599,7 @@ class PartitionIndex:
 
     def revised_in_memory(self) -> list[str]:
         """Return the sessions whose newest properties are not on disk yet."""
-        return [*self.recent.properties, *(self.leaving.properties if self.leaving is not None else ())]
+        return [name for memory in self.memories for name in memory.properties]
 
     # ------------------------------------------------------------------ lost frames
 
@@ -682,15 +610,18 @@ class PartitionIndex:
         """
         if frame_index > self.upto:
             return None
-        found: list[tuple[int, list[Any]]] = []
-        for memory in (self.leaving, self.recent):
-            for session, entry in memory.sessions.items() if memory is not None else ():
-                for sender_id, location in entry.written_in(frame_index):
-                    found += _records_without_bodies(frame_index, session, sender_id, [location])
-        for session, sender_id, locations in self._disk_index.written_in(self.partition, frame_index):
-            found += _records_without_bodies(frame_index, session, sender_id, locations)
-        omitted = [[OMITTED, [], self.upto, 0]] if self.has_folds else []  # The entries of folded records are missing.
-        return [*omitted, *(record for _, record in sorted(found))]
+        found = [*self._disk_index.written_in(self.partition, frame_index)]
+        for memory in self.memories:
+            for session, entries in memory.sessions.entries.items():
+                later = IndexPart(entries, memory.sessions.sender_ids).places(FRAME_WORD, frame_index)
+                found += ((session, one) for one in takewhile(lambda one: one.frame_index == frame_index, later))
+        records: list[list[Any]] = (
+            [[OMITTED, [], self.upto, 0]] if self.has_folds else []
+        )  # The entries of folded records are missing.
+        for session, one in sorted(found, key=lambda pair: (pair[1].offset, pair[1].row)):
+            numbers = session, one.sender_id, one.first_n
+            records.append([GONE, *numbers, one.first_seq, 0, one.messages, []] if one.messages else [SKIP, *numbers, 0])
+        return records
 
     # ------------------------------------------------------------------ trimmed messages
 
@@ -717,8 +648,24 @@ class PartitionIndex:
 
     def maybe_revised(self, frame: int, sessions: set[str]) -> set[str]:
         """Return at least those of the sessions that have a removed or an edited message in this frame."""
-        memories = [*filter(None, (self.leaving, self.recent))]
-        return maybe_revised(sessions, frame, self.watermarks, memories, self._disk_index, self.partition)
+        floor, expiries = self.watermarks
+        if frame <= floor or not sessions:
+            return sessions
+        found: set[str] = set()
+        for pattern in {rule.pattern for rules in expiries for rule in rules if frame <= rule.upto}:
+            found.update(filter(matcher((pattern,)), sessions))
+        for memory in self.memories:
+            found.update(memory.trims.keys() & sessions, memory.edits.keys() & sessions)
+        disk_index = self._disk_index
+        later = {*disk_index.segments_of(self.partition, frame - 1)}  # Earlier records cannot affect the frame.
+        room = LISTED_PER_SESSION_MAX * len(sessions)
+        for table in ("trims", "edits"):
+            for segment in later.intersection(disk_index.filled(table, self.partition)):
+                names = [*islice(disk_index.names_in(table, segment, min(sessions), just_after(max(sessions))), room)]
+                if not (room := room - len(names)):
+                    return sessions
+                found.update(sessions.intersection(names))
+        return found
 
     def first_available(self, session: str) -> int:
         """Return the session's lowest untrimmed seq, or its next seq if all messages are trimmed."""
@@ -731,14 +678,11 @@ class PartitionIndex:
 
     def _first_after(self, session: str, floor: int) -> int:
         """Return the session's first seq in the frames after `floor`, or its next seq if they have none."""
-        at = (floor + 1 << POSITION_BITS) - 1  # The highest log location in frame `floor`.
-        segments = [one.id for one in self._disk_index.segments if one.partition == self.partition and one.upto > floor]
-        for part in chain(
-            self._disk_index.parts_behind(segments, session, at),
-            (entry.part_after(floor) for entry in self._in_memory(session)),
-        ):
-            first = bisect_right(range(len(part)), at, key=lambda k: part.place(k).at)
-            for location in map(part.place, range(first, len(part))):
+        disk_index = self._disk_index
+        later = disk_index.segments_of(self.partition, floor)
+        segments = filter(later.__contains__, disk_index.segments_with(self.partition, session) if later else ())
+        for part in chain(disk_index.parts(segments, session, frame=floor + 1), self._in_memory(session)):
+            for location in part.places(FRAME_WORD, floor + 1):
                 if location.messages:
                     return location.first_seq
         return self.last_seq(session) + 1
@@ -776,12 +720,13 @@ class PartitionIndex:
         Also return the seq at which the next call should start, or 0 if no records remain.
         """
         frames: list[int] = []
-        for part in self._parts_from(session, first - 1, None):
-            frames += part.frames_between(first, before)
-            if part.last_seq + 1 >= before:
+        for location in self.entries_from(session, first - 1):
+            if location.first_seq >= before:
                 break
-            if len(frames) >= EDITS_AT_ONCE:
-                return frames, part.last_seq + 1
+            if location.first_seq >= first:
+                frames.append(location.frame_index)
+                if len(frames) >= EDITS_AT_ONCE and location.messages:
+                    return frames, location.first_seq + location.messages
         return frames, 0
 
     def gone_records(self, session: str, first: int, before: int, count: int) -> tuple[list[tuple[int, int]], int]:
@@ -798,7 +743,7 @@ class PartitionIndex:
             if first > before:
                 return found, 0
             if location.frame_index > floor:
-                found.append((location.frame_index, location.size))
+                found.append((location.frame_index, location.share_bytes))
         return found, first if len(locations) == count and first < before else 0
 
     # ------------------------------------------------------------------ retries
@@ -811,65 +756,47 @@ class PartitionIndex:
         The records are used to check that a retry matches the stored message. Only bodies are compared, so headers are omitted.
         """
         found: list[Numbered] = []
-        if first_n <= (folded_n := self.folds.last_n(session, sender_id)):
+        if self.has_folds and first_n <= (folded_n := self.folds.last_n(session, sender_id)):
             found += self.folds.originals(session, SenderRange(sender_id, first_n, last_n), read)
             if (first_n := folded_n + 1) > last_n:
                 return found
         deleted_upto = self.deleted_upto(session)
         for location in self._numbers(session, sender_id, first_n, last_n):
-            record = unpack_record(msgpack.unpackb(read(session, location), raw=False))
+            record = unpack_record(self.item_at(session, location, read, is_part=last_n < location.last_n))
             if isinstance(record, Unnumbered):
                 raise DiskIndexDamaged(f"an unnumbered record is where a message of session {session!r} should be")
-            if (record.session, record.sender_id) == (session, sender_id):
-                part = _numbers_of(record, first_n, last_n)
-                if not isinstance(part, Run):
-                    found.append(part)
+            part = _numbers_of(record, first_n, last_n)
+            if not isinstance(part, Run):
+                found.append(part)
+                continue
+            # Compaction may have removed the first bodies of a run in which a deletion ends.
+            if (deleted := min(len(part.bodies), deleted_upto + 1 - part.first_seq)) > 0:
+                found.append(TrimmedRun._make((GONE, *part[SESSION:SENT_AT_US], deleted, [])))
+                if deleted == len(part.bodies):
                     continue
-                # Compaction may have removed the first bodies of a run in which a deletion ends.
-                if (deleted := min(len(part.bodies), deleted_upto + 1 - part.first_seq)) > 0:
-                    found.append(TrimmedRun._make((GONE, *part[SESSION:SENT_AT_US], deleted, [])))
-                    if deleted == len(part.bodies):
-                        continue
-                    part = part_of(part, deleted_upto + 1, len(part.bodies) - deleted)
-                for run in edited(Run._make(part[:RUN_FIELDS]), dict.fromkeys(self.erased([*part]))):
-                    found.append(TrimmedRun._make((GONE, *run[SESSION:SENT_AT_US], 1, [])) if run.kind == ERASED else run)
-                    bytes_max -= sum(map(len, run.bodies))
-                if bytes_max <= 0:
-                    break
+                part = part_of(part, deleted_upto + 1, len(part.bodies) - deleted)
+            for run in edited(Run._make(part[:RUN_FIELDS]), dict.fromkeys(self.erased([*part]))):
+                found.append(TrimmedRun._make((GONE, *run[SESSION:SENT_AT_US], 1, [])) if run.kind == ERASED else run)
+                bytes_max -= sum(map(len, run.bodies))
+            if bytes_max <= 0:
+                break
         return found
 
-    def _numbers(self, session: str, sender_id: str, first_n: int, last_n: int) -> Iterator[RecordLocation]:
+    def _numbers(self, session: str, sender_id: str, first_n: int, last_n: int) -> list[RecordLocation]:
         """Return the locations of the sender's records whose `n` is from `first_n` to `last_n`."""
-        segments = self._disk_index.segments_with(self.partition, session)
-        return chain(
-            self._disk_index.numbers(segments, session, sender_id, first_n, last_n),
-            *(entry.numbers(sender_id, first_n, last_n) for entry in self._in_memory(session)),
-        )
-
-
-def _records_without_bodies(
-    frame_index: int, session: str, sender_id: str, locations: Iterable[RecordLocation]
-) -> Iterator[tuple[int, list[Any]]]:
-    """Yield (original offset, record without bodies) for a sender's records in a lost frame."""
-    for location in locations:
-        if location.frame_index == frame_index:
-            if location.messages:
-                yield (
-                    location.offset,
-                    [GONE, session, sender_id, location.first_n, location.first_seq, 0, location.messages, []],
-                )
-            else:
-                yield location.offset, [SKIP, session, sender_id, location.first_n, 0]
+        found: list[RecordLocation] = []
+        for memory in reversed(self.memories):  # A retry is usually of the newest messages.
+            found[:0] = takewhile(lambda one: one.first_n <= last_n, memory.sessions.numbers(session, sender_id, first_n))
+        for segment in reversed(self._disk_index.segments_with(self.partition, session)):
+            if found and found[0].first_n <= first_n:
+                break
+            found[:0] = self._disk_index.numbers(segment, session, sender_id, first_n, last_n)
+        return found
 
 
 def _page_bytes_of(edit: EditEntry) -> int:
     """Return what an edit adds to a page. It splits its run in three."""
     return edit.size + 2 * RECORD_OVERHEAD_BYTES
-
-
-def _heads_of(session: str, kind: int, items: int) -> bytes:
-    """Return the packed prefix of a session's record: the array header, the record kind and the session name."""
-    return b"%c%c%b" % (0x90 | items, kind, msgpack.packb(session))
 
 
 def _numbers_of(record: Numbered, first_n: int, last_n: int) -> Numbered:

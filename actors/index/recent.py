@@ -1,33 +1,28 @@
-"""The in-memory index of the newest committed frames.
+"""The in-memory index of the newest committed frames. Frames are indexed in order, each once, and may already be compacted.
 
-1. Frames are indexed in order, each exactly once. Some may already be compacted (``protocol.format.compacted_frame``).
-2. A session's seqs have no gaps (G3). The module ``partition`` checks that there is also no gap between the on-disk index and
-   this one. The exception is a log from which folding has removed records: all seqs before a gap then count as trimmed.
-3. `size_bytes` grows with each frame, up to `limits.index_recent_bytes_max`.
-4. Frames that have many runs together are indexed as columns (``bulk``), and others record by record, with the same result.
+A session's seqs have no gaps. The exception is a log from which folding has removed records: all seqs before a gap then count
+as trimmed.
 """
 
 from bisect import bisect_left, insort
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
-from itertools import islice
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterable, Iterator
+from itertools import accumulate, chain, count, islice, repeat
+from operator import add, sub
+from typing import Annotated, Any, Final, NamedTuple, cast
 
+import msgspec
+from msgspec import Meta, Raw
 from zlib_ng.zlib_ng import crc32
 
-from trilogue.actors.index.entries import EditEntry, FoldEntry
-from trilogue.actors.index.frame_batches import FrameLayout
-from trilogue.actors.index.long_records import crc_of_lone_record, unpacker_for_index
-from trilogue.actors.index.recent_sessions import RecentSessions
-from trilogue.actors.protocol.format.compacted_frame import is_compacted, records_at
+from trilogue.actors.index.entries import ENTRY, EditEntry, FoldEntry, last_seq_in
+from trilogue.actors.index.recent_sessions import HELD_ENTRY_BYTES, NUMBERED_BYTES, SESSION_BYTES, RecentSessions
+from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.format.compacted_frame import payload_of_records, records_at
 from trilogue.actors.protocol.format.folds import FoldedNumbers
 from trilogue.actors.protocol.format.records import (
-    BODIES,
     KEYED,
-    KEYS,
-    KIND,
     RUN,
-    RUN_FIELDS,
     ClockJumps,
     Expiry,
     Fold,
@@ -35,33 +30,73 @@ from trilogue.actors.protocol.format.records import (
     LowWatermark,
     Omitted,
     Properties,
-    Record,
     Revised,
     Run,
     Sealed,
     TrimmedRun,
     Unnumbered,
-    is_plain_run,
+    items_in,
+    keys_of,
+    run_starts,
+    size_of,
     unpack_record,
 )
 from trilogue.actors.protocol.format.spans import last_index_of
 from trilogue.actors.protocol.format.watermarks import NO_WATERMARKS, Rules, Watermarks
+from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, is_streamed
 from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Edit
-from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES
 from trilogue.actors.protocol.timing.log_clock import Times
+from trilogue.wire import BATCH, Batch
 
-# Memory per indexed item, measured with tracemalloc on CPython 3.11, using names of 20 and 40 characters.
+# Memory per indexed item, measured with tracemalloc, using names of 20 and 40 characters.
 TRIM_BYTES = 200
 EDIT_BYTES = 400  # A session's properties are counted at this size too.
 
-BULK_KEYED_BYTES_MIN = 64 << 10
-"""Columns pay for few runs if they have keys and this size, because they probably have many messages."""
 PAST_WATERMARKS_MAX = 256
 INSERTED_NAMES_MAX = 256
 """Up to this many new names are inserted into the sorted list one by one, which is faster than sorting it again."""
 
+type _Positive = Annotated[int, Meta(gt=0)]
+type _IndexedRun = tuple[str, str, int, int, int, int, int, int, int, int, int]
+"""session, sender_id, first_n, first_seq, messages, stored_at_us, and the record's offset, size and CRC, share_bytes, row"""
+
+
+class _Block(msgspec.Struct, array_like=True, tag=BATCH, gc=False):
+    """A `Batch` whose contents are not copied."""
+
+    sessions: str | list[str]
+    senders: str | list[str]
+    origins: str | list[str]
+    ns: _Positive | list[_Positive]
+    seqs: _Positive | list[_Positive]
+    stored_at_us: int | list[int]
+    sent_at_us: Raw
+    bodies: Annotated[list[Raw], Meta(min_length=1)]
+    keys: list[str | None] | None = None
+    headers: list[Raw] | None = None
+
+
+class _WholeRun(msgspec.Struct, array_like=True, tag=RUN, gc=False):
+    """A run that is a record of its own and has all its bodies, as in the frames of earlier releases."""
+
+    session: str
+    sender_id: str
+    first_n: _Positive
+    first_seq: _Positive
+    stored_at_us: int
+    sent_at_us: Raw
+    bodies: Annotated[list[bytes], Meta(min_length=1)]
+
+
+class _KeyedRun(_WholeRun, tag=KEYED):
+    keys: list[str | None]
+
+
+_split: Final = msgspec.msgpack.Decoder(list[Raw]).decode
+_decode_messages: Final = msgspec.msgpack.Decoder(_Block | _WholeRun | _KeyedRun).decode
+_decode: Final = msgspec.msgpack.Decoder().decode
 
 type LastSeq = Callable[[str], int]
 """Returns a session's last seq in the frames that precede this in-memory index."""
@@ -86,29 +121,6 @@ class TrimOrEdit(NamedTuple):
 class Recent:
     """The in-memory index of the frames from `after + 1` to `upto`."""
 
-    __slots__ = (
-        "_is_first",
-        "_last_trim",
-        "_limits",
-        "_other_bytes",
-        "_sorted_names",
-        "changes",
-        "edits",
-        "folds",
-        "frame_crc",
-        "jumps",
-        "last_stored_at_us",
-        "newest_expiry",
-        "omitting",
-        "past_watermarks",
-        "properties",
-        "sessions",
-        "trims",
-        "upto",
-        "watermarks",
-        "whole_from",
-    )
-
     def __init__(
         self,
         after: int,
@@ -123,7 +135,8 @@ class Recent:
         self.frame_crc = 0  # The CRC of the frame at `upto`.
         self.last_stored_at_us = last_stored_at_us
         self.jumps = jumps  # Jumps of the log clock.
-        self.sessions = RecentSessions(limits)
+        self.sessions = RecentSessions(limits.index_searched_items_min)
+        self.streams: dict[str, int] = {}  # id -> its highest n
         self.trims: dict[str, int] = {}  # session -> the seq below which its messages are trimmed
         self.properties: dict[str, Properties] = {}
         self.edits: dict[str, list[EditEntry]] = {}  # Each list is sorted.
@@ -156,10 +169,8 @@ class Recent:
 
     def names_between(self, low: str, high: str) -> Iterator[str]:
         """Yield the session names from `low` up to, but excluding, `high`, in order."""
-        names = self._sorted_names
-        new = [
-            *islice(reversed(self.sessions.numbers), len(self.sessions) - len(names))
-        ]  # The dict only grows, so new names are last.
+        names, entries = self._sorted_names, self.sessions.entries
+        new = [*islice(reversed(entries), len(entries) - len(names))]  # The dict only grows, so new names are last.
         if len(new) > INSERTED_NAMES_MAX:
             names += reversed(new)
             names.sort()
@@ -168,111 +179,138 @@ class Recent:
                 insort(names, name)
         return map(names.__getitem__, range(bisect_left(names, low), bisect_left(names, high)))
 
-    def names_with_keys(self, start: str) -> Iterator[str]:
-        """Yield the names of the sessions that have idempotency keys, in order, from `start` on."""
-        names = self.names_between(start, ABOVE_ALL_NAMES) if self.sessions.keyed else ()
-        return (name for name in names if self.sessions[name].key_seqs(1))
-
     def take(self, frame: bytes, last_seq_before: LastSeq, trimmed_before: TrimmedBefore) -> None:
-        """Index the next frame, record by record."""
-        at = records_at(frame)
-        self._take_records(frame, at, last_seq_before, trimmed_before)
-        self._end_with(frame, last_index_of(frame, self.upto + 1))
-
-    def take_all(self, frames: Sequence[FrameLayout], last_seq_before: LastSeq, trimmed_before: TrimmedBefore) -> None:
-        """Index the next frames. None may be compacted."""
-        if not (_are_worth_columns(frames, self._limits.index_bulk_records_min) and self._take_columns(frames, trimmed_before)):
-            for one in frames:
-                self.take(one.frame, last_seq_before, trimmed_before)
-
-    def _end_with(self, frame: bytes, index: int) -> None:
-        at = records_at(frame)
-        self.upto, self.frame_crc = index, int.from_bytes(frame[at - 4 : at], "little")
-
-    def _take_columns(self, frames: Sequence[FrameLayout], trimmed_before: TrimmedBefore) -> bool:
-        """Index all runs at once. Return False, with nothing changed, if their entries depend on other records or on a gap."""
-        from trilogue.actors.index import bulk, run_columns
-
-        if self.whole_from > (after := self.upto):
-            return False
+        """Index the next frame, which is intact. Raises `ProtocolError` for a malformed record."""
+        sessions, frame_index = self.sessions, self.upto + 1
+        entries, senders, pack = sessions.entries, sessions.sender_numbers, ENTRY.pack
+        numbered, added_bytes = len(sessions.numbered), 0
+        runs = chain.from_iterable(self._runs_in(frame, last_seq_before, trimmed_before))
         try:
-            records = run_columns.FrameRecords(frames, after + 1)
-            unnumbered = []
-            for item, frame_index, start, size, crc in records.others():
-                record = unpack_record(item)
-                if not isinstance(record, Unnumbered) or isinstance(record, Inherited | Omitted):
-                    return False
-                unnumbered.append((record, frame_index, (start, size, crc)))
-            runs = records.runs()
-        except ValueError:
-            return False
-        if not bulk.add_runs(self.sessions, runs, is_first=self._is_first):
-            return False
-        self.last_stored_at_us = max(self.last_stored_at_us, int(runs.stored_at_us.max()))
-        for record, frame_index, where in unnumbered:
-            self.upto = frame_index - 1
-            self._other_bytes += self._take_unnumbered(record, where, trimmed_before)
-        self._end_with(frames[-1].frame, after + len(frames))
-        return True
+            for session, sender_id, n, seq, messages, stored_at_us, offset, size, crc, share_bytes, row in runs:
+                if (own := entries.get(session)) is None:
+                    if (self._is_first and seq > 1) or self.whole_from >= frame_index:
+                        self._allow_gap(session, last_seq_before(session), seq)
+                    own = entries[session] = bytearray()
+                    added_bytes += SESSION_BYTES + len(session)
+                elif (last_seq := last_seq_in(own)) != seq - 1:
+                    self._allow_gap(session, last_seq, seq)
+                sender = senders[sender_id]
+                own += pack(seq + messages - 1, frame_index, seq, n, stored_at_us, offset, size, crc, share_bytes, row, sender)
+                added_bytes += HELD_ENTRY_BYTES
+        except ValueError as error:
+            raise ProtocolError(f"frame {frame_index} has a malformed record: {error}") from None
+        sessions.size_bytes += added_bytes + NUMBERED_BYTES * (len(sessions.numbered) - numbered)
+        sessions.list_new_senders()
+        at = records_at(frame)
+        self.upto, self.frame_crc = last_index_of(frame, frame_index), int.from_bytes(frame[at - 4 : at], "little")
 
-    def _take_records(self, frame: bytes, at: int, last_seq_before: LastSeq, trimmed_before: TrimmedBefore) -> None:
-        """Index one record after the other. Each lone send passes here, so plain runs are not converted to records."""
-        unpacker = unpacker_for_index(frame)
-        view = memoryview(frame)
-        unpack = unpacker.unpack
-        tell = unpacker.tell
-        sessions = self.sessions
-        known_id, sender = None, 0  # The previous record's sender, and its number.
-        frame_index = self.upto + 1
-        count = unpacker.read_array_header()
-        compacted = is_compacted(frame)
-        end = at + tell()
-        for _ in range(count):
-            item = unpack()
-            start, end = end, at + tell()
-            crc = crc32(view[start:end]) if count > 1 or compacted else crc_of_lone_record(frame, start)
-            if is_plain_run(item):
-                _, session, sender_id, first_n, first_seq, stored_at_us, _, bodies = item
-                messages = len(bodies)
-                record = None
-            elif isinstance(record := _without_headers(item) or unpack_record(item), Run):
-                _, session, sender_id, first_n, first_seq, stored_at_us, _, bodies = record[:RUN_FIELDS]
-                messages = len(bodies)
-            elif isinstance(record, Unnumbered):
-                compacted = compacted or isinstance(record, Inherited)  # The parent's frame may have been compacted.
-                self._other_bytes += self._take_unnumbered(record, (start, end - start, crc), trimmed_before)
-                continue
-            elif isinstance(record, TrimmedRun):
-                _, session, sender_id, first_n, first_seq, stored_at_us, messages, _ = record
+    def _runs_in(
+        self, frame: bytes, last_seq_before: LastSeq, trimmed_before: TrimmedBefore
+    ) -> Iterator[Iterable[_IndexedRun]]:
+        """Yield the runs of each record, and index everything else. The earlier runs must have their entries by then."""
+        records = _split(payload := payload_of_records(frame))
+        offset = records_at(frame) + len(payload) - sum(map(len, records))
+        for record in records:
+            size, crc = len(record), crc32(record)
+            try:
+                decoded = _decode_messages(record)
+            except msgspec.ValidationError:
+                for row, item in enumerate(items := items_in(_decode(record))):
+                    yield self._take_other(item, (offset, size, crc), row, len(items), last_seq_before, trimmed_before)
             else:
-                session = record.session
-                sender_id = record.sender_id
-                first_n = record.n
-                stored_at_us = record.stored_at_us
-                messages = 0
-                first_seq = last_seq_before(session) + 1
-            if stored_at_us > self.last_stored_at_us:
-                self.last_stored_at_us = stored_at_us
-            if sender_id != known_id:
-                known_id, sender = sender_id, sessions.sender_number(sender_id)
-            if (number := sessions.numbers.get(session)) is None:
-                last_seq = 0 if self._is_first else first_seq - 1
-                if self.whole_from >= frame_index:  # Look for a gap.
-                    last_seq = last_seq_before(session)
-                number = sessions.begin(session, last_seq, sender)
-            if first_seq != sessions.last_seqs[number] + 1:
-                self._after_gap(session, sender, first_seq)
-            sessions.add(number, sender, first_n, messages, stored_at_us, frame_index, start, end - start, crc)
-            if item[KIND] != RUN or compacted:
-                self._take_keys_and_erasures(record or Run(*item), item, compacted=compacted)
+                if isinstance(decoded, _Block):
+                    yield self._take_block(decoded, offset, size, crc)
+                else:
+                    session, sender_id, n, seq, time_us, _, bodies, *keys = msgspec.structs.astuple(decoded)
+                    self._note_run(session, sender_id, n + len(bodies) - 1, time_us)
+                    if keys:
+                        self.sessions.add_keys(zip(repeat(session), *keys, count(seq), repeat(time_us)))
+                    yield [(session, sender_id, n, seq, len(bodies), time_us, offset, size, crc, size, 0)]
+            offset += size
 
-    def _after_gap(self, session: str, sender: int, first_seq: int) -> None:
-        """Begin a session again after removed records (rule 2). The fold that covers them also covers its earlier entries."""
-        number = self.sessions.numbers[session]
-        if first_seq <= self.sessions.last_seqs[number] or not self.whole_from:
-            violated("session {!r} has a gap at seq {}", session, first_seq)
-        self._other_bytes += self._raise_trim(session, first_seq)
-        self.sessions.begin_again(number, first_seq - 1, sender)
+    def _take_block(self, block: _Block, offset: int, size: int, crc: int) -> Iterable[_IndexedRun]:
+        """Note a block's keys, streams and time, and return its runs."""
+        sessions, senders, origins, ns, seqs, times_us, _, bodies, keys, headers = columns = msgspec.structs.astuple(block)
+        rows = len(bodies)
+        if list not in map(type, columns[:6]):  # One run, such as a lone send.
+            self._note_run(sessions, origins, ns + rows - 1, times_us)
+            if keys:
+                self.sessions.add_keys(zip(repeat(sessions), keys, count(seqs), repeat(times_us)))
+            return [(sessions, senders + origins, ns, seqs, rows, times_us, offset, size, crc, size, 0)]
+        batch = Batch(*columns)
+        batch.check()
+        sessions, times_us = batch.listed(sessions), batch.listed(times_us)
+        ns, seqs = batch.numbers(ns), batch.numbers(seqs)
+        self.last_stored_at_us = max(self.last_stored_at_us, max(times_us))
+        if isinstance(origins, str) and is_streamed(origins):
+            self._note_stream(origins, max(ns))
+        elif not any(map(is_streamed, {origins} if isinstance(origins, str) else {*origins})):
+            self.sessions.numbered.update(sessions)
+        else:
+            for session, origin, n in zip(sessions, origins, ns, strict=True):
+                self._note_run(session, origin, n, 0)
+        if keys:
+            self.sessions.add_keys(zip(sessions, keys, seqs, times_us, strict=True))
+        contents = [*map(len, bodies)] if not headers else [*map(add, map(len, bodies), map(len, headers))]
+        shares: Iterable[int] = map(((size - sum(contents)) // rows).__add__, contents)
+        firsts: list[Any] = [sessions, batch.listed(batch.sender_ids), ns, seqs]
+        messages: Iterable[int] = repeat(1)
+        if len(starts := run_starts(batch)) < rows:
+            *firsts, times_us = (map(column.__getitem__, starts) for column in (*firsts, times_us))
+            ends, sums = [*starts[1:], rows], [0, *accumulate(shares)].__getitem__
+            messages, shares = map(sub, ends, starts), map(sub, map(sums, ends), map(sums, starts))
+        runs = zip(*firsts, messages, times_us, repeat(offset), repeat(size), repeat(crc), shares, starts, strict=False)
+        return cast(Iterable[_IndexedRun], runs)
+
+    def _take_other(
+        self,
+        item: list[Any],
+        where: tuple[int, int, int],
+        row: int,
+        rows: int,
+        last_seq_before: LastSeq,
+        trimmed: TrimmedBefore,
+    ) -> Iterable[_IndexedRun]:
+        """Like `_take_block`, for a record without all its messages, or for one of the `rows` runs of a thinned block."""
+        record = unpack_record(item)
+        if isinstance(record, Unnumbered):
+            self._other_bytes += self._take_unnumbered(record, where, trimmed)
+            return ()
+        session, time_us, share_bytes = record.session, record.stored_at_us, 0
+        keys: Iterable[tuple[int, str | None]] = ()
+        if isinstance(record, Run):
+            n, seq, messages, keys = record.first_n, record.first_seq, len(record.bodies), enumerate(keys_of(item))
+            share_bytes = where[1] if rows == 1 else 1 + size_of(record)
+            for erased in (at for at, body in enumerate(record.bodies, seq) if type(body) is not bytes):
+                self._other_bytes += self._take_edit(session, EditEntry(erased, 1, -erased, self.upto + 1))
+        elif isinstance(record, TrimmedRun):
+            n, seq, messages, keys = record.first_n, record.first_seq, record.messages, [one[:2] for one in record.keyed]  # type: ignore[misc]
+        else:
+            n, seq, messages = record.n, last_seq_before(session) + 1, 0
+        self._note_run(session, record.sender_id, n + (messages or 1) - 1, time_us)
+        self.sessions.add_keys((session, key, seq + k, time_us) for k, key in keys)
+        return [(session, record.sender_id, n, seq, messages, time_us, *where, share_bytes, row)]
+
+    def _note_run(self, session: str, sender_id: str, last_n: int, stored_at_us: int) -> None:
+        if stored_at_us > self.last_stored_at_us:
+            self.last_stored_at_us = stored_at_us
+        if is_streamed(sender_id):
+            self._note_stream(sender_id, last_n)
+        else:
+            self.sessions.numbered.add(session)
+
+    def _note_stream(self, sender_id: str, last_n: int) -> None:
+        known = self.streams.get(stream := sender_id[-OUTBOX_ID_HEX_DIGITS:], 0)
+        if last_n > known:
+            self.streams[stream] = last_n
+            self._other_bytes += 0 if known else TRIM_BYTES
+
+    def _allow_gap(self, session: str, last_seq: int, first_seq: int) -> None:
+        """Check that a run follows its session's last seq, or that folding has removed the records in between."""
+        if first_seq != last_seq + 1:
+            if first_seq <= last_seq or not self.whole_from:
+                violated("session {!r} has a gap at seq {}", session, first_seq)
+            self._other_bytes += self._raise_trim(session, first_seq)
 
     def _raise_trim(self, session: str, before: int) -> int:
         """Note that the session's seqs below `before` are trimmed. Return the memory added, in bytes."""
@@ -282,21 +320,12 @@ class Recent:
 
     def _take_fold(self, fold: Fold, where: tuple[int, int, int]) -> int:
         senders = FoldedNumbers.of(fold).senders
+        for sender_id, _, last_n in senders:
+            if is_streamed(sender_id):
+                self._note_stream(sender_id, last_n)
         entry = FoldEntry(fold.after_frame, fold.upto_frame, fold.before, self.upto + 1, *where, senders)
         self.folds.setdefault(fold.session, []).append(entry)
         return self._raise_trim(fold.session, fold.before) + EDIT_BYTES + TRIM_BYTES * len(senders)
-
-    def _take_keys_and_erasures(self, record: Record, item: list[Any], *, compacted: bool) -> None:
-        """Index a record's idempotency keys, and mark its bodiless messages as erased."""
-        if isinstance(record, TrimmedRun):
-            if keys := {record.first_seq + k: key for k, key, _ in record.keyed}:
-                self.sessions.add_keys(record.session, keys, record.stored_at_us)
-        elif isinstance(record, Run) and item[KIND] == KEYED:
-            keys = {seq: key for seq, key in enumerate(item[KEYS], record.first_seq) if key is not None}
-            self.sessions.add_keys(record.session, keys, record.stored_at_us)
-        if compacted and isinstance(record, Run) and str in map(type, item[BODIES]):
-            seqs = [seq for seq, body in enumerate(item[BODIES], record.first_seq) if type(body) is str]
-            self._other_bytes += sum(self._take_edit(record.session, EditEntry(seq, 1, -seq, self.upto + 1)) for seq in seqs)
 
     def _note_watermarks(self, frame_index: int) -> None:
         if self.past_watermarks[-1][0] == frame_index:
@@ -353,16 +382,3 @@ class Recent:
             return 0
         self.changes.append(TrimOrEdit(frame_index, session, first, before))
         return self._raise_trim(session, before)
-
-
-def _are_worth_columns(frames: Sequence[FrameLayout], records_min: int) -> bool:
-    if sum(one.records for one in frames) >= records_min:
-        return True
-    keyed = (end - start for frame, records, start, end in frames if records and frame[start + 1 + KIND] == KEYED)
-    return sum(keyed) >= BULK_KEYED_BYTES_MIN
-
-
-def _without_headers(item: Any) -> Run | None:
-    """Convert a RUN with headers, which the index does not need. Return None for any other record."""
-    is_headed = type(item) is list and len(item) == RUN_FIELDS + 1 and is_plain_run(run := item[:RUN_FIELDS])
-    return tuple.__new__(Run, run) if is_headed else None

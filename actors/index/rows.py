@@ -11,6 +11,9 @@ from zlib_ng.zlib_ng import crc32
 from trilogue.actors.protocol.limits import FixedLimits
 
 SLICE_ROWS: Final = FixedLimits.index_insert_rows_max
+STREAMED_MARK: Final = "\0"
+"""Precedes a streamed sender in a table, so that a listing of the other senders begins at `AFTER_STREAMED`."""
+AFTER_STREAMED: Final = "\1"
 
 type Job = Iterator[None]
 """A long task, written as a generator so that the thread can do other work at each `yield`."""
@@ -26,7 +29,7 @@ def crc_of(*values: Any) -> int:
 
 
 def insert(database: sqlite3.Connection, verb: str, rows: Sequence[tuple[Any, ...]]) -> None:
-    """Write the rows with statements that begin with `verb`, such as `INSERT INTO parts`.
+    """Write the rows with statements that begin with `verb`, such as `INSERT INTO trims`.
 
     `executemany` would release the GIL for each row, and wait to get it back whenever another thread is busy.
     """
@@ -47,20 +50,6 @@ def transaction(database: sqlite3.Connection) -> Iterator[None]:
             database.execute("ROLLBACK")
         raise
     database.execute("COMMIT")
-
-
-def has_table(database: sqlite3.Connection, table: str) -> bool:
-    """Return whether the file has this table."""
-    return bool(database.execute("SELECT 1 FROM sqlite_master WHERE name = ?", (table,)).fetchall())
-
-
-def add_tables(database: sqlite3.Connection, schema: Sequence[str], least_format: int) -> None:
-    """Create tables, and raise the file's format, so that a release which does not know them rebuilds the index."""
-    with transaction(database):
-        for statement in schema:
-            database.execute(statement)
-        (found,) = database.execute("PRAGMA user_version").fetchone()
-        database.execute(f"PRAGMA user_version = {max(found, least_format)}")
 
 
 def segments_in(database: sqlite3.Connection, table: str) -> Iterator[int]:

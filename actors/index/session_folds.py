@@ -11,6 +11,7 @@ from trilogue.actors.index.recent import Recent
 from trilogue.actors.index.rows import DiskIndexDamaged
 from trilogue.actors.protocol.format.folds import FoldedNumbers, SenderRange
 from trilogue.actors.protocol.format.records import Fold, Numbered, unpack_record
+from trilogue.actors.protocol.ids import is_streamed
 
 AFTER_ALL: Final = (1 << 62, 0)
 
@@ -34,10 +35,11 @@ class SessionFolds:
         return max(found, key=lambda entry: (entry.after_frame, entry.upto_frame), default=None)
 
     def senders(self, session: str, count: int) -> dict[str, int]:
-        """Return the session's folded senders with their last folded numbers: all of them, or at least `count`."""
+        """Return the folded senders that are not streamed, with their last folded numbers: all, or at least `count`."""
         found = self._disk.senders(self._partition, session, count)
         for entry in self._unflushed(session):
-            found.update((one.sender_id, max(one.last_n, found.get(one.sender_id, 0))) for one in entry.senders)
+            numbered = (one for one in entry.senders if not is_streamed(one.sender_id))
+            found.update((one.sender_id, max(one.last_n, found.get(one.sender_id, 0))) for one in numbered)
         return found
 
     def last_n(self, session: str, sender_id: str) -> int:

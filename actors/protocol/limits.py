@@ -157,9 +157,7 @@ class FixedLimits:
     index_recent_bytes_max: int = 48 * MIB  # Memory for index entries that are not on disk yet.
     index_resting_bytes_max: int = 1 * MIB  # An idle store flushes its index at once if this many bytes are unflushed.
     index_merge_segments_max: int = 8  # This many on-disk index segments of the same level are merged into one.
-    # Maximum number of Bloom filters in memory. Each filter takes less than 1/200 of the size of the index entries that it
-    # covers.
-    index_filters_max: int = 64
+    index_filters_bytes_max: int = 64 * MIB  # Memory for the index's Bloom filters: enough for 16 million sessions and keys.
     senders_answered_max: int = 64  # A store's STATES response lists all senders of a session if there are at most this many.
     store_check_ms: int = 1_000  # Interval at which a store checks its directory and its threads.
     store_look_ms: int = 100  # Interval at which a store that was recently busy looks for background work.
@@ -168,22 +166,14 @@ class FixedLimits:
     sent_by_messages_max: int = 1_024  # Maximum number of seqs in a SENT_BY response.
 
     # A store's index
-    index_batch_bytes: int = 256 * KIB  # Indexing a batch of frames of this size takes about one slice of background work.
-    index_bulk_records_min: int = 320  # From this many records on, columns save more than their fixed cost.
-    index_bulk_links_min: int = 128  # From this many new keys on, numpy links them.
-    index_first_entries_max: int = 32  # A query first collects this many of a session's entries in memory.
-    index_kept_entries_min: int = 16  # Fewer entries are collected again for each query.
-    index_step_entries_max: int = 4_096  # One step of a flush handles about this many names or entries, or twice as many keys.
-    index_step_rows_max: int = 1_024  # One step of a merge or a conversion handles about this many rows.
-    index_step_bundles_max: int = 32  # One step handles about this many bundles.
+    index_searched_items_min: int = 16  # From this many entries or keys in memory on, a session keeps its search aids.
+    index_step_entries_max: int = 4_096  # One step of a flush handles about this many names, entries or keys.
+    index_step_rows_max: int = 1_024  # One step of a merge handles about this many rows other than bundles.
+    index_step_bundles_max: int = 48  # One step handles about this many bundles.
     index_insert_rows_max: int = 128  # One statement inserts this many rows.
-    index_part_entries_max: int = 40  # Maximum number of entries in a row of the table `parts`.
-    index_bundled_entries_max: int = 64  # A session with more entries in a segment gets rows of its own.
     index_bundle_bytes_max: int = 3_800  # Two bundles of about this size share a page.
-    index_key_filters_bytes_max: int = 64 * MIB  # Memory for the Bloom filters of keys, which is enough for 32 million.
-    index_conversion_steps_max: int = 64  # A search waits for this many steps of the conversion of keys.
     index_whole_keys_max: int = 16  # A STATES response lists all keys of a session that has at most this many.
-    index_decoded_bytes_max: int = 16 * MIB  # Memory for decoded long runs.
+    index_decoded_bytes_max: int = 16 * MIB  # Memory for decoded blocks and long runs.
 
     # Retention
     retention_look_ms: int = 10_000  # Interval at which a writer checks for messages beyond the age or size limit.

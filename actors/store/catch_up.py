@@ -9,11 +9,10 @@ from typing import Any, Final
 
 import msgspec
 
-from trilogue.actors.index.disk_index import DiskIndexDamaged
-from trilogue.actors.index.entries import ENTRY_BYTES, IndexPart, ReadRecord, RecordLocation, unpack_entry
+from trilogue.actors.index.entries import IndexPart, ReadRecord, RecordLocation
 from trilogue.actors.index.partition import PartitionIndex
 from trilogue.actors.protocol.delivery.fan_out import MESSAGE_COST_BYTES, SHORT_PAGE_MESSAGES_MAX
-from trilogue.actors.protocol.format.records import BODIES, FIRST_SEQ, KEYED, KIND, RUN, SESSION, readable_run
+from trilogue.actors.protocol.format.records import BODIES, KEYED, KIND, RUN, readable_run
 
 SESSION_BYTES_MAX: Final = 64 * 1024
 """A session that lacks more than this is left to the pages."""
@@ -22,9 +21,6 @@ STEP_S: Final = 0.025
 
 type _Wanted = tuple[int, str, RecordLocation]
 """A record, after its session's number in the request and its name."""
-
-_decode: Final = msgspec.msgpack.Decoder().decode
-_new = tuple.__new__
 
 
 def catch_up(
@@ -44,9 +40,7 @@ def catch_up(
         if runs and monotonic() > deadline and reached[number] == afters[number]:
             del heads[number:], reached[number:]
             break
-        item = _decode(read(session, location))
-        if item[SESSION] != session or item[FIRST_SEQ] != location.first_seq:
-            raise DiskIndexDamaged(f"another record is where seq {location.first_seq} of session {session!r} should be")
+        item = index.item_at(session, location, read)
         if (kind := item[KIND]) in (RUN, KEYED) and location.first_seq == reached[number] + 1:  # Bodies may be gone.
             runs.append(item if kind == RUN else [*readable_run(item)])
             reached[number] += len(item[BODIES])
@@ -60,13 +54,14 @@ def _locate(
     heads: list[int] = []
     wanted: list[_Wanted] = []
     deadline = monotonic() + STEP_S
-    for number, (session, after, part) in enumerate(zip(sessions, afters, index.newest_parts(sessions), strict=True)):
+    for number, (session, after) in enumerate(zip(sessions, afters, strict=True)):
+        part = index.newest_part(session)
         head = part.last_seq if part is not None else 0
         if part is not None and 0 < (count := head - after) <= SHORT_PAGE_MESSAGES_MAX:
             locations = _whole_records(index, session, after, part)
             cost_bytes = MESSAGE_COST_BYTES * count
             for location in locations:
-                cost_bytes += location.size
+                cost_bytes += location.share_bytes
             if locations and cost_bytes <= SESSION_BYTES_MAX:
                 messages -= count
                 size_bytes -= cost_bytes
@@ -82,10 +77,9 @@ def _locate(
 
 def _whole_records(index: PartitionIndex, session: str, after: int, newest: IndexPart) -> list[RecordLocation]:
     """Return the records that have exactly the session's messages after this seq, if there are such."""
-    entries, head, _ = newest
-    last = unpack_entry(entries, len(entries) - ENTRY_BYTES)
-    if last[0] == after + 1:
-        return [_new(RecordLocation, (*last, head - after))]
+    if (last := newest.place(-1)).first_seq == after + 1:
+        return [last]
+    head = newest.last_seq
     locations = [*index.locations_from(session, after + 1)]
     is_whole = locations and locations[0].first_seq == after + 1
     return locations if is_whole and sum([one.messages for one in locations]) == head - after else []

@@ -39,7 +39,7 @@ from trilogue import wire
 from trilogue.actors.index.authors import sent_by
 from trilogue.actors.index.call_keys import CallKeys
 from trilogue.actors.index.disk_index import DiskIndexDamaged
-from trilogue.actors.index.entries import RecordLocation, sender_crc
+from trilogue.actors.index.entries import RecordLocation
 from trilogue.actors.index.fold_search import FoldSearch
 from trilogue.actors.index.key_pages import valid_keys
 from trilogue.actors.index.manager import IndexManager
@@ -52,7 +52,7 @@ from trilogue.actors.protocol.delivery.chunks import ChunkCache
 from trilogue.actors.protocol.delivery.pattern_pages import PageBuilder, PageQuery
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import find_record
-from trilogue.actors.protocol.format.records import NO_BODIES, Numbered, Run
+from trilogue.actors.protocol.format.records import NO_BODIES, Numbered, Run, size_of
 from trilogue.actors.protocol.format.spans import Link, last_index_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.name_filter import NameFilter
@@ -76,7 +76,7 @@ SLICE_S = 0.002
 ASKED_SLICE_S = 0.25
 """A request waits at most this long for a lagging index to catch up. It is then refused, and may be retried."""
 STATES_SLICE_S = 0.05
-"""The maximum time that one request may spend looking up sessions (70 µs each) or reading records. When the time is up, the
+"""The maximum time that one request may spend looking up sessions or reading records. When the time is up, the
 response is cut short."""
 FOLDS_SLICE_S = 0.02
 COMPACTS_EVERY_SLICES = 16
@@ -174,7 +174,7 @@ class StoreReader:
         page_bytes, most = self._limits.history_bytes_max, self._limits.records_sessions_max
         match request:
             case wire.Runs(session, after, limit, size) if size == NO_BODIES:
-                return index.runs_without_bodies(session, after, limit, page_bytes, read)
+                return index.runs_without_bodies(session, after, limit, page_bytes)
             case wire.Runs(session, after, limit, size):
                 return index.runs(session, after, limit, min(size, page_bytes), read)
             case wire.Pages(wanted):
@@ -198,7 +198,7 @@ class StoreReader:
                 return origin_of(index)
             case wire.Names(pattern, prefix, readable, start, size):
                 names = NameFilter(pattern, prefix, None if readable is None else tuple(readable))
-                return list_sessions(index, names, start, size, _size_and_time_limit(most), read)
+                return list_sessions(index, names, start, size, _size_and_time_limit(most))
             case wire.Known(start, size):
                 return index.known_names(start, min(size, most))
             case wire.WithProperties(start, size):
@@ -206,7 +206,7 @@ class StoreReader:
             case wire.Keys(session, key, now_us):
                 return valid_keys(index, (session, key), now_us, self._limits, _size_and_time_limit(most), read)
             case wire.Times(sessions, time_us, with_gone):
-                return find_times(index, sessions, time_us, with_gone, _size_and_time_limit(most), read)
+                return find_times(index, sessions, time_us, with_gone, _size_and_time_limit(most))
             case wire.Deleted(sessions):
                 return [*map(index.deleted_upto, _within_time_slice(sessions))]
             case wire.Bounds(sessions):
@@ -444,7 +444,7 @@ class StoreReader:
             with contextlib.suppress(Corrupt):
                 return self._journal.read_part(position, place.offset, place.size, place.crc)
         frame = self._frame(partition, place.frame_index)  # The frame is damaged, or compaction moved its records.
-        record = find_record(frame, session, place.sender, place.first_n, sender_crc)
+        record = find_record(frame, session, place.sender_id, place.first_n)
         if record is None:
             raise DiskIndexDamaged(f"frame {place.frame_index} does not match the index entry of session {session!r}")
         return record
@@ -454,7 +454,8 @@ class StoreReader:
         limits = self._limits
         now_us = max(now_us, index.recent.last_stored_at_us)
         renew = partial(CallKeys(index, read).renew, now_us=now_us, limits=limits)
-        return index.states(_within_time_slice(asked), limits.senders_answered_max, limits.history_bytes_max, renew)
+        deadline = monotonic() + STATES_SLICE_S
+        return index.states(asked, limits.senders_answered_max, limits.history_bytes_max, renew, lambda: monotonic() < deadline)
 
     def _scan(self, query: PageQuery, last: int, baseline: list[int], index: PartitionIndex, read: ReadRecord) -> list[Any]:
         """Build the SCAN response."""
@@ -492,14 +493,10 @@ class StoreReader:
         """Build the PAGES response, which is no larger than one long page may be."""
         pages: list[list[Run] | int] = []
         room_bytes = self._limits.history_bytes_max
-
-        def counted(session: str, location: RecordLocation) -> bytes:
-            nonlocal room_bytes
-            room_bytes -= location.size
-            return read(session, location)
-
         for session, after, limit, size_bytes in _within_time_slice(wanted):
-            pages.append(index.runs(session, after, limit, min(size_bytes, room_bytes), counted))
+            pages.append(page := index.runs(session, after, limit, min(size_bytes, room_bytes), read))
+            for run in page if isinstance(page, list) else ():
+                room_bytes -= size_of(run) + wire.ROW_OVERHEAD_BYTES * len(run.bodies) + len(session) + len(run.sender_id)
             if room_bytes <= max(0, self._limits.history_bytes_max - PAGES_BYTES_TARGET):
                 break
         return pages

@@ -6,7 +6,8 @@ Counting runs in small steps in the reader thread. ``compactor`` has the rules, 
 from collections import defaultdict
 from collections.abc import Callable, Container, Generator, Iterable, Iterator
 from functools import cache, lru_cache
-from itertools import islice
+from itertools import groupby, islice
+from operator import itemgetter
 from typing import Any, Final
 
 from trilogue.actors.index.entries import FoldEntry
@@ -172,7 +173,7 @@ class Reclaimable:
             yield
 
     def _records(self, position: Position, only_with: bytes) -> list[tuple[list[Any], int]]:
-        """Return (record, size) for each record in a frame, or [] if the frame does not contain the bytes `only_with`.
+        """Return each record or run of a frame with the bytes that it takes, or [] if the frame lacks the bytes `only_with`.
 
         If the frame is unreadable, return [] and leave it to the scrubber to report the damage.
         """
@@ -180,7 +181,12 @@ class Reclaimable:
             frame = self._journal.read(position)
         except Corrupt, Unavailable:
             return []
-        return [(item, size) for item, _, size in items_of(frame)] if only_with in frame else []
+        found: list[tuple[list[Any], int]] = []
+        for (_, size), sharing in groupby(items_of(frame) if only_with in frame else (), itemgetter(1, 2)):
+            items = [item for item, _, _ in sharing]
+            bodies = [sum(map(len, item[BODIES])) if item[KIND] in (RUN, KEYED) else 0 for item in items]
+            found += zip(items, map(((size - sum(bodies)) // len(items)).__add__, bodies), strict=True)
+        return found
 
     def _count_filled(self, index: PartitionIndex, segments: set[int]) -> Iterator[None]:
         """Flag those of these segments to which backfill may have brought erased bodies."""

@@ -20,12 +20,8 @@ TINY = tuned(
     index_step_rows_max=3,
     index_step_bundles_max=2,
     index_insert_rows_max=2,
-    index_part_entries_max=2,
-    index_bundled_entries_max=2,
     index_bundle_bytes_max=350,
-    index_bulk_links_min=10,
-    index_first_entries_max=2,
-    index_kept_entries_min=3,
+    index_searched_items_min=3,
 )
 """With these, twenty messages reach the states that take millions in production."""
 FOR_EVER = float("inf")

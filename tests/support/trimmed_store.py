@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from trilogue import wire
-from trilogue.actors.index.entries import RecordLocation, sender_crc
+from trilogue.actors.index.entries import RecordLocation
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.journal.identity import open_identity
 from trilogue.actors.journal.journal import Journal
@@ -99,7 +99,7 @@ class Store:
         return self.journal.read(position)
 
     def read(self, session: str, place: RecordLocation) -> bytes:
-        record = find_record(self.frame(place.frame_index), session, place.sender, place.first_n, sender_crc)
+        record = find_record(self.frame(place.frame_index), session, place.sender_id, place.first_n)
         assert record is not None
         return record
 

@@ -4,7 +4,7 @@ An index entry points to a block and has its CRC, so one session's history reads
 A client sorts each batch by session, so that a session's messages share few blocks.
 """
 
-from bisect import bisect_left
+from bisect import bisect_right
 from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 from itertools import accumulate, chain, compress, count, repeat
 from operator import add
@@ -14,14 +14,17 @@ from trilogue.actors.protocol.format.records import (
     BODIES,
     FIRST_N,
     FIRST_SEQ,
+    GONE,
     KEYED,
     KEYS,
     KIND,
     RUN,
     RUN_FIELDS,
     SENDER_ID,
+    SENT_AT_US,
     SESSION,
     STORED_AT_US,
+    THINNED,
     Run,
     headers_of,
     run_of,
@@ -31,7 +34,7 @@ from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS
 from trilogue.wire import ROW_OVERHEAD_BYTES, Batch, ReaderBatch, concatenated
 
 BLOCK_BYTES: Final = 16 * 1024
-"""A block ends with the row that fills this size. A run that was written as one, such as an atomic batch, is never divided."""
+"""Only a block of one row is larger. A run that was written as one, such as an atomic batch, is never divided."""
 _ORIGIN: Final = -OUTBOX_ID_HEX_DIGITS - 1
 
 type Messages = Sequence[Batch | Sequence[Any]]
@@ -49,7 +52,7 @@ def blocks_of(batch: Batch) -> list[Batch]:
     blocks: list[Batch] = []
     start = 0
     while start < len(batch):
-        stop = bisect_left(ends, ends[start] + BLOCK_BYTES, start + 1)
+        stop = max(start + 1, bisect_right(ends, ends[start] + BLOCK_BYTES) - 1)
         blocks.append(batch.part(start, stop).shortest())
         start = stop
     return blocks
@@ -115,32 +118,52 @@ def as_stored(records: Iterable[Any]) -> list[Any]:
     """Return the records of a frame, with blocks in place of batches and runs.
 
     `unpack_items` gives each run back as it is, because indexes and the positions of readers depend on where runs begin. So a
-    run that continues the one before it begins a new block. A run that has lost a body stays a record of its own.
+    run that continues the one before it begins a new block. A run that has lost some of its bodies stays a record of its own.
     """
     stored: list[Any] = []
     runs: list[Sequence[Any]] = []
     size = 0
     for record in records:
-        is_run = type(record) is not Batch and record[KIND] in (RUN, KEYED) and str not in map(type, record[BODIES])
-        if runs and (not is_run or size >= BLOCK_BYTES or _continues(runs[-1], record)):
-            stored.append(batch_of(runs))
+        own_bytes = 0
+        if type(record) is Batch:
+            pass
+        elif record[KIND] == GONE:
+            own_bytes = ROW_OVERHEAD_BYTES
+        elif record[KIND] in (RUN, KEYED) and str not in map(type, bodies := record[BODIES]):
+            own_bytes = sum(map(len, bodies)) + ROW_OVERHEAD_BYTES * len(bodies)
+        if runs and (not own_bytes or size + own_bytes > BLOCK_BYTES or _continues(runs[-1], record)):
+            stored.append(_block_of(runs))
             runs, size = [], 0
-        if is_run:
+        if own_bytes:
             runs.append(record)
-            size += sum(map(len, record[BODIES])) + ROW_OVERHEAD_BYTES * len(record[BODIES])
+            size += own_bytes
         elif type(record) is Batch:
             stored += blocks_of(record)
         else:
             stored.append(record)
     if runs:
-        stored.append(batch_of(runs))
+        stored.append(_block_of(runs))
     return stored
+
+
+def _block_of(runs: list[Sequence[Any]]) -> Any:
+    """Return one record for these runs. A trimmed run becomes an empty row, because a GONE may be larger than it was."""
+    if not (trimmed := [run for run in runs if run[KIND] == GONE]):
+        return batch_of(runs)
+    if len(runs) == 1:
+        return runs[0]
+    times = {time_us for run in runs if run[KIND] != GONE for time_us in run[SENT_AT_US]}
+    empty = [times.pop() if len(times) == 1 else 0], [b""]
+    rows = [(RUN, *run[SESSION:SENT_AT_US], *empty) if run[KIND] == GONE else run for run in runs]
+    return THINNED, batch_of(rows), [run[-2] if run[KIND] == GONE else 0 for run in runs], [run[-1] for run in trimmed]
 
 
 def _continues(run: Sequence[Any], later: Sequence[Any]) -> bool:
     if later[SESSION] != run[SESSION] or (later[SENDER_ID], later[STORED_AT_US]) != (run[SENDER_ID], run[STORED_AT_US]):
         return False
-    return bool(later[FIRST_N] - run[FIRST_N] == later[FIRST_SEQ] - run[FIRST_SEQ] == len(run[BODIES]))
+    return bool(
+        later[FIRST_N] - run[FIRST_N] == later[FIRST_SEQ] - run[FIRST_SEQ] == (1 if run[KIND] == GONE else len(run[BODIES]))
+    )
 
 
 def runs_in(messages: Messages, sessions: Collection[str] | None = None) -> list[Run]:

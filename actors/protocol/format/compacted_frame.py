@@ -20,6 +20,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any, Final
 
 import msgpack
+import msgspec
 from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.protocol.errors import ProtocolError
@@ -62,9 +63,10 @@ from trilogue.actors.protocol.format.records import (
 from trilogue.actors.protocol.messages import Edit
 
 FLAG_COMPACTED: Final = 32
-NO_SENDER: Final = -1
-A_FOLD: Final = -2
-_WITHOUT_SENDER: Final = {EDIT: NO_SENDER, FOLD: A_FOLD}
+AN_EDIT: Final = "edit"
+A_FOLD: Final = "fold"
+_WITHOUT_SENDER: Final = {EDIT: AN_EDIT, FOLD: A_FOLD}
+_split: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _FLAGS_AT: Final = 6
 
 
@@ -255,7 +257,7 @@ def with_forged_header(like: Header, crc: int, records: list[list[Any]]) -> byte
         wanted = (wanted ^ _CRC_TABLE[entry]) << 8 & 0xFFFFFFFF | entry
     payload_crc = wanted ^ crc32(fields) ^ 0xFFFFFFFF
     header = fields + payload_crc.to_bytes(4, "little") + crc.to_bytes(4, "little")
-    return _encode(header, header + pack_records(records), 0, 0)
+    return _encode(header, header + pack_records(as_stored(records)), 0, 0)
 
 
 def _crc_entry(byte: int) -> int:
@@ -268,14 +270,15 @@ _CRC_TABLE: Final = [_crc_entry(byte) for byte in range(256)]
 _BY_TOP_BYTE: Final = {entry >> 24: byte for byte, entry in enumerate(_CRC_TABLE)}
 
 
-def find_record(frame: bytes, session: str, sender_crc: int, first_n: int, crc_of_id: Callable[[str], int]) -> bytes | None:
+def find_record(frame: bytes, session: str, sender_id: str, first_n: int) -> bytes | None:
     """Return the packed record of this session and sender that starts at number `first_n`, or None if the frame has none.
 
-    If `sender_crc` is `NO_SENDER`, return the edit with revision `first_n` instead. If it is `A_FOLD`, return the fold whose
-    `upto_frame` is `first_n`.
+    For the sender `AN_EDIT`, that number is the revision. For `A_FOLD`, it is the `upto_frame`.
     """
-    for item, _, _ in items_of(frame):
-        is_near = len(item) > FIRST_SEQ and item[SESSION] == session and item[FIRST_N] == first_n
-        if is_near and sender_crc == (_WITHOUT_SENDER.get(item[KIND]) or crc_of_id(item[SENDER_ID])):
-            return pack_records(item)
+    name = pack_records([session])[1:]
+    for record in map(bytes, _split(payload_of_records(frame))):
+        for item in items_in(msgpack.unpackb(record)) if name in record else ():
+            is_near = len(item) > FIRST_SEQ and item[SESSION] == session and item[FIRST_N] == first_n
+            if is_near and sender_id == _WITHOUT_SENDER.get(item[KIND], item[SENDER_ID]):
+                return pack_records(item)
     return None

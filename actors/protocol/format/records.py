@@ -6,6 +6,8 @@ numbers n = first_n + k and seq = first_seq + k. A frame has a run as a record o
 or if an earlier release has written it. The kinds are:
 
     BATCH [19, …]                                       the columns of `wire.Batch`
+    THINNED [20, Batch, [count …], [keyed …]]           a batch with trimmed runs. Each run has a count, which is 0 unless it is
+                                                        trimmed. Its one row then stands for a GONE with the next `keyed`
     RUN   [1, session, sender_id, first_n, first_seq, stored_at_us, [sent_at_us …], [body …]]
     SKIP  [2, session, sender_id, n, stored_at_us]      an abandoned number, which consumes its n but no seq
     ALIAS [3, session, sender_id, n, seq, stored_at_us, digest]   a number whose message repeats the key of the message at
@@ -68,6 +70,7 @@ INHERITED = 15
 SEALED = 16
 FOLD = 17
 OMITTED = 18
+THINNED = 20
 FORMED = 32
 NO_BODIES: Final = 0
 """As the size of a page, says that the reader needs only senders and erasures. The page may then have empty bodies."""
@@ -324,12 +327,18 @@ def unpack_items(payload: bytes | memoryview) -> list[Any]:
 
 def items_in(record: Any) -> list[Any]:
     """Return the arrays of the runs in a decoded record that is a batch, or else the record itself. Raises `ProtocolError`."""
-    if type(record) is not list or not record or record[KIND] != BATCH:
+    if type(record) is not list or not record or record[KIND] not in (BATCH, THINNED):
         return [record]
     try:
+        if record[KIND] == THINNED:
+            _, columns, counts, keyed = record
+            runs = items_in(columns)
+            for (k, messages), keys in zip(compress(enumerate(counts), counts), keyed, strict=True):
+                runs[k] = [GONE, *runs[k][SESSION:SENT_AT_US], messages, keys]
+            return runs
         batch = msgspec.convert(record, Batch, builtin_types=(bytes,))
         batch.check()
-    except ValueError as error:
+    except (ValueError, TypeError, IndexError) as error:
         raise ProtocolError(f"a batch in a frame is malformed: {error}") from None
     return [*map(list, runs_of(batch, with_keys=True))]
 

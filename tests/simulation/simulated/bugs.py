@@ -17,6 +17,7 @@ from simulated.shells.session import SessionProcess
 from simulated.shells.store import StoreProcess
 from trilogue import wire
 from trilogue.actors.index import recent
+from trilogue.actors.index.columns import GrowingFilter
 from trilogue.actors.index.disk_index import Segment
 from trilogue.actors.index.disk_writer import DiskIndexWriter
 from trilogue.actors.index.manager import IndexManager
@@ -352,25 +353,24 @@ def _nothing_vouched(self: Any, event: Any, join: Any = StoreState._join) -> lis
     return effects
 
 
-def _index_what_is_there(self: Any, upto: int, read_frame: Any, *_: Any) -> None:
-    recent = self.recent
-    while recent.upto < upto:
+def _index_what_is_there(self: Any, index: Any, upto: int, read_frame: Any, *_: Any) -> None:
+    while index.upto < upto:
         try:
-            recent.take(read_frame(recent.upto + 1), self.last_seq, self.trimmed)
+            index.take(read_frame(index.upto + 1))
         except KeyError:
-            recent.upto += 1
+            index.recent.upto += 1
 
 
 def _counts_before_it_is_written(self: Any, partition: int, recent: Any, flush: Any = DiskIndexWriter.flush) -> Any:
     segment = Segment(self._next_id, partition, 0, recent.upto, recent.frame_crc, recent.last_stored_at_us, 0)
-    self._register(segment, [])
+    self._register(segment, GrowingFilter(0), [])
     self._register = lambda *_: None
     yield from flush(self, partition, recent)
     del self._register
 
 
 def _nothing_leaves(self: Any, session: str) -> list[Any]:
-    entry = self.recent.sessions.get(session)
+    entry = self.recent.sessions.part(session)
     return [entry] if entry is not None else []
 
 
@@ -784,7 +784,7 @@ LOG_MODEL: dict[str, Bug] = {
         [
             (LogWriter, "whole", property(lambda self: list(self.connected))),
             (StoreProcess, "is_whole", lambda self, upto: True),
-            (PartitionIndex, "take_some", _index_what_is_there),
+            (IndexManager, "_take_until_full", _index_what_is_there),
         ],
         "changes",
         100,

@@ -10,7 +10,7 @@ from zlib import crc32
 from simulated.scheduler import Link, Process
 from trilogue import wire
 from trilogue.actors.index.disk_index import DiskIndex
-from trilogue.actors.index.entries import RecordLocation, sender_crc
+from trilogue.actors.index.entries import RecordLocation
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.protocol.format import compacted_frame as compaction
 from trilogue.actors.protocol.format.compacted_frame import find_record, header_of
@@ -354,7 +354,7 @@ class StoreProcess(Process):
         record = frame[place.offset : place.offset + place.size]
         if len(record) == place.size and crc32(record) == place.crc:
             return record
-        found = find_record(frame, session, place.sender, place.first_n, sender_crc)
+        found = find_record(frame, session, place.sender_id, place.first_n)
         assert found is not None, "an index entry points to a missing frame"
         return found
 

@@ -26,10 +26,12 @@ from trilogue.actors.protocol.format.records import (
     OMITTED,
     RUN,
     SESSION,
+    THINNED,
     TRIM,
     Omitted,
     Record,
     TrimmedRun,
+    items_in,
     unpack_record,
     unpack_records,
 )
@@ -165,8 +167,8 @@ class Chunk:
                 changes.append(record)
             elif kind == INHERITED:
                 is_inherited = True
-            elif kind in (RUN, KEYED, GONE, OMITTED) and not is_inherited:
-                records.append(msgpack.decode(record))
+            elif kind in (RUN, KEYED, GONE, THINNED, OMITTED) and not is_inherited:
+                records += items_in(msgpack.decode(record))
         # An inherited frame says after which runs other partitions have messages, so its blocks must become runs.
         return cls(counted_runs(unpack_records(payload)) if is_inherited else records, changes)
 

@@ -62,7 +62,7 @@ TRANSITIONS = [
     "fault: the connection to a joining store was half open", "fault: an owner was paused during a change",
     "client: a number given up", "client: a number too early", "client: an old retry",
     "client: a delivery for several readers", "client: a head was received", "states: a session was evicted",
-    "states: some senders of a session were evicted", "states: a run waits for a look-up", "states: loaded",
+    "client: a second stream", "states: a run waits for a look-up", "states: loaded",
     "states: loaded for the requested senders", "states: loaded in parts", "states: no store responded",
     "keys: a number stands for an earlier message", "keys: one was reused after it expired",
     "client: a message was cancelled", "client: notified that it is not stored",

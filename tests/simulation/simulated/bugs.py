@@ -9,9 +9,11 @@ equivalent of that shell (`glue`).
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from msgspec import structs
 from planting import Patch
 
 from simulated.shells.client import ClientProcess
+from simulated.shells.file import OutboxFile
 from simulated.shells.serving import Serving
 from simulated.shells.session import SessionProcess
 from simulated.shells.store import StoreProcess
@@ -26,7 +28,7 @@ from trilogue.actors.protocol.delivery import fan_out as subscriptions
 from trilogue.actors.protocol.delivery.fan_out import Deliver, PartitionSubscriptions
 from trilogue.actors.protocol.format import compacted_frame as compaction
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, decode_frame, encode_frame
-from trilogue.actors.protocol.format.records import ALIAS, GONE, pack_records
+from trilogue.actors.protocol.format.records import ALIAS, GONE, SKIP, Skip, pack_records
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.replication import log_writer as log
 from trilogue.actors.protocol.replication import partition_writer as writer
@@ -43,27 +45,22 @@ from trilogue.actors.protocol.replication.writer_events import (
     WriteRecordEffect,
     WriterTickEvent,
 )
-from trilogue.actors.protocol.sequencing import duplicates, sequencer, session_cache
-from trilogue.actors.protocol.sequencing.mixed_runs import unmixed
+from trilogue.actors.protocol.sequencing import duplicates, sequencer, session_cache, streams
+from trilogue.actors.protocol.sequencing.record_queue import RecordQueue
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.sequencer_events import (
-    AckedEffect,
     ReadableEffect,
-    RecallEffect,
-    RefusedEffect,
-    RunRefusal,
 )
-from trilogue.actors.protocol.sequencing.session_cache import SessionState, SessionStates
+from trilogue.actors.protocol.sequencing.session_cache import SessionStates
+from trilogue.actors.protocol.sequencing.streams import Streams
 from trilogue.actors.protocol.storage import partition_state
 from trilogue.actors.protocol.storage import store_state as store
 from trilogue.actors.protocol.storage.partition_state import Fence, PartitionState
 from trilogue.actors.protocol.storage.store_state import RespondEffect, StoreState, WriteFence
 from trilogue.actors.protocol.timing.backoff import ReconnectPacer
 from trilogue.actors.protocol.timing.log_clock import ClockReading, LogClock, SteadyClock
-from trilogue.client.outbox.deadlines import Deadlines
 from trilogue.client.outbox.durable import FileOutbox
 from trilogue.client.outbox.partition_flow import PartitionFlow
-from trilogue.client.outbox.session_queue import messages_in
 from trilogue.client.reading.subscriptions import Inbox
 
 
@@ -391,90 +388,61 @@ def _index_ahead(self: Any, partition: int, upto: int, *rest: Any, advance: Any 
 # ---------------------------------------------------------------------- the sequencer
 
 
-def _no_senders(self: Any, asked: Any, told: Any, believe: Any = SessionStates.told) -> Any:
-    return believe(self, asked, [one._replace(last_n={}) for one in told])
+def _no_streams(self: Any, asked: Any, told: Any, believe: Any = Streams.looked_up) -> Any:
+    return believe(self, asked, told and told._replace(last_n={}))
+
+
+def _streams_as_at_the_takeover(self: Any, stream_id: str, find: Any = Streams._stream) -> Any:
+    before, stream = self._covers_upto, find(self, stream_id)
+    self._covers_upto = before
+    return stream
 
 
 def _seq_starts_again(self: Any, asked: Any, told: Any, believe: Any = SessionStates.told) -> Any:
     return believe(self, asked, [one._replace(last_seq=0) for one in told])
 
 
-def _retry_as_new(self: Any, source: Any, runs: list[Any], now_us: int, submit: Any = Sequencer.submit) -> list[Any]:
-    for session, sender_id, first_n, *_ in (runs := [*unmixed(runs)]):
-        state = self._states.hot.get(session)
-        if state is not None and first_n <= state.last_n.get(sender_id, 0):
-            state.last_n[sender_id] = first_n - 1
-    effects: list[Any] = submit(self, source, runs, now_us)
-    return effects
+def _retry_as_new(self: Any, stream: Any, one: Any, batch: Any) -> int:
+    one.decided = 0
+    return 0
 
 
-def _refuse_first(self: Any, source: Any, runs: list[Any], now_us: int, submit: Any = Sequencer.submit) -> list[Any]:
-    effects: list[Any] = []
-    for run in unmixed(runs):
-        session, sender_id, first_n, _, bodies, *_ = run
-        state = self._states.hot.get(session)
-        last_n = state.last_n.get(sender_id) if state is not None else None
-        expected = (last_n or 0) + 1
-        if last_n is None or first_n == expected:
-            effects += submit(self, source, [run], now_us)
-        else:
-            refusal = RunRefusal(session, sender_id, first_n, len(bodies), Code.OUT_OF_ORDER, "", expected)
-            effects.append(RefusedEffect(source, [refusal]))
-    return effects
+def _refuse_first(self: Any, source: Any, message: Any, *more: Any, submit: Any = Streams.submit) -> list[Any]:
+    stream = self._streams.get(streams.stream_id_of(message.secret))
+    if stream is not None and message.batch.numbers(message.batch.ns)[0] <= stream.last_n:
+        return [streams.PostponedEffect(source, message.id, Code.OUT_OF_ORDER, "", stream.last_n)]
+    return submit(self, source, message, *more)
 
 
-def _holes_in_n(self: Any, source: Any, runs: list[Any], now_us: int, submit: Any = Sequencer.submit) -> list[Any]:
-    for session, sender_id, first_n, *_ in (runs := [*unmixed(runs)]):
-        state = self._states.hot.get(session)
-        if state is not None and sender_id in state.last_n and first_n > state.last_n.get(sender_id, 0) + 1:
-            state.last_n[sender_id] = first_n - 1
-    effects: list[Any] = submit(self, source, runs, now_us)
-    return effects
+def _holes_in_n(self: Any, source: Any, message: Any, *more: Any, submit: Any = Streams.submit) -> list[Any]:
+    return submit(self, source, structs.replace(message, after=0), *more)
 
 
-def _ack_at_once(self: Any, source: Any, runs: list[Any], now_us: int, submit: Any = Sequencer.submit) -> list[Any]:
-    before = len(self._waiting)
-    effects: list[Any] = submit(self, source, runs, now_us)
-    acks = [(r[1], r[2], r[3], len(r[7]), r[4], False) for r in self._waiting[before:]]
-    return effects + ([AckedEffect(source, acks)] if acks else [])
+def _ack_at_once(self: Any, position: int, one: Any, wait: Any = Streams._when_committed) -> list[Any]:
+    return wait(self, position if one.recalling else 0, one)
 
 
-def _read_at_once(self: Any, source: Any, runs: list[Any], now_us: int, submit: Any = Sequencer.submit) -> list[Any]:
-    before = len(self._waiting)
-    effects: list[Any] = submit(self, source, runs, now_us)
-    return [*effects, ReadableEffect([run for run in self._waiting[before:] if run[0] == 1])]
+def _read_at_once(self: Any, *arguments: Any, submit: Any = Sequencer.submit) -> list[Any]:
+    before = len(self.queue)
+    effects: list[Any] = submit(self, *arguments)
+    return [*effects, ReadableEffect([record for record, _ in self.queue._waiting[before:] if type(record) is wire.Batch])]
 
 
-def _retry_answered_early(self: Any, retry: Any) -> list[Any]:
-    return [RecallEffect(retry)]
+def _retry_answered_early(self: Any, position: int, one: Any, wait: Any = Streams._when_committed) -> list[Any]:
+    return wait(self, 0 if one.recalling else position, one)
 
 
 # ---------------------------------------------------------------------- sessions that are not in memory
 
 
-def _evict_uncommitted(self: Any, _records: int, upto: int, evict: Any = SessionStates.evict) -> None:
-    evict(self, 1 << 60, upto)
+def _evict_uncommitted(self: Any, _records: int, *more: int, evict: Any = SessionStates.evict) -> None:
+    evict(self, 1 << 60, *more)
 
 
-def _committed_of_nobody(self: Any, upto: int, committed: Any = Sequencer.committed) -> list[Any]:
-    """Tolerate sessions that were evicted before their frame was committed."""
-    hot = self._states.hot
-    gone = {record[1] for _, records, _ in self._in_frames for record in records} - hot.keys()
-    hot.update({session: SessionState(0, {}, False) for session in sorted(gone)})
-    effects: list[Any] = committed(self, upto)
-    for session in gone:
-        hot.pop(session, None)
-    return effects
-
-
-def _evict_and_ask_for_less(self: Any, records: int, upto: int, evict: Any = SessionStates.evict) -> None:
+def _evict_and_ask_for_less(self: Any, *arguments: int, evict: Any = SessionStates.evict) -> None:
     before = self.covers_upto
-    evict(self, records, upto)
+    evict(self, *arguments)
     self.covers_upto = before
-
-
-def _all_senders_known(self: Any, asked: Any, told: Any, believe: Any = SessionStates.told) -> Any:
-    return believe(self, asked, [one._replace(whole=True) for one in told])
 
 
 def _answer_overrules(self: Any, asked: Any, told: Any, believe: Any = SessionStates.told) -> Any:
@@ -493,8 +461,10 @@ def _head_forgotten(self: Any, asked: Any, told: Any, believe: Any = SessionStat
     return result
 
 
-def _drop_busy_senders(self: Any, _busy: Any, upto: int, drop: Any = SessionStates.drop_senders) -> None:
-    drop(self, set(), upto)
+def _evict_busy_streams(self: Any, stream_id: str, find: Any = Streams._stream) -> Any:
+    if stream_id not in self._streams and self._streams:
+        next(iter(self._streams.values())).last_position = 0
+    return find(self, stream_id)
 
 
 # ---------------------------------------------------------------------- readers and clients
@@ -564,60 +534,35 @@ def _cursor_first(self: Any, reader: Any, runs: Any, arrived: Any = ClientProces
 
 
 def _submit_unsaved(self: Any, save: Any = FileOutbox.save) -> None:
-    for queue in self.dirty:
-        if queue.flow is not None and queue.saved < queue.messages:
-            queue.saved = queue.messages
-            queue.flow.ready(queue)
     save(self)
+    self.sendable_n = self.last_n
 
 
-def _oldest_is_meant(
-    self: Any, now: float, epoch: int, copies: int, runs: Any, _: int, acked: Any = PartitionFlow.acked
-) -> None:
-    meant = []
-    for session, sender_id, first_n, count, first_seq, duplicate in runs:
-        numbering = type(sender_id) is str and self._numbering_of(session, sender_id)
-        n = numbering.first_n if numbering and numbering.submitted_n - numbering.first_n >= count - 1 else first_n
-        meant.append([session, sender_id, n, count, first_seq, duplicate])
-    acked(self, now, epoch, copies, meant)
+def _oldest_is_meant(self: Any, now: float, acked: Any, take: Any = PartitionFlow.acked) -> None:
+    alike = [parcel.id for _, parcel in self.parcels if parcel.id and len(parcel.columns.ns) == len(acked.seqs)]
+    take(self, now, structs.replace(acked, id=alike[0]) if alike else acked)
 
 
-def _settled_when_saved(self: Any, error: Any, committed: Any = FileOutbox.committed) -> None:
-    committed(self, error)
-    for queue in self.queues.values():
-        for _, numbering, n, *_ in messages_in(queue.fields)[: queue.saved]:
-            self._rows.append((queue.session, numbering.sender, numbering.outbox_id, n + 1, 0))
+def _settled_when_saved(self: Any, commit: Any, apply: Any = OutboxFile.apply) -> None:
+    apply(self, commit._replace(delete=[*self.batches]))
 
 
-def _never_submitted(self: Any, given: Any, message: Any, give_up: Any = Deadlines._give_up) -> None:
-    queue, submitted = given.queue, given.queue.submitted
-    queue.submitted = min(submitted, given.ticket - 1)
-    give_up(self, given, message)
-    queue.submitted = submitted
+def _never_submitted(self: Any, *arguments: Any, find: Any = PartitionFlow.sealed_among) -> Any:
+    return [(message, False) for message, _ in find(self, *arguments)]
 
 
-def _skip_whatever_it_is(self: Any, source: Any, numbers: Any, now_us: int, give_up: Any = Sequencer._give_up) -> list[Any]:
-    before = {}
-    for session, sender_id, n in numbers:
-        state = self._states.hot.get(session)
-        if state is not None and state.last_n.get(sender_id, 0) >= n > 1:
-            before.setdefault((session, sender_id), state.last_n[sender_id])
-            state.last_n[sender_id] = n - 1
-    effects: list[Any] = give_up(self, source, numbers, now_us)
-    for (session, sender_id), last_n in before.items():
-        self._states.hot[session].last_n[sender_id] = last_n
-    return effects
+def _skip_whatever_it_is(self: Any, retry: Any, records: Any, recalled: Any = Streams.recalled) -> list[Any]:
+    if records is not None and not any(retry.bodies):
+        records = [Skip(SKIP, retry.session, retry.sender_id, n, 0) for n in range(retry.first_n, retry.last_n + 1)]
+    return recalled(self, retry, records)
 
 
 def _never_stored(self: Any, session: str, state: Any, key: str) -> bool:
     return False
 
 
-def _alias_without_a_record(self: Any, source: Any, state: Any, record: Any, number: Any = Sequencer._number) -> None:
-    if record[0] == ALIAS:
-        state.last_n[record[2]] = record[3]
-    else:
-        number(self, source, state, record)
+def _alias_without_a_record(self: Any, record: Any, *more: Any, add: Any = RecordQueue.add) -> int:
+    return self.last_position if type(record) is tuple and record[0] == ALIAS else add(self, record, *more)
 
 
 def _time_from_lookup(self: Any, session: str, state: Any, key: str, known: Any, note: Any = SessionStates.note_key) -> None:
@@ -625,19 +570,17 @@ def _time_from_lookup(self: Any, session: str, state: Any, key: str, known: Any,
     note(self, session, state, key, known._replace(stored_at_us=known.stored_at_us + 400_000) if is_loaded else known)
 
 
-def _without_keys(self: Any, tidying: bool = False, begin: Any = FileOutbox._begin) -> None:
-    start = self._start
-    self._start = lambda commit: start(commit._replace(runs=[run[:6] for run in commit.runs]))
-    begin(self, tidying)
-    self._start = start
+def _without_keys(self: Any, *arguments: Any, contents_of: Any = FileOutbox._contents_of) -> Any:
+    saved = contents_of(self, *arguments)
+    return saved and structs.replace(saved, messages=structs.replace(saved.messages, keys=None))
 
 
-def _each_key_alone(keys: Any, at: int, known: Any, over_us: int, deleted: int, new_upto: Any = sequencer.new_upto) -> int:
-    repeats = (k for k in range(at, len(keys)) if not new_upto(keys[k : k + 1], 0, known, over_us, deleted))
-    return next(repeats, len(keys))
+def _each_key_alone(self: Any, rows: Any, sessions: Any, keys: Any, found: Any, sort: Any = SessionStates.sort_keys) -> Any:
+    new = [row for row in rows if sort(self, [row], sessions, keys, found)[0]]
+    return new, [row for row in rows if row not in new]
 
 
-def _given_up_in_memory(self: Any, queue: Any, n: int, tell: Any) -> None:
+def _given_up_in_memory(self: Any, ns: Any, tell: Any) -> None:
     tell(None)
 
 
@@ -880,21 +823,21 @@ OWN: dict[str, Bug] = {
     "fence_unwritten": Bug("never persists a fence", [(StoreState, "_fence", _fence_unwritten)], "zombies", 600),
     "yes_volatile": Bug("confirms an append before its sync", [(StoreState, "_append", _yes_volatile)], "storms", 100),
     "any_writer": Bug("a store obeys any writer", [(StoreState, "_append", _obey(lambda _: 0))], "zombies", 200),
-    "dedupe_in_memory": Bug("dedupe covers only messages since startup", [(SessionStates, "told", _no_senders)], "mixed", 50),
+    "dedupe_in_memory": Bug("dedupe covers only messages since startup", [(Streams, "looked_up", _no_streams)], "mixed", 50),
     "seq_starts_again": Bug("seqs start again after a takeover", [(SessionStates, "told", _seq_starts_again)], "mixed", 50),
-    "retry_as_new": Bug("a retry is given a new number", [(Sequencer, "submit", _retry_as_new)], "mixed", 50),
-    "refuse_first": Bug("a refusal comes before dedupe", [(Sequencer, "submit", _refuse_first)], "mixed", 50),
-    "holes_in_n": Bug("a sender's numbers may have holes", [(Sequencer, "submit", _holes_in_n)], "storms", 200),
-    "ack_at_once": Bug("acks as soon as the seq is assigned", [(Sequencer, "submit", _ack_at_once)], "mixed", 50),
+    "retry_as_new": Bug("a retry is given a new number", [(Streams, "_begin", _retry_as_new)], "mixed", 50),
+    "refuse_first": Bug("a refusal comes before dedupe", [(Streams, "submit", _refuse_first)], "mixed", 50),
+    "holes_in_n": Bug("a batch need not wait for the one before it", [(Streams, "submit", _holes_in_n)], "storms", 200),
+    "ack_at_once": Bug("acks as soon as the seq is assigned", [(Streams, "_when_committed", _ack_at_once)], "mixed", 50),
     "retry_answered_early": Bug(
         "answers a retry before its original is committed",
-        [(Sequencer, "_retry", _retry_answered_early)],
+        [(Streams, "_when_committed", _retry_answered_early)],
         "mixed",
         200,
     ),
     "evict_uncommitted": Bug(
         "a session is evicted while one of its frames is in flight",
-        [(SessionStates, "evict", _evict_uncommitted), (Sequencer, "committed", _committed_of_nobody)],
+        [(SessionStates, "evict", _evict_uncommitted)],
         "mixed",
         50,
     ),
@@ -904,24 +847,24 @@ OWN: dict[str, Bug] = {
         "mixed",
         50,
     ),
-    "unknown_is_new": Bug(
-        "treats a sender as new although the session's senders are only partly cached",
-        [(SessionStates, "told", _all_senders_known)],
+    "stream_asks_for_less": Bug(
+        "looks up an evicted stream without the writer's own frames",
+        [(Streams, "_stream", _streams_as_at_the_takeover)],
         "mixed",
         50,
     ),
     "answer_overrules": Bug(
         "a store's response overwrites a cached session state",
         [(SessionStates, "told", _answer_overrules)],
-        "mixed",
+        "keys",
         200,
     ),
     "head_forgotten": Bug(
         "a reloaded session has no readable messages", [(SessionStates, "told", _head_forgotten)], "readers", 50
     ),
-    "drop_busy_senders": Bug(
-        "a sender is evicted while one of its frames is in flight",
-        [(SessionStates, "drop_senders", _drop_busy_senders)],
+    "evict_busy_streams": Bug(
+        "a stream is evicted while one of its frames is in flight",
+        [(Streams, "_stream", _evict_busy_streams)],
         "mixed",
         200,
     ),
@@ -970,12 +913,12 @@ OWN: dict[str, Bug] = {
     ),
     "never_submitted": Bug(
         "reports a message in flight as not stored",
-        [(Deadlines, "_give_up", _never_submitted)],
+        [(PartitionFlow, "sealed_among", _never_submitted)],
         "weather",
         50,
     ),
     "skip_what_is_stored": Bug(
-        "a number that was stored becomes a skip", [(Sequencer, "_give_up", _skip_whatever_it_is)], "weather", 50
+        "a number that was stored becomes a skip", [(Streams, "recalled", _skip_whatever_it_is)], "weather", 50
     ),
     "given_up_in_memory": Bug(
         "a message that was given up is sent after a restart", [(FileOutbox, "give_up", _given_up_in_memory)], "weather", 50
@@ -988,7 +931,7 @@ OWN: dict[str, Bug] = {
     ),
     "alias_unlogged": Bug(
         "a repeated key consumes a sender number without logging it",
-        [(Sequencer, "_number", _alias_without_a_record)],
+        [(RecordQueue, "add", _alias_without_a_record)],
         "keys",
         50,
     ),
@@ -1008,16 +951,16 @@ OWN: dict[str, Bug] = {
         "clock jumps count towards the age of messages and keys", [(LogClock, "_add_jump", lambda *_: None)], "clocks", 200
     ),
     "key_twice_in_a_run": Bug(
-        "two messages of one run may have the same new key", [(sequencer, "new_upto", _each_key_alone)], "keys", 50
+        "two messages of one batch may have the same new key", [(SessionStates, "sort_keys", _each_key_alone)], "keys", 50
     ),
     "any_body_under_a_key": Bug(
         "a repeated key with another body is answered with the first one's seq",
-        [(module, "digest_of", lambda body: b"") for module in (sequencer, session_cache)],
+        [(module, "digest_of", lambda body: b"") for module in (streams, session_cache)],
         "keys",
         50,
     ),
     "key_left_behind": Bug(
-        "the outbox's file keeps messages without their keys", [(FileOutbox, "_begin", _without_keys)], "keys", 50
+        "the outbox's file keeps messages without their keys", [(FileOutbox, "_contents_of", _without_keys)], "keys", 50
     ),
     "thin_without_asking": Bug(
         "a store deletes the bodies of all committed messages",
@@ -1060,9 +1003,10 @@ OWN: dict[str, Bug] = {
     "oldest_is_meant": Bug("applies any ack to the oldest message", [(PartitionFlow, "acked", _oldest_is_meant)], "mixed", 200),
     "settled_when_saved": Bug(
         "the outbox file treats saved messages as acked",
-        [(FileOutbox, "committed", _settled_when_saved)],
+        [(OutboxFile, "apply", _settled_when_saved)],
         "readers",
         50,
+        glue=True,
     ),
 }
 

@@ -225,7 +225,7 @@ def _check_posted_order(history: list[tuple[Any, ...]], placed: list[Placed]) ->
     latest: dict[tuple[str, str], int] = {}
     for message in placed:
         if (at := calls.get((message.session, message.sender_id, message.n))) is not None:
-            _, outbox_id = message.sender_id.rsplit("/", 1)
+            outbox_id = message.sender_id.rsplit("/", 1)[0].partition("-")[0]  # A client's senders begin with its name.
             if at < latest.get((message.session, outbox_id), 0):
                 found.append(f"sender order: {message.seq} of {message.session} was posted before an earlier message")
             latest[message.session, outbox_id] = at

@@ -17,7 +17,7 @@ from simulated.plan import FAULTS_END_MS, PROFILES, Step, make_plan
 from simulated.register import Register
 from simulated.register_rounds import RoundsRegister
 from simulated.scheduler import Process
-from simulated.shells.client import ClientProcess
+from simulated.shells.client import ClientProcess, with_numbers
 from simulated.shells.file import OutboxFile
 from simulated.shells.session import SessionProcess
 from simulated.shells.store import Disk, Fill, Join, StoreProcess
@@ -68,7 +68,6 @@ SMALL = tuned(
     hedge_ms=100,
     member_lag_ms=200,
     join_frames_max=16,
-    keyed_run_messages_max=3,
     session_keys_hot_max=6,
     keys_hot_max=6,
     key_honoured_ms=600,
@@ -78,6 +77,8 @@ SMALL = tuned(
     clock_unset_before_ms=1,
     clock_leaps_max=3,
     sessions_hot_max=1,
+    resting_bytes_max=0,
+    streams_hot_max=2,
     senders_hot_max=2,
     session_senders_hot_max=1,
     states_names_max=3,
@@ -126,7 +127,7 @@ class PartitionRun(Faults):
             self.start_session(session)
         self.supervisor = SupervisorProcess(self, "supervisor", SESSIONS, STORES, SMALL)
         chats = ["s1", "s2"][: self.rng.choice((1, 2, 2))]
-        self.files = {name: OutboxFile(self.fresh_id()) for name in CLIENTS}
+        self.files = {name: OutboxFile() for name in CLIENTS}
         self._chats = {name: chats[: self.rng.randrange(1, 3)] for name in CLIENTS}
         self.clients = [ClientProcess(self, name, self._chats[name], self.files[name]) for name in CLIENTS]
 
@@ -224,7 +225,7 @@ class PartitionRun(Faults):
         if self.profile == "clocks":
             log = max(logs.values(), key=len)
             anomalies += check_log_clock(self.history, log, self.witness.made_ms, self.now)
-        anomalies = [*self.witness.anomalies[:3], *check_run(self.history, logs, unacked), *anomalies]
+        anomalies = [*self.witness.anomalies[:3], *check_run(with_numbers(self.history), logs, unacked), *anomalies]
         return Outcome(anomalies, self.fingerprint(), self)
 
     def _count_keys(self, log: list[bytes]) -> None:

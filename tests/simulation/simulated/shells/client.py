@@ -6,24 +6,24 @@ would: old retries, out-of-order numbers and overlapping page requests.
 
 from collections import deque
 from functools import partial
+from itertools import count
 from random import Random
-from typing import Any
+from typing import Any, NamedTuple
 
-from fake_session_actor import single_runs
+from msgspec import structs
+
 from simulated.scheduler import Link, Process
 from simulated.shells.file import OutboxFile
 from trilogue import wire
 from trilogue.actors.protocol.errors import ConflictingKey, GivenUp, MessageTooLarge, ProofOfLoss, TrilogueError
 from trilogue.actors.protocol.format.blocks import reader_runs_of
-from trilogue.actors.protocol.ids import sender_id_of
+from trilogue.actors.protocol.ids import sender_id_of, stream_id_of
 from trilogue.actors.protocol.limits import KIB, tuned
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.timing.backoff import ReconnectPacer
 from trilogue.client.connection.links import delivery_of
 from trilogue.client.outbox.deadlines import Deadlines
 from trilogue.client.outbox.durable import FileOutbox, OutboxCommit
-from trilogue.client.outbox.session_queue import WAITER, WIDTH, Numbering, PendingMessage, message_in, messages_in
-from trilogue.client.outbox.submissions import add_runs
 from trilogue.client.reading.subscriptions import Inbox
 
 SENDER_SUFFIXES = ("", "", "", "-b", "-c")
@@ -37,9 +37,8 @@ SCALE = 100
 LIMITS = tuned(
     body_bytes_max=128,
     run_messages_max=4,
-    submit_bytes_max=512,
+    submit_bytes_max=1024,
     in_flight_messages_max=24,
-    keyed_run_messages_max=3,
     wire_bytes_max=256 * KIB,
     frame_bytes_max=128 * KIB,
     frame_bytes_target=200,
@@ -52,33 +51,56 @@ LIMITS = tuned(
 )
 
 
+class Posted(NamedTuple):
+    """Stands for a message in the history. Its sender id and its number are known only once it is saved or submitted.
+
+    `mark` is unique in a run, and travels as the message's send time.
+    """
+
+    session: str
+    sender: str
+    mark: int
+
+
+def with_numbers(history: list[tuple[Any, ...]]) -> list[tuple[Any, ...]]:
+    """Return the history with a sender id, a session and a number in place of each `Posted`."""
+    numbers: dict[Posted, tuple[str, int]] = {}
+    facts: list[tuple[Any, ...]] = []
+    for kind, now, *fact in history:
+        if kind == "numbered" and numbers.setdefault(fact[0], fact[1]) != fact[1]:
+            facts.append(("renumbered", now, *fact))
+    for kind, now, *fact in history:
+        if fact and type(posted := fact[0]) is Posted:
+            sender_id, n = numbers.get(posted, (f"{posted.sender}/never", posted.mark))
+            fact = [sender_id, posted.session, n, *fact[1:]]
+        if kind != "numbered":
+            facts.append((kind, now, *fact))
+    return facts
+
+
 class OutcomeFuture:
     """A stand-in for the future of one message's outcome."""
 
-    def __init__(self, client: ClientProcess, numbering: Numbering, n: int) -> None:
-        self.client, self.numbering, self.n = client, numbering, n
+    def __init__(self, client: ClientProcess, posted: Posted) -> None:
+        self.client, self.posted = client, posted
         self._done = False
 
     def done(self) -> bool:
-        """Return whether the message has an outcome."""
         return self._done
 
     def set_result(self, ack: Any, /) -> None:
-        """Record that the message is stored."""
         self._done = True
-        self.client.record_outcome("told", ack.sender_id, ack.session, ack.n, ack.seq)
+        self.client.note("numbered", self.posted, (ack.sender_id, ack.n))
+        self.client.record_outcome("told", self.posted, ack.seq)
 
     def set_exception(self, error: TrilogueError, /) -> None:
-        """Record that the message was permanently refused or given up."""
         self._done = True
         if isinstance(error, GivenUp):
-            self.client.record_outcome(
-                "given_up", self.numbering.sender_id, self.numbering.session, self.n, error.may_be_stored
-            )
+            self.client.record_outcome("given_up", self.posted, error.may_be_stored)
             self.client.world.count(f"client: notified that it {'may be' if error.may_be_stored else 'is not'} stored")
             return
         kind = {MessageTooLarge: "too_large", ProofOfLoss: "forgotten", ConflictingKey: "key_taken"}.get(type(error), "refused")
-        self.client.record_outcome(kind, self.numbering.sender_id, self.numbering.session, self.n, str(error))
+        self.client.record_outcome(kind, self.posted, str(error))
 
 
 class Reader:
@@ -120,22 +142,21 @@ class ClientProcess(Process):
         self.flow = self.outbox.flow(0)
         self.deadlines = Deadlines(self.outbox)
         self.pace = ReconnectPacer()
-        self.old: list[tuple[str, str, int, bytes]] = []  # Acked messages: (session, sender_id, n, body)
-        self.sent: dict[tuple[str, str, int], bytes] = {}
+        self.old: list[wire.Submit] = []  # Each has one acked message.
+        self.sent: dict[int, wire.Submit] = {}  # By id.
+        self._extra_ids = count(1 << 40)  # For what the outbox has not submitted.
         self.link: Link | None = None
         self.acked_here: dict[str, int] = {}  # session -> highest seq acked on this connection
-        self.mixed: dict[tuple[Any, ...], list[tuple[str, int]]] = {}  # The numbers in each submitted mixed run.
         self._heard_at = 0
         self._woken = False
         self._numbers = 0
         self.readers: list[Reader] = []
         self.groups = [self._follow(name, [session]) for session in sessions]
         self.groups.append(self._follow(f"{name} all", sessions))
-        for queue in self.outbox.queues.values():
-            for at, message in enumerate(messages_in(queue.fields)):
-                if message.ticket not in queue.refusals:
-                    queue.fields[at * WIDTH + WAITER] = OutcomeFuture(self, message.numbering, message.n)
-                self.sent[queue.session, message.numbering.sender_id, message.n] = message.body
+        for _, parcel in self.flow.parcels:
+            for at, one in enumerate(parcel.columns.messages()):
+                if one.ticket not in self.outbox.refusals:
+                    parcel.columns.owners[at] = OutcomeFuture(self, Posted(one.session, one.sender, one.sent_at_us))
         world.at(0, self, self._connect)
         world.at(TICK_MS, self, self._tick)
 
@@ -153,81 +174,76 @@ class ClientProcess(Process):
     @property
     def unanswered(self) -> int:
         """The number of messages without an outcome."""
-        return sum(queue.messages for queue in self.outbox.queues.values())
+        return self.outbox.messages
 
     @property
     def done(self) -> bool:
         """Whether every enqueued message has an outcome."""
         return not self.unanswered
 
-    def record_outcome(self, kind: str, sender_id: str, session: str, n: int, what: Any) -> None:
-        """Record a message's outcome."""
-        self.world.note(self.name, kind, session, n, what)
-        self.world.history.append((kind, self.world.now, sender_id, session, n, what))
+    def note(self, kind: str, posted: Posted, *details: Any) -> None:
+        self.world.history.append((kind, self.world.now, posted, *details))
+
+    def record_outcome(self, kind: str, posted: Posted, what: Any) -> None:
+        self.world.note(self.name, kind, posted.session, posted.mark, what)
+        self.note(kind, posted, what)
 
     # ------------------------------------------------------------------ the application
 
-    def enqueue(self, rng: Random, request: bytes = b"", key: str | None = None) -> PendingMessage | None:
-        """Call `send`, under one of the client's senders. Occasionally the message exceeds the size limit."""
-        session = rng.choice(self.sessions)
-        sender = self.name + rng.choice(SENDER_SUFFIXES)
-        numbering = self.outbox._name(session, sender)
-        if numbering.stopped is not None:
-            self.outbox._named.clear()
+    def enqueue(self, rng: Random, request: bytes = b"", key: str | None = None) -> Posted | None:
+        """Call `post` or `send`, under one of the client's senders. Occasionally the message exceeds the size limit."""
+        if self.flow.stopped is not None:
             return None
-        n = numbering.last_n + 1
+        posted = Posted(rng.choice(self.sessions), self.name + rng.choice(SENDER_SUFFIXES), len(self.world.history))
         size = 100 if rng.random() < 0.03 else rng.randrange(0, 40)
-        body = request or f"{sender}:{session}:{n}:".encode() + bytes(size)
-        queue = self.outbox.enqueue(session, body, sender, OutcomeFuture(self, numbering, n), self.world.now, key)
-        self.sent[session, numbering.sender_id, n] = body
-        self.world.history.append(("handed", self.world.now, numbering.sender_id, session, n, body))
-        return queue.find(queue.last_ticket)
+        body = request or f"{posted.sender}:{posted.session}:{posted.mark}:".encode() + bytes(size)
+        self.note("handed", posted, body)
+        self.outbox.enqueue(
+            posted.session, body, posted.sender, OutcomeFuture(self, posted), posted.mark, key, rng.random() < 0.3
+        )
+        return posted
 
     def enqueue_with_a_key(self, rng: Random) -> None:
         """Send a keyed request that may be a repeat. Occasionally the key belongs to a different request."""
         key = f"k{rng.randrange(4)}"
-        if message := self.enqueue(rng, f"{key}{'!' if rng.random() < 0.1 else ''}".encode(), key):
-            self._note_about("keyed", message, key)
+        if posted := self.enqueue(rng, f"{key}{'!' if rng.random() < 0.1 else ''}".encode(), key):
+            self.note("keyed", posted, key)
 
     def enqueue_with_a_deadline(self, rng: Random) -> None:
         """Send a message that expires after a deadline."""
-        if message := self.enqueue(rng):
-            after_s = rng.choice((0.2, 0.5, 1.0, 2.0, 5.0))
-            self.deadlines.watch(message.numbering.queue, message.ticket, self.world.now / SCALE + after_s, after_s)
-            self._note_about("may_end", message)
+        if posted := self.enqueue(rng):
+            after_s, ticket = rng.choice((0.2, 0.5, 1.0, 2.0, 5.0)), self.outbox.last_ticket
+            self.deadlines.watch(range(ticket, ticket + 1), self.world.now / SCALE + after_s, after_s)
+            self.flow.hurry()
+            self.note("may_end", posted)
 
     def cancel_one(self, rng: Random) -> None:
-        """Cancel one of the most recent messages, if possible."""
-        queues = [queue for queue in self.outbox.queues.values() if queue.messages]
-        if queues:
-            message = rng.choice(messages_in(rng.choice(queues).fields))
-            self._note_about("may_end", message)
-            if message.waiter is not None and self.deadlines.cancel(message.waiter):
+        """Cancel one of the pending messages, if possible."""
+        futures = [row[-1] for row in self.flow.rows] + [
+            one for _, parcel in self.flow.parcels for one in parcel.columns.owners
+        ]
+        if futures and (future := rng.choice(futures)) is not None:
+            self.note("may_end", future.posted)
+            if self.deadlines.cancel(future):
                 self.world.count("client: a message was cancelled")
 
-    def _note_about(self, kind: str, message: PendingMessage, *details: Any) -> None:
-        numbering = message.numbering
-        self.world.history.append((kind, self.world.now, numbering.sender_id, numbering.session, message.n, *details))
-
     def retry_an_old_one(self, rng: Random) -> None:
-        """Retry a message that was acked long ago, because G5 has no time limit."""
+        """Retry a message that was acked long ago, because deduplication has no time limit."""
         if self.flow.is_open and self.link is not None and self.old:
-            session, sender_id, n, body = rng.choice(self.old)
             self.world.count("client: an old retry")
-            self.link.send(self, wire.Submit([[session, sender_id, n, [self.world.now], [body]]]))
+            self._submit(self.link, structs.replace(rng.choice(self.old), id=next(self._extra_ids)), is_own=False)
 
     def skip_ahead(self, rng: Random) -> None:
-        """Send the last saved message first. It must be refused."""
-        queues = [queue for queue in self.outbox.queues.values() if queue.saved > 1 and queue.saved > queue.sent]
-        if self.flow.is_open and self.link is not None and queues:
-            queue = rng.choice(queues)
-            if queue.refusals:
-                return
-            runs: list[list[Any]] = []
-            add_runs(runs, queue.fields, queue.saved - 1, queue.saved, True)
-            queue.submitted = max(queue.submitted, message_in(queue.fields, queue.saved - 1).ticket)
-            self.world.count("client: a number too early")
-            self._submit(self.link, runs)
+        """Submit the last saved parcel before the one that precedes it. It must be refused, unless that one is stored."""
+        lanes = [lane for lane in self.flow.lanes.values() if lane.parcels]
+        if self.flow.is_open and self.link is not None and len(lanes) == 1 and not self.outbox.refusals:
+            [lane] = lanes
+            *_, before, last = [None, None, *lane.unsent]
+            if before is not None and last.columns.ns[-1] <= self.outbox.sendable_n:
+                last.submissions += 1
+                self.world.count("client: a number too early")
+                submit = wire.Submit(next(self._extra_ids), last.columns.batch(), lane.stream.secret, before.columns.ns[-1])
+                self._submit(self.link, submit)
 
     # ------------------------------------------------------------------ the file
 
@@ -246,9 +262,10 @@ class ClientProcess(Process):
 
     def _committed(self, commit: OutboxCommit) -> None:
         self.file.apply(commit)
-        for session, sender, outbox_id, first_n, _, bodies, *_keys in commit.runs:
-            for n in range(first_n, first_n + len(bodies)):
-                self.world.history.append(("saved", self.world.now, sender_id_of(sender, outbox_id), session, n))
+        for saved in commit.batches.values():
+            for session, sender, secret, n, _, _, mark, *_ in saved.messages.rows():
+                self.note("numbered", posted := Posted(session, sender, mark), (sender_id_of(sender, stream_id_of(secret)), n))
+                self.note("saved", posted)
         self.outbox.committed(None)
         self._pump()
 
@@ -297,21 +314,22 @@ class ClientProcess(Process):
 
     def _pump(self) -> None:
         link = self.link
-        while link is not None and (taken := self.flow.take(self.world.now / SCALE)) is not None:
-            runs, given_up = taken
-            if runs:
-                self._submit(link, runs)
-            if given_up:
+        while link is not None and (submit := self.flow.take(self.world.now / SCALE)) is not None:
+            if submit.given_up:
                 self.world.count("client: a number given up")
-                link.send(self, wire.GiveUp(given_up))
+            if len(self.flow.lanes) > 1:
+                self.world.count("client: a second stream")
+            self._submit(link, submit)
 
-    def _submit(self, link: Link, runs: list[Any]) -> None:
-        for session, sender_id, first_n, _, bodies, *_keys in single_runs(runs):
-            for n in range(first_n, first_n + len(bodies)):
-                self.world.history.append(("submitted", self.world.now, sender_id, session, n))
-        for session, (sender_ids, ns, *_), *_ in (run for run in runs if len(run) == 4):
-            self.mixed[session, sender_ids[0], ns[0], len(ns)] = [*zip(sender_ids, ns, strict=True)]
-        link.send(self, wire.Submit(runs))
+    def _submit(self, link: Link, submit: wire.Submit, *, is_own: bool = True) -> None:
+        for row, (session, sender, _, n, _, _, mark, *_) in enumerate(submit.batch.rows()):
+            self.note(
+                "numbered", posted := Posted(session, sender, mark), (sender_id_of(sender, stream_id_of(submit.secret)), n)
+            )
+            if is_own and row not in submit.given_up:
+                self.note("submitted", posted)
+        self.sent[submit.id] = submit
+        link.send(self, submit)
 
     # ------------------------------------------------------------------ responses
 
@@ -334,12 +352,12 @@ class ClientProcess(Process):
                     self.flow.paused()
                 else:
                     self.flow.closed()
-            case wire.Acked(epoch, copies, runs, machines):
-                self._note_acks(runs)
-                self.flow.acked(self.world.now / SCALE, epoch, copies, runs, machines)
-            case wire.Refused(epoch, refusals):
-                self.world.note(self.name, "refused", [[*refusal[:5], refusal[6]] for refusal in refusals])
-                if self.flow.refused(self.world.now / SCALE, epoch, refusals):
+            case wire.Acked():
+                self._note_acks(message)
+                self.flow.acked(self.world.now / SCALE, message)
+            case wire.Refused():
+                self.world.note(self.name, "refused", message.id, message.code, message.last_n)
+                if self.flow.refused(self.world.now / SCALE, message):
                     link.close(self)
             case wire.Deliver(numbers, batch):
                 for group in [group for group in self.groups if group.number in numbers]:
@@ -371,25 +389,17 @@ class ClientProcess(Process):
         reader.group.number = 0
         self._subscribe_all()
 
-    def _note_acks(self, runs: list[Any]) -> None:
+    def _note_acks(self, acked: wire.Acked) -> None:
         """Record the SessionActor's acks for the checker, regardless of how the client handles them."""
-        for session, named, first_n, count, first_seq, duplicate in runs:
-            mixed = None if type(named) is str else self.mixed[session, named[0], first_n[0], count]
-            for k, (sender_id, n) in enumerate(mixed or [(named, first_n + k) for k in range(count)]):
-                seq = first_seq and first_seq + k
-                self.world.note(self.name, "acked", session, n, seq, duplicate)
-                self.acked_here[session] = max(seq, self.acked_here.get(session, 0))
-                self.world.history.append(("acked", self.world.now, sender_id, session, n, seq))
-                numbering = self.flow._numbering_of(session, sender_id)
-                if (
-                    seq
-                    and numbering
-                    and numbering.queue.refusals.keys() & numbering.queue.tickets_of(numbering, range(n, n + 1))
-                ):
-                    self.world.count("client: given up, and stored after all")
-                body = self.sent.get((session, sender_id, n))
-                if body is not None:
-                    self.old.append((session, sender_id, n, body))
+        submit = self.sent[acked.id]
+        for row, ((session, sender, _, n, _, _, mark, *_), seq) in enumerate(zip(submit.batch.rows(), acked.seqs, strict=True)):
+            self.world.note(self.name, "acked", session, n, seq)
+            self.acked_here[session] = max(seq, self.acked_here.get(session, 0))
+            self.note("acked", Posted(session, sender, mark), seq)
+            if row not in submit.given_up:
+                self.old.append(wire.Submit(0, submit.batch.part(row, row + 1), submit.secret))
+            elif seq:
+                self.world.count("client: given up, and stored after all")
 
     # ------------------------------------------------------------------ readers
 

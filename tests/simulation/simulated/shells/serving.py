@@ -266,12 +266,10 @@ class Serving(Process):
     def _decide(self, event: Any) -> None:
         """Pass an event to the sequencer, and track the effect on its cached session states."""
         states = self.sequencer._states
-        hot, senders, parked = set(states.hot), states._senders, self.sequencer.parked_bytes
+        hot, parked = set(states.hot), self.sequencer.parked_bytes
         effects = self.sequencer.handle(event)
         gone = hot - set(states.hot)
         self.world.count("states: a session was evicted", len(gone))
-        if not gone and states._senders < senders:
-            self.world.count("states: some senders of a session were evicted")
         if self.sequencer.parked_bytes > parked:
             self.world.count("states: a run waits for a look-up")
         self._run(effects)

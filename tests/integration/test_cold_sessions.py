@@ -12,6 +12,7 @@ from trilogue.actors.protocol.limits import tuned
 from trilogue.client import Ack, Client, Message
 
 FEW = tuned(
+    resting_bytes_max=0,
     sessions_hot_max=64, senders_hot_max=96, session_senders_hot_max=2, states_names_max=50, subscribe_sessions_max=64,
     loads_at_once_max=1,
 )  # fmt: skip

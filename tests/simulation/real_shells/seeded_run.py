@@ -46,6 +46,7 @@ FAULTS = {
 
 
 TIGHT = tuned(
+    resting_bytes_max=500, streams_hot_max=2,
     sessions_hot_max=1, senders_hot_max=8, session_senders_hot_max=3, states_names_max=32, loads_at_once_max=1,
     subscribe_sessions_max=1, senders_answered_max=2, index_recent_bytes_max=16 * KIB, index_resting_bytes_max=1,
     index_merge_segments_max=2, page_messages_max=16, credit_bytes_max=64 * KIB, frames_in_flight_max=2,

@@ -44,6 +44,12 @@ INSTRUMENTED = {
         "actors.protocol.replication.partition_record",
         "actors.journal.control_records",
     ),
+    "batches": (
+        "wire.batches",
+        "actors.protocol.format.records",
+        "actors.protocol.format.blocks",
+        "actors.protocol.sequencing",
+    ),
     "journal": ("actors.journal.scan", "actors.journal.journal"),
     "files": ("cluster.files", "actors.journal.identity", "actors.runtime.event_log"),
     "options": (

@@ -16,11 +16,13 @@ from typing import Any
 from zlib import crc32
 
 import msgpack
+import msgspec
 
 from asgi import AsgiRequest
 from in_process_system import TOKEN, System
 from local_system.gateway import SECRET as KEY
 from local_system.gateway import token_of
+from streamed_log import StreamedLog
 from trilogue import wire
 from trilogue.actors.journal.control_records import FenceRecord, FrameFound, decode_control
 from trilogue.actors.journal.identity import open_identity
@@ -33,11 +35,13 @@ from trilogue.actors.net.frame_writer import FrameWriter
 from trilogue.actors.net.framing import pack
 from trilogue.actors.net.tokens import Trust, rights_in
 from trilogue.actors.protocol.errors import DataError, NotAuthorized, ProtocolError, Unavailable, UsageError
+from trilogue.actors.protocol.format.blocks import as_stored
 from trilogue.actors.protocol.format.compacted_frame import header_of
 from trilogue.actors.protocol.format.frames import decode_frame, encode_frame
-from trilogue.actors.protocol.format.records import unpack_records
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB
+from trilogue.actors.protocol.format.records import Run, pack_records, unpack_items, unpack_record, unpack_records
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB, tuned
 from trilogue.actors.protocol.replication.partition_record import decode_record
+from trilogue.actors.protocol.sequencing.submissions import check_submit
 from trilogue.actors.runtime.event_log import line_of, read_logs
 from trilogue.cli.operations.certs import issue
 from trilogue.client import Prefix, Rights, new_token
@@ -185,6 +189,26 @@ def payloads(data: bytes) -> None:
             decode_control(decode_frame(frame, MIB), data, segment=1, offset=1)
 
 
+def batches(data: bytes) -> None:
+    """Decode a frame's batches, which must keep their runs when stored again, and submit one twice, which stores it once."""
+    with suppress(ProtocolError):
+        runs = [item for item in unpack_items(b"\x91" + data) if isinstance(unpack_record(item), Run) and item[0] in (1, 6)]
+        if data[1:2] == bytes([wire.BATCH]) and all(0 < number < 1 << 62 for run in runs for number in run[3:5]):
+            assert unpack_items(pack_records(as_stored(runs))) == runs
+    try:
+        submit = msgspec.msgpack.decode(b"\x96\x15\x01" + data + b"\xa1s\0\x90", type=wire.Submit)
+        check_submit(submit)
+    except ProtocolError, ValueError:
+        return
+    log, sizes = StreamedLog(tuned(body_bytes_max=8, session_keys_hot_max=2)), []
+    for _ in range(2):
+        log.effects += log.sequencer.submit("client", submit, 5)
+        sizes.append(len(log.settle().log))
+        log.take_over()
+    first, again = log.heard
+    assert (first.seqs, len(first.seqs), sizes[0]) == (again.seqs, len(submit.batch), sizes[1])
+
+
 def _open(disk: MemoryDisk, replay: Callable[[Any], None]) -> Journal:
     medium = MemoryMedium(disk, ROOT, 1024)
     return Journal.open(medium, open_identity(medium, cluster="c", log_id=7, fresh_store="5" * 32), replay)
@@ -265,14 +289,14 @@ SEEDS: dict[Callable[[bytes], None], list[bytes]] = {
     ],
     principal: [
         _packed(*messages) for session in ("open", "closed") for messages in (
-            [[21, [[session, EVE, 1, [5], [b"x"]], [session, EVE, 2, [5], [b"y"], ["key"]]]], [22, [[session, EVE, 3]]]],
+            [[21, 1, [19, session, "eve", "", 1, 0, 0, 5, [b"x", b"y"], [None, "key"], None], "secret", 0, [0]]],
             [[23, session, 0, 5], [24, session, 1], [25, [session]], [29, session, 2], [30, 0]],
             [[26, 1, [[session, 0]], 5, 500], [27, 1, 1, 1], [28, 1]], [[91, [[session, EVE, 4, [5], [b"z"]]]]],
             [[61, [[session, 0, 5, True]], 9, 0, 9], [61, [[session, 0, 5, True]], 9, 1, 9], [62, "", 9, 0, 1], [3]],
             [[51, 1, 5, 9, 0], [51, 1, 5, 9, 1], [33, 0, 99, "w", "a"]], [[23, session, (1 << 64) - 1, 1], _HELLO],
             [[94, [session, k, _RELAYED, (k << 32) + 1, 5, b"x", "a/b", False, -1, -1, 1, True, b"", [], 0]] for k in range(5)],
             [[64, session, 0, None, 9, 0, 1], [64, session, 0, 0, 9, 1, 1], [23, session, 0, 5, 9]],
-            [[22, [[session, _RELAYED, 7]]]],
+            [[21, 1, [19, [session], "eve", _RELAYED[3:], [7], 0, 0, 5, [b"x"], None, None], "", 0, []]],
             [[94, [session, 1, _RELAYED, 1, 5, None, "", False, -1, -1, 0, False, b"", [[b"x", b""]] * k, 0]] for k in (2, 3)],
         )
     ],
@@ -292,6 +316,11 @@ SEEDS: dict[Callable[[bytes], None], list[bytes]] = {
         _packed([[7, "s", EVE, 1, 1, 5, 1, [[0, "k", b"d"]]], [3, "s", EVE, 1, 1, 5, b"d"]]), _frame(b"\x90")[0],
         _packed([1, "w", "a", [[1, [["store-1", "u", 1]]]]]), _packed(["w", "a", 1, 1, 0, [[1, 2]]]),
         _packed([1, "s", 1, 0, 0, bytes(8), bytes(8)]), _packed([[9, "s", ["", True, 0, 0, 1], 5], [10, "s", 1, 1, 5, None]]),
+    ],
+    batches: [
+        _packed([19, "s", "eve", EVE[3:], 1, 1, 5, 5, [b"x", b"y"], None, None]),
+        _packed([19, [*"sts"], [*"aab"], EVE[3:], [1, 2, 9], [1, 1, 2], 5, [5, 6, 7], [b"x"] * 3, ["k", None, "k"], None]),
+        _packed([19, "s", "eve", EVE[3:], 1, 1, 5, 5, [b"x", bytes(9)], ["k", "k"], [_packed({"a": "b"}), b""]]),
     ],
     journal: [bytes([how, 1, 128, 0, 0, 1, 128]) for how in range(4)],
     files: [

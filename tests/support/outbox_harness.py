@@ -1,20 +1,22 @@
-"""A harness for outbox tests: one open `PartitionFlow` with an outbox and waiting callers.
-
-It exposes the runs that would be submitted, and simulates the SessionActor's responses.
-"""
+"""A harness for tests of the pure outbox: an open flow, a model of its log, and a model of the outbox file."""
 
 import itertools
 from typing import Any
 
-from fake_session_actor import single_runs
+from fake_session_actor import Cluster, FakeSessionActor
+from trilogue import wire
+from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Ack
-from trilogue.client.outbox.durable import FileOutbox, OutboxCommit, OutboxContents
+from trilogue.client.outbox.durable import AttachmentRow, FileOutbox, OutboxCommit, OutboxContents, SavedBatch, SavedStreams
 from trilogue.client.outbox.outbox import Outbox
-from trilogue.client.outbox.session_queue import Numbering, SessionQueue
 
 LIMITS = Limits()
-FIRST_ID = f"{1:032x}"
+_ids = itertools.count(1)
+
+
+def fresh_id() -> str:
+    return f"{next(_ids):032x}"
 
 
 class Caller:
@@ -27,63 +29,110 @@ class Caller:
         return self.outcome is not None
 
     def set_result(self, result: Ack | None) -> None:
+        assert not self.done(), "two outcomes for one message"
         self.outcome = result if result is not None else "done"
 
     def set_exception(self, exception: Exception) -> None:
+        assert not self.done(), "two outcomes for one message"
         self.outcome = exception
 
 
-def file_outbox(limits: Limits = LIMITS, stored: OutboxContents | None = None) -> tuple[FileOutbox, list[OutboxCommit]]:
-    """Return a `FileOutbox` without a real file, and the list that collects its requested commits in order."""
-    commits: list[OutboxCommit] = []
-    ids = itertools.count(1)
-    outbox = FileOutbox(limits, lambda: f"{next(ids):032x}", lambda: None, commits.append, lambda: None)
-    outbox.restore("a.db", stored or OutboxContents("a" * 32, [], []))
-    return outbox, commits
+class MemoryFile:
+    """An outbox file without SQLite. A commit takes effect when the test calls `commit`."""
+
+    def __init__(self) -> None:
+        self.streams = SavedStreams()
+        self.batches: dict[int, SavedBatch] = {}
+        self.attachments: dict[int, AttachmentRow] = {}
+        self.cursors: list[tuple[str, str, int]] = []
+        self.in_flight: OutboxCommit | None = None
+
+    def open(self, limits: Limits = LIMITS, *, log_is_lost: bool = False) -> FileOutbox:
+        """Return the outbox of a new process."""
+        self.in_flight = None
+        self.outbox = FileOutbox(limits, fresh_id, lambda: None, self._start, lambda: None)
+        batches, attachments = dict(sorted(self.batches.items())), [*self.attachments.values()]
+        self.outbox.restore("a.db", OutboxContents(self.streams, batches, attachments, log_is_lost=log_is_lost))
+        return self.outbox
+
+    def copy(self) -> MemoryFile:
+        copy = MemoryFile()
+        copy.streams, copy.batches, copy.attachments = self.streams, dict(self.batches), dict(self.attachments)
+        return copy
+
+    def _start(self, commit: OutboxCommit) -> None:
+        assert self.in_flight is None
+        self.in_flight = commit
+
+    def apply(self) -> None:
+        """Write the commit in flight, without telling the outbox."""
+        commit = self.in_flight
+        assert commit is not None
+        self.batches = {number: one for number, one in self.batches.items() if number not in commit.delete} | commit.batches
+        self.attachments = {n: one for n, one in self.attachments.items() if n not in commit.detach}
+        self.attachments |= {one.n: one for one in commit.attachments}
+        self.streams = commit.streams or self.streams
+        self.cursors += commit.cursors
+
+    def commit(self, error: TrilogueError | None = None) -> None:
+        """End the commit in flight."""
+        if error is None:
+            self.apply()
+        self.in_flight = None
+        self.outbox.committed(error)
+
+    def commit_all(self) -> None:
+        self.outbox.save()
+        while self.in_flight is not None:
+            self.commit()
+
+    @property
+    def bodies(self) -> list[bytes]:
+        """The bodies in the file, without those that are given up."""
+        batches = [self.batches[number] for number in sorted(self.batches)]
+        return [row[7] for one in batches for row in one.messages.rows() if row[3] not in one.given_up]
 
 
 class OutboxHarness:
-    """An outbox and the open `PartitionFlow` of its only partition."""
+    """An outbox and the open flow of its only partition. `sent` has all submissions, and `log` can respond to them."""
 
-    def __init__(self, outbox: Outbox | None = None, limits: Limits = LIMITS) -> None:
-        ids = itertools.count(1)
-        self.outbox = outbox or Outbox(limits, lambda: f"{next(ids):032x}", lambda: None)
+    def __init__(self, outbox: Outbox | None = None, limits: Limits = LIMITS, log: FakeSessionActor | None = None) -> None:
+        self.outbox = outbox or Outbox(limits, fresh_id, lambda: None)
         self.outbox.route(partitions=1)
         self.flow = self.outbox.flow(0)
         self.flow.opened(0.0, 1)
+        self.log = log or FakeSessionActor(Cluster())
+        self.sent: list[wire.Submit] = []
+        self._served = 0
 
-    def post(self, *bodies: bytes, session: str = "red", sender: str = "ann") -> list[Caller]:
+    def post(self, *bodies: bytes, session: str = "red", sender: str = "ann", awaited: bool = False) -> list[Caller]:
         callers = [Caller() for _ in bodies]
         for body, caller in zip(bodies, callers, strict=True):
-            self.outbox.enqueue(session, body, sender, caller, now_us=1)
+            self.outbox.enqueue(session, body, sender, caller, now_us=1, awaited=awaited)
         self.outbox.save()
         return callers
 
-    def submitted(self, now: float = 0.0) -> list[tuple[str, int, list[bytes]]]:
-        """Return the items that would be sent now: (sender_id, first_n, bodies) or ("give up", n, [])."""
-        found: list[tuple[str, int, list[bytes]]] = []
-        while (taken := self.flow.take(now)) is not None:
-            runs, given_up = taken
-            found += [(run[1], run[2], run[4]) for run in single_runs(runs)]
-            found += [("give up", n, []) for _, _, n in given_up]
-        return found
+    def submitted(self, now: float = 0.0) -> list[list[bytes]]:
+        """Take what can be submitted now, and return the bodies of each submission."""
+        taken = [*iter(lambda: self.flow.take(now), None)]
+        self.sent += taken
+        return [submit.batch.bodies for submit in taken]
 
-    def ack(self, first_n: int, count: int, first_seq: int, *, sender: str = "ann", epoch: int = 1, now: float = 0.0) -> None:
-        sender_id = self.outbox.numberings["red", sender].sender_id
-        self.flow.acked(now, epoch, 3, [["red", sender_id, first_n, count, first_seq, False]])
+    def ack(self, index: int = -1, *, now: float = 0.0) -> None:
+        """Let the log store one submission, and pass on its response."""
+        response = self.log.response_to(self.sent[index])
+        (self.flow.acked if isinstance(response, wire.Acked) else self.flow.refused)(now, response)
 
-    def refuse(self, first_n: int, count: int, code: int, expected_n: int = 0, *, now: float = 0.0) -> bool:
-        refusal = ["red", self.numbering.sender_id, first_n, count, code, "why", expected_n]
-        return self.flow.refused(now, 1, [refusal])
+    def refuse(self, index: int, code: int, last_n: int = 0, *, now: float = 0.0) -> bool:
+        return self.flow.refused(now, wire.Refused(self.sent[index].id, 1, code, "why", last_n))
 
-    @property
-    def queue(self) -> SessionQueue:
-        return self.outbox.queues["red"]
-
-    @property
-    def numbering(self) -> Numbering:
-        return self.outbox.numberings["red", "ann"]
+    def serve(self) -> None:
+        """Submit and respond, until nothing is left to submit."""
+        while self.submitted() or self._served < len(self.sent):
+            self._served += 1
+            self.ack(self._served - 1)
 
 
 def seqs(callers: list[Caller]) -> list[Any]:
-    return [caller.outcome.seq if isinstance(caller.outcome, Ack) else caller.outcome for caller in callers]
+    """Return each caller's seq, the class of its error, or None."""
+    return [one.outcome and (one.outcome.seq if isinstance(one.outcome, Ack) else type(one.outcome)) for one in callers]

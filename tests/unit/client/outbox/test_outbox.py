@@ -1,359 +1,391 @@
-"""The outbox's handling of retries and rare responses: refusals, conflicts, proof of loss and renumbering."""
+"""The outbox's batches, streams and retries, and its handling of rare responses: refusals, conflicts and losses."""
 
 import pytest
 
-from fake_session_actor import single_runs
-from outbox_harness import FIRST_ID, Caller, OutboxHarness, seqs
+from outbox_harness import Caller, OutboxHarness, seqs
+from trilogue import wire
 from trilogue.actors.protocol.errors import (
     ConflictingRetry,
+    GivenUp,
     InvalidSender,
+    InvalidSession,
     MessageTooLarge,
+    Overloaded,
     ProofOfLoss,
     ProtocolError,
 )
 from trilogue.actors.protocol.format.refusals import Code
+from trilogue.actors.protocol.ids import partition_of, stream_id_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Ack
+from trilogue.client.outbox.bulk_input import read_messages
+from trilogue.client.outbox.deadlines import Deadlines
+from trilogue.client.outbox.parcels import Attachment
 
 pytestmark = pytest.mark.quick
 
+SINGLY = Limits(turn_runs_max=1)
+PAIRS = Limits(turn_runs_max=2)
 
-def test_an_ack_has_the_seq_sender_id_copies_and_epoch() -> None:
+
+def test_an_ack_has_the_seq_sender_id_number_copies_and_epoch():
     bench = OutboxHarness()
-    callers = bench.post(b"1", b"2")
-    bench.submitted()
-    bench.ack(1, 2, 41)
-    assert callers[1].outcome == Ack("red", 42, "ann", f"ann/{FIRST_ID}", 2, 3, 1, False)
+    callers = bench.post(b"1", session="blue") + bench.post(b"2", sender="bob")
+    bench.serve()
+    assert callers[1].outcome == Ack("red", 1, "bob", f"bob/{stream_id_of(bench.sent[0].secret)}", 2, 3, 1, False)
     assert (bench.outbox.messages, bench.outbox.bytes) == (0, 0)
 
 
-def test_a_flush_waits_for_a_session_that_an_earlier_flush_found_empty() -> None:
+@pytest.mark.guarantee("G4")
+def test_a_batch_is_sorted_by_session_and_keeps_the_order_of_each_whatever_the_senders():
     bench = OutboxHarness()
-    for n, is_lone in enumerate((False, True, False), 1):
-        bench.outbox.enqueue("red", b"1", "ann", Caller(), now_us=1, awaited=is_lone)
-        bench.outbox.flush(flushed := Caller())
-        bench.outbox.save()
-        bench.submitted()
-        assert not flushed.done()
-        bench.ack(n, 1, n)
-        assert flushed.done()
-        bench.outbox.flush(Caller())
-        assert not bench.outbox.filled
+    for number, (session, sender) in enumerate([("b", "zoe"), ("a", "zoe"), ("b", "ann"), ("a", "bob"), ("b", "zoe")]):
+        bench.post(b"%d" % number, session=session, sender=sender)
+    assert bench.submitted() == [[b"1", b"3", b"0", b"2", b"4"]]
+    assert bench.sent[0].batch.ns == 1
 
 
-def test_unacked_messages_are_resubmitted_after_1_3_5_and_5_seconds() -> None:
+@pytest.mark.parametrize("name", ["room", "ü" * 120], ids=["short names", "long names"])
+def test_a_submission_is_bounded_in_messages_and_in_bytes(name):
+    bench = OutboxHarness(limits=Limits(turn_runs_max=50, submit_bytes_max=10_000))
+    callers = bench.post(*[b""] * 120, *[bytes(3_000)] * 7, bytes(20_000), session=name, sender=name)
+    bench.serve()
+    assert max(len(one.batch) for one in bench.sent) <= 50
+    assert all(one.batch.size_bytes <= 10_000 or len(one.batch) == 1 for one in bench.sent)
+    assert len(bench.sent) < 25
+    assert seqs(callers) == [*range(1, 129)]
+
+
+def test_each_submission_names_the_number_before_it():
+    bench = OutboxHarness(limits=PAIRS)
+    bench.post(b"1", b"2", b"3")
+    bench.serve()
+    bench.post(b"4")
+    bench.serve()
+    assert [one.after for one in bench.sent] == [0, 2, 3]
+
+
+def test_a_flush_waits_for_earlier_messages_only():
+    bench = OutboxHarness(limits=SINGLY)
+    bench.post(b"1")
+    bench.outbox.flush(flushed := Caller())
+    bench.post(b"2")
+    bench.submitted()
+    assert not flushed.done()
+    bench.ack(0)
+    assert flushed.done()
+
+
+def test_the_cache_of_names_is_bounded_and_a_refused_message_takes_no_room():
+    bench = OutboxHarness(limits=Limits(lanes_max=3, outbox_messages_max=8, in_flight_messages_max=8))
+    callers = [bench.post(b"", session=str(k), sender=str(k))[0] for k in range(8)]
+    with pytest.raises(Overloaded):
+        bench.post(b"3", session="new")
+    with pytest.raises(InvalidSession):
+        bench.post(b"3", session="")
+    bench.serve()
+    assert seqs(callers) == [1] * 8
+    assert max(len(bench.outbox._flows_by_session), len(bench.outbox._senders)) <= 3
+
+
+@pytest.mark.parametrize(("name", "is_valid"), [("ü" * 127, True), ("ü" * 128, False), ("😀" * 64, False), ("\ud800", False)])
+def test_names_in_bulk_are_measured_in_utf_8(name, is_valid):
+    outbox = OutboxHarness().outbox
+    for session, sender, refusal in (name, "ann", InvalidSession), ("red", name, InvalidSender):
+        many = read_messages([("кухня", b""), (session, b"")], ["анна", sender], None, None, outbox.limits)
+        if is_valid:
+            assert outbox.check_names(many) == many
+        else:
+            with pytest.raises(refusal, match=r"messages\[1\]"):
+                outbox.check_names(many)
+
+
+# ---------------------------------------------------------------------- retries
+
+
+def test_unacked_messages_are_resubmitted_after_1_3_5_and_5_seconds_under_the_same_id():
     bench = OutboxHarness()
     bench.post(b"1")
-    assert len(bench.submitted(now=100.0)) == 1
-    times: list[float] = []
+    bench.submitted(now=100.0)
+    times = []
     due = bench.flow.retry(100.0)
     while len(times) < 5:
-        assert due is not None
         assert bench.flow.retry(due - 0.001) == due, "not a moment before"
         assert bench.submitted(due - 0.001) == []
         now, due = due, bench.flow.retry(due)
-        assert bench.submitted(now) == [(bench.numbering.sender_id, 1, [b"1"])]
+        assert bench.submitted(now) == [[b"1"]]
         times.append(now - 100.0)
     assert times == [1.0, 4.0, 9.0, 14.0, 19.0]
+    assert bench.sent == [bench.sent[0]] * 6
 
 
-def test_the_retry_backoff_is_reset_by_an_ack_but_not_by_new_messages() -> None:
-    bench = OutboxHarness()
+def test_the_retry_delay_restarts_with_an_ack_but_not_with_new_messages():
+    bench = OutboxHarness(limits=SINGLY)
     bench.post(b"1", b"2")
     bench.submitted(now=0.0)
     bench.flow.retry(1.0)
     bench.submitted(now=1.0)
-    bench.ack(1, 1, 1, now=2.0)
+    bench.ack(0, now=2.0)
     assert bench.flow.retry(2.0) == 3.0
     bench.post(b"3")
     bench.submitted(now=2.5)
     assert bench.flow.retry(2.5) == 3.0
     assert bench.flow.retry(3.0) == 6.0
-    assert bench.submitted(now=3.0) == [(bench.numbering.sender_id, 2, [b"2", b"3"])]
+    assert bench.submitted(now=3.0) == [[b"2"], [b"3"]]
 
 
-def test_a_retry_is_postponed_while_earlier_submissions_are_being_acked() -> None:
-    """The SessionActor is busy but making progress."""
-    bench = OutboxHarness()
-    early, late = (
-        (bench.post(b"1", session=name, sender=name), bench.submitted(now))[1][0][0]
-        for name, now in (("ann", 0.0), ("bob", 0.5))
-    )
-    bench.flow.acked(1.2, 1, 3, [["ann", early, 1, 1, 1, False]])
-    assert bench.flow.retry(1.9) == 2.2, "a second after the last answer"
-    assert bench.submitted(1.9) == []
-    bench.flow.retry(2.2)
-    assert bench.submitted(2.2) == [(late, 1, [b"1"])]
-
-
-def test_an_ack_for_a_later_submission_does_not_postpone_a_retry() -> None:
-    """The first ack was probably lost, since a later submission has been acked."""
-    bench = OutboxHarness()
-    early, late = (
-        (bench.post(b"1", session=name, sender=name), bench.submitted(now))[1][0][0]
-        for name, now in (("ann", 0.0), ("bob", 0.5))
-    )
-    bench.flow.acked(0.9, 1, 3, [["bob", late, 1, 1, 2, False]])
+@pytest.mark.guarantee("G5", "G11")
+def test_an_ack_for_a_later_submission_does_not_postpone_a_retry():
+    bench = OutboxHarness(limits=SINGLY)
+    bench.post(b"1", b"2")
+    bench.submitted(now=0.0)
+    bench.log.response_to(bench.sent[0])
+    bench.ack(1, now=0.9)
     bench.flow.retry(1.0)
-    assert bench.submitted(1.0) == [(early, 1, [b"1"])]
-
-
-def test_a_retry_is_postponed_only_by_acks_of_earlier_submissions_even_if_acks_are_reordered() -> None:
-    """Ann and Bob wait for a look-up, and Cat does not. Retries from thousands of senders like Bob would add to the wait."""
-    bench, moments = OutboxHarness(), {"ann": 0.0, "bob": 0.1, "cat": 0.2}
-    ann, bob, cat = (
-        (bench.post(b"1", session=name, sender=name), bench.submitted(now))[1][0][0] for name, now in moments.items()
-    )
-    bench.flow.acked(0.3, 1, 3, [["cat", cat, 1, 1, 1, False]])
-    bench.flow.acked(0.9, 1, 3, [["ann", ann, 1, 1, 2, False]])
-    bench.post(b"2", session="cat", sender="cat")
-    bench.submitted(1.0)
-    bench.flow.acked(1.5, 1, 3, [["cat", cat, 2, 1, 3, False]])
-    assert bench.flow.retry(1.8) == 1.9, "a second after the answer to Ann"
-    assert bench.submitted(1.8) == []
-    bench.flow.retry(1.9)
-    assert bench.submitted(1.9) == [(bob, 1, [b"1"])]
-
-
-def test_a_submission_has_a_bounded_number_of_runs() -> None:
-    bench = OutboxHarness(limits=Limits(turn_runs_max=2))
-    for sender in "abcde":
-        bench.post(b"1", sender=sender)
-    taken = [bench.flow.take(0.0) for _ in range(4)]
-    assert [len([*single_runs(one[0])]) if one is not None else 0 for one in taken] == [2, 2, 1, 0]
+    assert bench.submitted(now=1.0)[0] == [b"1"]
 
 
 @pytest.mark.guarantee("G4")
-def test_the_client_resends_from_the_lowest_unacked_n_when_the_partition_reopens() -> None:
-    bench = OutboxHarness()
+def test_the_client_resends_from_the_first_unacked_message_when_the_partition_reopens():
+    bench = OutboxHarness(limits=SINGLY)
     bench.post(b"1", b"2", b"3")
     bench.submitted()
-    bench.ack(1, 1, 1)
+    bench.ack(0)
     bench.flow.closed()
     bench.post(b"4")
     assert bench.submitted() == []
     assert bench.flow.opened(0.0, 2)
-    assert bench.submitted() == [(bench.numbering.sender_id, 2, [b"2", b"3", b"4"])]
+    assert bench.submitted() == [[b"2"], [b"3"], [b"4"]]
 
 
-def test_after_a_wait_for_a_store_only_new_messages_are_submitted_and_the_retry_delay_restarts() -> None:
-    bench = OutboxHarness()
+def test_after_a_wait_for_a_store_only_new_messages_are_submitted_and_the_retry_delay_restarts():
+    bench = OutboxHarness(limits=SINGLY)
     callers = bench.post(b"1", b"2")
     bench.submitted()
     bench.flow.paused()
     callers += bench.post(b"3")
-    bench.ack(1, 1, 1, now=20.0)
+    bench.ack(0, now=20.0)
     assert bench.submitted(now=20.0) == []
     assert bench.flow.opened(30.0, 1)
     bench.flow.retry(30.5)
-    assert [bodies for _, _, bodies in bench.submitted(now=30.5)] == [[b"3"]]
+    assert bench.submitted(now=30.5) == [[b"3"]]
     bench.flow.retry(31.5)
-    assert [bodies for _, _, bodies in bench.submitted(now=31.5)] == [[b"2", b"3"]]
-    bench.ack(2, 2, 2, now=31.6)
+    assert bench.submitted(now=31.5) == [[b"2"], [b"3"]]
+    bench.serve()
     assert seqs(callers) == [1, 2, 3]
 
 
 @pytest.mark.parametrize("event", ["refused", "disconnected", "new epoch"])
-def test_after_a_wait_for_a_store_whatever_the_session_actor_lacks_is_submitted_at_once(event: str) -> None:
+def test_after_a_wait_for_a_store_whatever_the_session_actor_lacks_is_submitted_at_once(event):
     bench = OutboxHarness()
     bench.post(b"1", b"2")
     bench.submitted()
     bench.flow.paused()
     if event == "refused":
-        bench.refuse(1, 2, Code.FULL, now=0.1)
+        bench.refuse(0, Code.FULL, now=0.1)
     elif event == "disconnected":
         bench.flow.closed()
     assert bench.flow.opened(0.2, 2 if event == "new epoch" else 1)
-    assert [bodies for _, _, bodies in bench.submitted(now=0.2)] == [[b"1", b"2"]]
+    assert bench.submitted(now=0.2) == [[b"1", b"2"]]
 
 
 @pytest.mark.guarantee("G9")
-def test_acks_and_partition_open_notices_from_an_older_epoch_are_ignored() -> None:
+def test_acks_and_partition_open_notices_from_an_older_epoch_are_ignored():
     bench = OutboxHarness()
     callers = bench.post(b"1")
     bench.flow.opened(0.0, 5)
     bench.submitted()
-    bench.ack(1, 1, 1, epoch=4)
+    bench.ack()
     assert seqs(callers) == [None]
     assert not bench.flow.opened(0.0, 4)
     assert bench.submitted() == []
 
 
-@pytest.mark.guarantee("G9")
-def test_a_buffered_out_of_order_ack_is_dropped_when_the_epoch_changes() -> None:
-    bench = OutboxHarness()
+@pytest.mark.guarantee("G5", "G9")
+@pytest.mark.parametrize("epoch", [1, 2])
+def test_reordered_and_duplicated_acks_settle_each_message_once_and_only_within_their_epoch(epoch):
+    bench = OutboxHarness(limits=SINGLY)
     callers = bench.post(b"1", b"2")
     bench.submitted()
-    bench.ack(2, 1, 2)
-    bench.flow.opened(0.0, 2)
-    assert [n for _, n, _ in bench.submitted()] == [1]
-    bench.ack(1, 1, 1, epoch=2)
-    assert seqs(callers) == [1, None]
-    bench.ack(2, 1, 2, epoch=2)
-    assert [caller.outcome.epoch for caller in callers if isinstance(caller.outcome, Ack)] == [2, 2]
+    first, second = map(bench.log.response_to, bench.sent)
+    bench.flow.acked(0.0, second)
+    assert seqs(callers) == [None, None]
+    if epoch > 1:
+        bench.flow.opened(0.0, epoch)
+        bench.log.epoch = epoch
+    for acked in first, first, second:
+        bench.flow.acked(0.0, acked)
+    bench.serve()
+    assert [(one.outcome.seq, one.outcome.epoch, one.outcome.duplicate) for one in callers] == [(k, epoch, False) for k in (1, 2)]
 
 
-@pytest.mark.guarantee("G5")
-def test_reordered_and_duplicated_acks_resolve_each_message_once() -> None:
-    bench = OutboxHarness()
-    callers = bench.post(b"1", b"2", b"3", b"4")
-    bench.submitted()
-    bench.ack(3, 1, 30)
-    assert seqs(callers) == [None] * 4
-    bench.ack(1, 2, 10)
-    assert seqs(callers) == [10, 11, 30, None]
-    bench.ack(1, 3, 99)
-    bench.ack(2, 3, 38)
-    assert seqs(callers) == [10, 11, 30, 40]
-
-
-@pytest.mark.guarantee("G5", "G11")
-def test_acks_for_later_messages_do_not_postpone_the_retry_of_the_first() -> None:
-    bench = OutboxHarness()
-    bench.post(b"1", b"2", b"3", b"4")
-    bench.submitted(now=0.0)
-    bench.ack(2, 1, 2, now=0.9)
-    assert bench.flow.retry(1.0) is not None
-    assert [n for _, n, _ in bench.submitted(now=1.0)] == [1]
-
-
-def test_an_ack_for_an_unsubmitted_number_raises_protocol_error() -> None:
+@pytest.mark.parametrize(("acked_seqs", "notes"), [([1, 2], []), ([1], [wire.RowNote(1, 0, "", 1)])])
+def test_an_ack_for_other_messages_raises_protocol_error(acked_seqs, notes):
     bench = OutboxHarness()
     bench.post(b"1")
     bench.submitted()
-    with pytest.raises(ProtocolError, match="never submitted"):
-        bench.ack(1, 2, 1)
+    with pytest.raises(ProtocolError, match="other messages"):
+        bench.flow.acked(0.0, wire.Acked(bench.sent[0].id, 1, 3, 1, acked_seqs, notes))
 
 
-def test_several_out_of_order_refusals_for_the_same_missing_n_cause_only_one_resend() -> None:
-    bench = OutboxHarness(limits=Limits(run_messages_max=1))
-    bench.post(b"1", b"2", b"3", b"4")
-    assert [n for _, n, _ in bench.submitted()] == [1, 2, 3, 4]
-    bench.refuse(3, 1, Code.OUT_OF_ORDER, 2)
-    assert [n for _, n, _ in bench.submitted()] == [2, 3, 4]
-    bench.refuse(4, 1, Code.OUT_OF_ORDER, 2)
-    assert bench.submitted() == []
-    bench.ack(1, 2, 1)
-    bench.refuse(4, 1, Code.OUT_OF_ORDER, 3)
-    assert [n for _, n, _ in bench.submitted()] == [3, 4], "a new gap after progress causes a resubmission"
-
-
-@pytest.mark.parametrize("code", [Code.OVERLOADED, Code.UNAVAILABLE, Code.FULL, Code.CORRUPT, 9])
-def test_a_transient_refusal_waits_for_the_retry_backoff(code: int) -> None:
-    bench = OutboxHarness(limits=Limits(run_messages_max=1))
+def test_the_refusals_that_follow_a_lost_submission_cause_only_one_resend():
+    bench = OutboxHarness(limits=SINGLY)
     callers = bench.post(b"1", b"2", b"3")
-    bench.submitted(now=0.0)
-    assert bench.refuse(2, 1, code, now=0.5) is False
-    bench.refuse(3, 1, Code.OUT_OF_ORDER, 2, now=0.5)
-    bench.post(b"4")
-    assert bench.submitted(now=1.4) == []
-    assert bench.flow.retry(1.5) is not None
-    assert [n for _, n, _ in bench.submitted(now=1.5)] == [1, 2, 3, 4]
-    bench.ack(1, 4, 1)
+    bench.submitted()
+    bench.ack(1)
+    assert bench.submitted() == [[b"1"], [b"2"], [b"3"]]
+    bench.ack(2)
+    assert bench.submitted() == []
+    for index in 3, 4, 5:
+        bench.ack(index)
     assert seqs(callers) == [1, 2, 3]
 
 
+def test_a_refusal_that_is_older_than_an_ack_proves_no_loss():
+    bench = OutboxHarness(limits=SINGLY)
+    callers = bench.post(b"1", b"2")
+    bench.submitted()
+    bench.ack(0)
+    bench.refuse(1, Code.OUT_OF_ORDER, last_n=0)
+    bench.serve()
+    assert seqs(callers) == [1, 2]
+
+
+@pytest.mark.parametrize("code", [Code.OVERLOADED, Code.UNAVAILABLE, Code.FULL, Code.CORRUPT, 9])
+def test_a_transient_refusal_waits_for_the_retry_backoff(code):
+    bench = OutboxHarness(limits=SINGLY)
+    bench.post(b"1", b"2", b"3")
+    bench.submitted(now=0.0)
+    assert bench.refuse(1, code, now=0.5) is False
+    bench.refuse(2, Code.OUT_OF_ORDER, 1, now=0.5)
+    bench.post(b"4")
+    assert bench.submitted(now=1.4) == []
+    bench.flow.retry(1.5)
+    assert bench.submitted(now=1.5) == [[b"1"], [b"2"], [b"3"], [b"4"]]
+
+
 @pytest.mark.parametrize("code", [Code.NOT_HERE, Code.DEPOSED])
-def test_a_partition_that_moved_is_looked_up(code: int) -> None:
+def test_a_partition_that_moved_is_looked_up(code):
     bench = OutboxHarness()
     bench.post(b"1")
     bench.submitted()
-    assert bench.refuse(1, 1, code) is True
+    assert bench.refuse(0, code) is True
 
 
-def test_a_message_refused_as_too_large_is_skipped_and_the_next_one_is_stored() -> None:
+def test_a_child_of_a_division_is_told_only_of_an_acked_number_that_it_has():
     bench = OutboxHarness()
-    callers = bench.post(b"1", b"two", b"3")
+    names = [next(name for name in map(str, range(9)) if partition_of(name, 2) == child) for child in (0, 1)]
+    bench.post(b"acked", session=names[1])
+    bench.serve()
+    for name in names:
+        bench.post(name.encode(), session=name)
     bench.submitted()
-    bench.refuse(2, 1, Code.MESSAGE_TOO_LARGE, 2)
-    bench.refuse(3, 1, Code.OUT_OF_ORDER, 2)
-    assert [(kind == "give up", n) for kind, n, _ in bench.submitted()] == [(True, 2), (False, 3)]
-    bench.ack(1, 1, 1)
-    bench.ack(2, 1, 0)
-    bench.ack(3, 1, 2)
-    assert isinstance(callers[1].outcome, MessageTooLarge)
-    assert (callers[0].outcome.seq, callers[2].outcome.seq) == (1, 2)
+    bench.outbox.route(2, 1)
+    for child, flow in sorted(bench.outbox.flows.items()):
+        flow.opened(0.0, 1)
+        submit = flow.take(0.0)
+        assert (submit.batch.sessions, submit.after, submit.secret) == (names[child % 2], child % 2, bench.sent[0].secret)
+        assert submit.batch.ns == 2 + bench.sent[1].batch.sessions.index(names[child % 2])
 
 
-def test_a_permanently_refused_message_is_never_resubmitted() -> None:
+# ---------------------------------------------------------------------- refusals, conflicts and losses
+
+
+@pytest.mark.parametrize(("code", "error"), [(Code.MESSAGE_TOO_LARGE, MessageTooLarge), (Code.INVALID_SENDER, InvalidSender)])
+def test_a_refused_message_fails_alone_and_nothing_is_resubmitted(code, error):
     bench = OutboxHarness()
-    bench.post(b"1", b"two", b"3")
-    bench.submitted()
-    bench.refuse(2, 1, Code.MESSAGE_TOO_LARGE, 2)
-    bench.flow.closed()
-    bench.flow.opened(0.0, 2)
-    sender_id = bench.numbering.sender_id
-    assert bench.submitted() == [(sender_id, 1, [b"1"]), ("give up", 2, []), (sender_id, 3, [b"3"])]
+    bench.log.refuse = lambda _, __, n: (code, "why", 0) if n in (2, 4) else None
+    callers = bench.post(b"1", b"2", b"3", b"4")
+    bench.serve()
+    callers += bench.post(b"5")
+    bench.serve()
+    assert (seqs(callers), len(bench.sent)) == ([1, error, 2, error, 3], 2)
 
 
 @pytest.mark.guarantee("G8")
-def test_an_abandoned_message_that_turns_out_to_be_stored_is_acked() -> None:
+def test_a_given_up_message_is_resubmitted_without_its_body_and_acked_if_it_is_stored():
+    bench = OutboxHarness(limits=SINGLY)
+    callers, deadlines = bench.post(b"stored", b"lost", b"kept"), Deadlines(bench.outbox)
+    deadlines.watch(range(1, 3), 0.5, 0.5)
+    bench.submitted()
+    bench.log.response_to(bench.sent[0])
+    deadlines.expire(0.5)
+    bench.flow.opened(0.6, 1)
+    assert bench.submitted() == [[b""], [b""], [b"kept"]]
+    for index in 3, 4, 5:
+        bench.ack(index)
+    assert seqs(callers) == [1, GivenUp, 2]
+
+
+def test_a_log_that_lacks_an_acked_number_stops_its_flow():
     bench = OutboxHarness()
-    callers = bench.post(b"one")
-    bench.submitted()
-    bench.refuse(1, 1, Code.MESSAGE_TOO_LARGE, 1)
-    bench.submitted()
-    bench.ack(1, 1, 7)
-    assert seqs(callers) == [7]
-
-
-def test_a_refused_sender_name_stops_only_that_senders_queue() -> None:
-    bench = OutboxHarness()
-    callers = bench.post(b"1", b"2")
-    others = bench.post(b"1", sender="bob")
-    bench.submitted()
-    bench.refuse(1, 2, Code.INVALID_SENDER, 1)
-    assert [type(caller.outcome) for caller in callers] == [InvalidSender, InvalidSender]
-    bench.ack(1, 1, 1, sender="bob")
-    assert seqs(others) == [1]
-    assert isinstance(bench.numbering.stopped, InvalidSender)
-
-
-def test_data_loss_is_reported_if_the_server_expects_an_n_that_it_already_acked() -> None:
-    bench = OutboxHarness()
-    callers = bench.post(b"1", b"2", b"3")
-    bench.submitted()
-    bench.ack(1, 2, 1)
-    bench.refuse(3, 1, Code.OUT_OF_ORDER, 2)
-    assert isinstance(callers[2].outcome, ProofOfLoss)
-    assert "expects number 2" in str(callers[2].outcome)
-    assert "trilogue verify" in str(callers[2].outcome)
-    assert bench.outbox.messages == 0
-
-
-@pytest.mark.guarantee("G5")
-def test_after_a_conflict_unsubmitted_messages_are_renumbered_under_a_new_id() -> None:
-    bench = OutboxHarness(limits=Limits(in_flight_messages_max=2))
-    callers = bench.post(b"1", b"2", b"3", b"4")
-    assert bench.submitted() == [(f"ann/{FIRST_ID}", 1, [b"1", b"2"])]
-    bench.refuse(1, 1, Code.CONFLICTING_RETRY, 1)
-    assert isinstance(callers[0].outcome, ConflictingRetry)
-    assert bench.submitted() == [], "messages in flight settle first, to keep the order"
-    bench.ack(2, 1, 9)
-    bench.outbox.save()
-    assert bench.numbering.outbox_id != FIRST_ID
-    assert bench.submitted() == [(bench.numbering.sender_id, 1, [b"3", b"4"])]
-    bench.ack(1, 2, 10)
-    assert seqs(callers[1:]) == [9, 10, 11]
-    assert [caller.outcome.n for caller in callers[1:]] == [2, 1, 2]
-    bench.post(b"5", sender="new")
-    assert bench.outbox.numberings["red", "new"].outbox_id != FIRST_ID, "the old outbox id is suspect everywhere"
-
-
-def test_an_evicted_idle_sender_restarts_under_a_new_sender_id() -> None:
-    bench = OutboxHarness(limits=Limits(in_flight_messages_max=2, outbox_messages_max=2, lanes_max=3))
-    waiting = bench.post(b"1", session="blue")
     bench.post(b"1")
+    bench.serve()
+    bench.log.cluster.sessions.clear()
+    callers = bench.post(b"2", session="blue")
+    bench.serve()
+    assert seqs(callers) == [ProofOfLoss]
+    assert "the last of them in session 'red': stop, and run `trilogue verify`" in str(callers[0].outcome)
+    assert bench.outbox.messages == 0
+    with pytest.raises(ProofOfLoss):
+        bench.post(b"3")
+
+
+@pytest.mark.guarantee("G4", "G5")
+@pytest.mark.parametrize("has_failover", [False, True])
+def test_after_a_conflict_the_messages_follow_in_another_stream_and_in_order(has_failover):
+    bench = OutboxHarness(limits=PAIRS)
+    bench.log.refuse = lambda _, __, n: (Code.CONFLICTING_RETRY, "copied", 0) if n == 1 else None
+    callers = bench.post(b"1", b"2", b"3", b"4")
     bench.submitted()
-    bench.ack(1, 1, 1)
-    old = bench.numbering
-    for session in ("green", "brown"):
-        bench.post(b"1", session=session)
-        [(sender_id, _, _)] = bench.submitted()
-        bench.flow.acked(0.0, 1, 3, [[session, sender_id, 1, 1, 1, False]])
-    assert "red" not in bench.outbox.queues
-    bench.post(b"2")
-    assert bench.submitted() == [(bench.numbering.sender_id, 1, [b"2"])]
-    assert bench.numbering.sender_id != old.sender_id
-    assert "blue" in bench.outbox.queues, "a queue with pending messages is kept"
-    assert not waiting[0].done()
+    bench.ack(0)
+    callers += bench.post(b"5")
+    if has_failover:  # The new writer knows of no conflict, and would store the second submission at once.
+        bench.log.spoiled.clear()
+        bench.flow.opened(0.0, 1)
+        del bench.sent[:]
+    bench.serve()
+    assert seqs(callers) == [ConflictingRetry, 1, 2, 3, 4]
+
+
+# ---------------------------------------------------------------------- side streams
+
+
+@pytest.mark.guarantee("G4")
+def test_a_send_overtakes_a_backlog_unless_its_session_has_a_part_in_it():
+    bench = OutboxHarness(limits=Limits(turn_runs_max=2, in_flight_messages_max=3))
+    bench.post(*[b"posted"] * 6)
+    bench.submitted()
+    bench.post(b"behind", awaited=True)
+    bench.post(b"ahead", session="blue", awaited=True)
+    assert bench.submitted() == [[b"ahead"]]
+    bench.serve()
+    assert bench.log.cluster.bodies("red") == [*[b"posted"] * 6, b"behind"]
+
+
+def test_urgent_messages_do_not_starve_a_backlog():
+    bench = OutboxHarness(limits=Limits(turn_runs_max=1, in_flight_messages_max=1))
+    backlog = bench.post(*[b"posted"] * 4)
+    for _ in range(8):
+        bench.post(b"urgent", b"urgent", session="blue", awaited=True)
+        bench.submitted()
+        bench.ack()
+    assert seqs(backlog) == [1, 2, 3, 4]
+
+
+@pytest.mark.guarantee("G4")
+def test_a_call_that_waits_for_its_attachment_delays_only_the_later_messages_of_its_session():
+    bench, written = OutboxHarness(), set()
+    bench.outbox.prepare = lambda message, _: message.session in written
+    bench.post(b"before")
+    for session in "red", "blue":
+        bench.outbox.enqueue_attached(Attachment("shop", [b"large"]), session, b"call", "ann", Caller(), 1, None)
+    bench.serve()
+    bench.post(b"after")
+    bench.post(b"other", session="green")
+    for ready, stored in (None, [1, 0, 1]), ("blue", [1, 1, 1]), ("red", [3, 1, 1]):
+        written.add(ready)
+        bench.serve()
+        assert [len(bench.log.cluster.bodies(name)) for name in ("red", "blue", "green")] == stored
+    assert bench.log.cluster.bodies("red") == [b"before", b"call", b"after"]
+    assert not bench.outbox.attachments

@@ -18,7 +18,7 @@ system = partial(fake_session_actor.system, sender="ann")
 
 def sizes(actor):
     """Return the number of messages in each submission."""
-    return [sum(len(run[4]) for run in message.runs) for message in actor.received(wire.Submit)]
+    return [len(message.batch) for message in actor.received(wire.Submit)]
 
 
 @in_loop
@@ -82,7 +82,7 @@ async def test_only_an_urgent_message_is_submitted_before_a_backlog_of_posts_to_
             client.post(f"room-{number}", b"")
         client.post("late", b"", **urgent)
         await until(lambda: not client.waiting, "all are acked")
-        sessions = [run[0] for message in actor.received(wire.Submit)[1:] for run in message.runs]
+        sessions = [session for rows in actor.submitted()[1:] for session, _, _ in rows]
         assert sessions.index("late") == (0 if urgent else 1_000)
 
 

@@ -8,14 +8,14 @@ from statistics import median
 
 import pytest
 
-from fake_session_actor import in_loop, single_runs, systems, until
-from outbox_harness import Caller, OutboxHarness, file_outbox
+from fake_session_actor import in_loop, systems, until
+from outbox_harness import Caller, MemoryFile, OutboxHarness
 from trilogue import wire
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client import Limits
 from trilogue.client.outbox.outbox import Outbox
-from trilogue.client.outbox.session_queue import Attachment
+from trilogue.client.outbox.parcels import Attachment
 from trilogue.client.outbox.submit_pacing import Pacer
 
 LINGER_S = 0.002
@@ -30,16 +30,15 @@ def rooms(partitions, each=8):
 
 
 def sizes(actors):
-    return [sum(len(run[4]) for run in message.runs) for actor in actors for message in actor.received(wire.Submit)]
+    return [len(message.batch) for actor in actors for message in actor.received(wire.Submit)]
 
 
 def acks_at_once(actors):
     """The fake's own bookkeeping is too slow for thousands of messages."""
     for actor in actors:
 
-        def ack(connection, runs, actor=actor):
-            acks = [[session, sender_id, n, len(bodies), n, False] for session, sender_id, n, _, bodies in runs]
-            connection.send(wire.Acked(actor.epoch, 3, acks, 1))
+        def ack(connection, submit, actor=actor):
+            connection.send(wire.Acked(submit.id, actor.epoch, 3, 1, [1] * len(submit.batch)))
 
         actor.submit = ack
 
@@ -73,8 +72,8 @@ async def test_submissions_are_as_large_with_many_partitions_as_with_one(partiti
 
 
 @in_loop
-async def test_a_full_submission_does_not_wait_for_the_other_partitions():
-    limits = Limits(post_linger_ms=2, send_linger_ms=1, submit_bytes_max=64 * 1024)
+async def test_a_half_full_submission_does_not_wait_for_the_other_partitions():
+    limits = Limits(post_linger_ms=2, send_linger_ms=1, submit_bytes_max=40 * 1024)
     assert 128 <= await usual_size(12, 12_000, limits) < 200
 
 
@@ -118,7 +117,7 @@ async def test_what_is_urgent_does_not_wait_for_the_posts_to_other_partitions(ki
 
 @pytest.mark.parametrize("kind", ["post", "send", "large call"])
 def test_a_message_stays_urgent_if_a_submission_leaves_while_it_is_being_saved(kind):
-    outbox, _ = file_outbox()
+    outbox = (file := MemoryFile()).open()
     outbox.new_pacer = partial(Pacer, LINGER_S / 2, LINGER_S)
     outbox.prepare = lambda *_: True
     harness = OutboxHarness(outbox)
@@ -128,10 +127,10 @@ def test_a_message_stays_urgent_if_a_submission_leaves_while_it_is_being_saved(k
         outbox.enqueue_attached(Attachment("shop", [b"arguments"]), "red", b"later", "ann", Caller(), 1, None)
     else:
         outbox.enqueue("red", b"later", "ann", Caller(), 1, awaited=kind == "send")
-    outbox.committed(None)
-    assert [bodies for _, _, bodies in harness.submitted(0.0)] == [[b"earlier"]]
-    outbox.committed(None)
-    assert [bodies for _, _, bodies in harness.submitted(LINGER_S)] == ([] if kind == "post" else [[b"later"]])
+    file.commit()
+    assert harness.submitted(0.0) == [[b"earlier"]]
+    file.commit()
+    assert harness.submitted(LINGER_S) == ([] if kind == "post" else [[b"later"]])
 
 
 @in_loop
@@ -172,5 +171,4 @@ def test_the_oldest_posts_of_busy_rooms_leave_in_the_first_submission(room_count
     for number in range(20_000):
         outbox.enqueue(f"room-{number % room_count}", b"%d" % number, f"member-{number % 7}", Caller(), 0)
     outbox.save()
-    runs, _ = outbox.flow(0).take(0.0)
-    assert {int(body) for run in single_runs(runs) for body in run[4]} >= {*range(1000)}
+    assert {*map(int, outbox.flow(0).take(0.0).batch.bodies)} >= {*range(1000)}

@@ -15,69 +15,62 @@ from pathlib import Path
 import pytest
 
 from trilogue.actors.protocol.errors import OutboxDiskFull, OutboxInUse, OutboxUnusable
-from trilogue.client.outbox.durable import OutboxCommit
+from trilogue.client.outbox.durable import AttachmentRow, OutboxCommit, SavedBatch, SavedStreams
 from trilogue.client.outbox.sqlite_file import OutboxFile
+from trilogue.wire import Batch
 
-ID = "a" * 32
+PRELUDE = """
+import sys
+from trilogue.client.outbox.durable import Batch, OutboxCommit, SavedBatch, SavedStreams
+from trilogue.client.outbox.sqlite_file import OutboxFile, OutboxInUse, OutboxUnusable
+def commit(n, bodies=(b"one",), **more):
+    return OutboxCommit({n: SavedBatch(Batch("red", "ann", "secret", n, 0, 0, 1, [*bodies]), [], {})}, **more)
+"""
 
 
 def opened(path: Path) -> OutboxFile:
-    return OutboxFile(str(path), lambda: ID)
+    return OutboxFile(str(path))
 
 
-def commit(batch_id: int, *bodies: bytes, first_n: int = 1, delete: list[int] | None = None, upto: int = 0) -> OutboxCommit:
-    runs = [["red", "ann", ID, first_n, [1] * len(bodies), list(bodies)]] if bodies else []
-    queues = [("red", "ann", ID, upto + 1, 0)] if upto else []
-    return OutboxCommit(batch_id if bodies else 0, runs, queues, delete or [], None, False)
+def commit(n: int, *bodies: bytes) -> OutboxCommit:
+    return OutboxCommit({n: SavedBatch(Batch("red", "ann", "secret", n, 0, 0, 1, [*bodies]), [], {})})
+
+
+def bodies_in(file: OutboxFile) -> dict[int, list[bytes]]:
+    return {number: batch.messages.bodies for number, batch in file.load().batches.items()}
 
 
 @pytest.mark.guarantee("G10")
 def test_committed_batches_survive_reopening(tmp_path: Path) -> None:
     file = opened(tmp_path / "a.db")
     file.commit(commit(1, b"one", b"two"))
-    file.commit(commit(2, b"three", first_n=3))
+    file.commit(commit(3, b"three"))
     file.close()
     assert sorted(os.listdir(tmp_path)) == ["a.db"]
-    stored = opened(tmp_path / "a.db").load()
-    assert stored.outbox_id == ID
-    assert [number for number, _ in stored.batches] == [1, 2]
-    assert [run[5] for _, runs in stored.batches for run in runs] == [[b"one", b"two"], [b"three"]]
+    assert bodies_in(opened(tmp_path / "a.db")) == {1: [b"one", b"two"], 3: [b"three"]}
 
 
-def test_deleting_a_batch_keeps_the_next_n_of_its_senders(tmp_path: Path) -> None:
-    file = opened(tmp_path / "a.db")
-    file.commit(commit(1, b"one"))
-    file.commit(commit(2, delete=[1], upto=1))
+def test_one_commit_deletes_and_rewrites_batches_and_saves_the_streams(tmp_path: Path) -> None:
+    file, streams = opened(tmp_path / "a.db"), SavedStreams(3, {0: ("secret", [(1, "room\x00")])})
+    attachments = [AttachmentRow(n, "shop", [bytes(1 << 20), b"%d" % n]) for n in (1, 3)]
+    file.commit(commit(1, b"one")._replace(attachments=attachments[:1]))
+    file.commit(commit(2, b"two", b"three")._replace(attachments=attachments[1:]))
+    file.commit(commit(2, b"three")._replace(delete=[1], detach=[1], streams=streams, system="here"))
     file.close()
-    stored = opened(tmp_path / "a.db").load()
-    assert stored.batches == []
-    assert stored.queues == [("red", "ann", ID, 2, 0)]
-
-
-def test_a_commit_with_over_a_thousand_queue_rows_writes_them_all(tmp_path: Path) -> None:
-    file = opened(tmp_path / "a.db")
-    rows = [(f"room\x00{k}", "ann", ID, k + 1, k % 2) for k in range(1, 1234)]
-    file.commit(OutboxCommit(0, [], rows, [], "b" * 32, False))
-    assert sorted(file.load().queues) == sorted(rows)
-    file.commit(OutboxCommit(0, [], [], [], None, True))
-    stored = file.load()
-    assert sorted(stored.queues) == sorted(row for row in rows if not row[4])
-    assert stored.outbox_id == "b" * 32
+    stored = (file := opened(tmp_path / "a.db")).load()
+    assert (bodies_in(file), stored.streams, stored.attachments, stored.system) == ({2: [b"three"]}, streams, attachments[1:], "here")
 
 
 @pytest.mark.guarantee("G10")
 def test_saved_messages_survive_kill_9_at_any_moment(tmp_path: Path) -> None:
     """A child process commits batches in a loop and reports each one, until it is killed."""
-    program = textwrap.dedent("""
-        import sys
-        from trilogue.client.outbox.sqlite_file import OutboxCommit, OutboxFile
-        file = OutboxFile(sys.argv[1], lambda: "a" * 32)
+    program = PRELUDE + textwrap.dedent("""
+        file = OutboxFile(sys.argv[1])
         for number in range(1, 1_000_000):
             first_n = 5 * number - 4
             bodies = [b"%d" % n + b"x" * 500 for n in range(first_n, first_n + 5)]
-            delete = [number - 20] if number > 20 else []
-            queues = [("red", "ann", "a" * 32, 5 * (number - 20) + 1, 0)] if delete else []
-            file.commit(OutboxCommit(number, [["red", "ann", "a" * 32, first_n, [1] * 5, bodies]], queues, delete, None, False))
+            deleted = {"delete": [first_n - 100], "streams": SavedStreams(first_n - 96)} if number > 20 else {}
+            file.commit(commit(first_n, bodies, **deleted))
             print(number, flush=True)
     """)
     path = tmp_path / "a.db"
@@ -93,18 +86,16 @@ def test_saved_messages_survive_kill_9_at_any_moment(tmp_path: Path) -> None:
         file.close()
         for leftover in tmp_path.glob("a.db-*"):
             leftover.unlink()
-        settled = stored.queues[0][3] - 1 if stored.queues else 0
-        found = [body for _, runs in stored.batches for run in runs for body in run[5]]
+        settled = stored.streams.last_n
+        found = [body for batch in stored.batches.values() for body in batch.messages.bodies]
         numbers = [int(body.rstrip(b"x")) for body in found]
         assert numbers == list(range(settled + 1, settled + 1 + len(numbers))), "no gap, nothing twice"
         assert settled + len(numbers) >= 5 * printed[-1], "every reported commit is in the file"
 
 
-HOLD = """
-import sys
-from trilogue.client.outbox.sqlite_file import OutboxCommit, OutboxFile
-file = OutboxFile(sys.argv[1], lambda: "a" * 32)
-file.commit(OutboxCommit(1, [["red", "ann", "a" * 32, 1, [1], [b"one"]]], [], [], None, False))
+HOLD = PRELUDE + """
+file = OutboxFile(sys.argv[1])
+file.commit(commit(1))
 print("open", flush=True)
 sys.stdin.read()
 """
@@ -130,7 +121,7 @@ def test_the_error_for_a_locked_file_names_the_locking_process_even_through_a_li
     for name in ("a.db", "link.db", "hard.db"):
         with pytest.raises(OutboxInUse, match=f"process {os.getpid()}"):
             opened(tmp_path / name)
-    look = "import sqlite3, sys; sqlite3.connect(sys.argv[1], timeout=0).execute('SELECT * FROM outbox').fetchone()"
+    look = "import sqlite3, sys; sqlite3.connect(sys.argv[1], timeout=0).execute('SELECT * FROM streams').fetchone()"
     other = subprocess.run([sys.executable, "-c", look, str(tmp_path / "a.db")], capture_output=True, text=True)
     assert "database is locked" in other.stderr, "a refused open must not release the lock"
     file.close()
@@ -150,19 +141,20 @@ def test_deleting_the_files_beside_the_outbox_file_does_not_let_a_second_process
         assert file.load().log_is_lost, "it was killed after its log had been deleted"
         file.close()
     file = opened(path)
-    file.commit(OutboxCommit(0, [], [], [], "b" * 32, forget_retired=True))
-    assert not file.load().log_is_lost, "nothing is left of the old numbers"
+    file.load()
+    file.commit(OutboxCommit({}, streams=SavedStreams()))
+    assert not file.load().log_is_lost, "the old streams get no new messages"
     file.close()
 
 
 @pytest.mark.guarantee("G10")
 def test_a_deleted_wal_is_recreated_by_the_next_commit(tmp_path: Path) -> None:
     path = tmp_path / "a.db"
-    again = "import os; os.unlink(sys.argv[1] + '-wal'); file.commit(OutboxCommit(2, [], [], [], None, False)); print("
+    again = "import os; os.unlink(sys.argv[1] + '-wal'); file.commit(commit(2)); print("
     with another_process(HOLD.replace("print(", again), path):
         pass
     stored = opened(path).load()
-    assert [number for number, _ in stored.batches] == [1, 2]
+    assert [*stored.batches] == [1, 2]
     assert not stored.log_is_lost
 
 
@@ -173,15 +165,15 @@ def test_a_removed_file_is_recreated_with_all_its_contents(tmp_path: Path) -> No
     file.commit(commit(1, b"one"))
     for number, remove in enumerate((path.unlink, lambda: path.rename(elsewhere)), 2):
         remove()
-        file.commit(commit(number, b"more", first_n=number))
+        file.commit(commit(number, b"more"))
         with pytest.raises(OutboxInUse):
             opened(path)
     assert sorted(os.listdir(tmp_path)) == ["a.db", "a.db-wal", "b.db"]
     path.unlink()
     file.close()
     stored = opened(path).load()
-    assert [number for number, _ in stored.batches] == [1, 2, 3]
-    assert (stored.outbox_id, stored.log_is_lost) == (ID, False)
+    assert [*stored.batches] == [1, 2, 3]
+    assert not stored.log_is_lost
 
 
 @pytest.mark.guarantee("G10")
@@ -193,12 +185,12 @@ def test_commits_are_refused_after_the_outbox_file_is_replaced_by_another_file(t
     another = opened(path)
     another.commit(commit(1, b"another"))
     with pytest.raises(OutboxUnusable, match="was replaced while it was in use"):
-        file.commit(commit(2, b"two", first_n=2))
+        file.commit(commit(2, b"two"))
     with pytest.raises(OutboxUnusable, match="was replaced while it was in use"):
         file.close()
     assert Path(f"{path}-wal").exists()
     another.close()
-    assert [run[5] for _, [run] in opened(path).load().batches] == [[b"another"]]
+    assert bodies_in(opened(path)) == {1: [b"another"]}
 
 
 def test_an_exhausted_quota_counts_as_a_full_disk(tmp_path: Path) -> None:
@@ -217,12 +209,9 @@ def test_an_exhausted_quota_counts_as_a_full_disk(tmp_path: Path) -> None:
 def test_a_forked_child_neither_holds_the_lock_nor_changes_the_file(tmp_path: Path) -> None:
     """One child runs garbage collection and exits normally. Another child outlives the parent's use of the file."""
     path = tmp_path / "a.db"
-    program = textwrap.dedent("""
-        import gc, os, sys, time
-        from trilogue.client.outbox.sqlite_file import OutboxCommit, OutboxFile, OutboxInUse, OutboxUnusable
-        def commit(number):
-            return OutboxCommit(number, [["red", "ann", "a" * 32, number, [1], [b"%d" % number]]], [], [], None, False)
-        file = OutboxFile(sys.argv[1], lambda: "a" * 32)
+    program = PRELUDE + textwrap.dedent("""
+        import gc, os
+        file = OutboxFile(sys.argv[1])
         file.commit(commit(1))
         out, into = os.pipe()
         lasting = os.fork()
@@ -230,7 +219,7 @@ def test_a_forked_child_neither_holds_the_lock_nor_changes_the_file(tmp_path: Pa
             os.close(into)
             os.read(out, 1)  # until the parent has ended
             try:
-                OutboxFile(sys.argv[1], lambda: "a" * 32)
+                OutboxFile(sys.argv[1])
             except OutboxInUse as error:
                 os._exit("when this one was forked" not in str(error))
             os._exit(1)
@@ -246,7 +235,7 @@ def test_a_forked_child_neither_holds_the_lock_nor_changes_the_file(tmp_path: Pa
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
         file.commit(commit(2))
         file.close()
-        file = OutboxFile(sys.argv[1], lambda: "a" * 32)  # succeeds although a child is alive
+        file = OutboxFile(sys.argv[1])  # succeeds although a child is alive
         assert len(file.load().batches) == 2
         file.close()
         os.close(into)
@@ -271,14 +260,14 @@ def test_a_full_disk_raises_outbox_disk_full_and_keeps_the_saved_batches(tmp_pat
         file = opened(tmp_path / "a.db")
         file.commit(commit(1, b"one"))
         with pytest.raises(OutboxDiskFull, match=r"a\.db is full: free some space"):
-            file.commit(commit(2, bytes(2_000_000), first_n=2))
-        file.commit(commit(2, b"two", first_n=2))
+            file.commit(commit(2, bytes(2_000_000)))
+        file.commit(commit(2, b"two"))
         fill(tmp_path / "filler")
         with pytest.raises(OutboxDiskFull):
-            file.commit(commit(3, bytes(2_000_000), first_n=3))
+            file.commit(commit(3, bytes(2_000_000)))
         file.close()
         file = opened(tmp_path / "a.db")
-        assert [number for number, _ in file.load().batches] == [1, 2]
+        assert [*file.load().batches] == [1, 2]
         fill(tmp_path / "another")
         with pytest.raises(OutboxDiskFull):
             opened(tmp_path / "b.db")
@@ -344,11 +333,10 @@ def test_an_unwritable_directory_is_not_reported_as_missing() -> None:
 
 def test_an_empty_file_becomes_an_outbox(tmp_path: Path) -> None:
     (tmp_path / "a.db").touch()
-    assert opened(tmp_path / "a.db").load().batches == []
+    assert opened(tmp_path / "a.db").load().batches == {}
 
 
 def test_a_database_error_raises_outbox_unusable(tmp_path: Path) -> None:
     file = opened(tmp_path / "a.db")
-    file.commit(commit(1, b"one"))
     with pytest.raises(OutboxUnusable, match="IntegrityError"):
-        file.commit(commit(1, b"the same group again"))
+        file.commit(OutboxCommit({}, cursors=[("ui", "red", None)]))

@@ -410,8 +410,7 @@ class FileOutbox(Outbox):
             open_rows, parts = flow.drop_after(self._saved_n)
             unsaved += [*open_rows, *(message for _, columns in parts for message in columns.messages())]
         self.refuse(sorted(unsaved, key=ticket_of), error)
-        self._sealed_ticket = self._saved_ticket = self.last_ticket
-        self._saved_n = self.last_n
+        self._sealed_ticket, self._saved_n = self.last_ticket, self.last_n
         waiters = [*(notify for _, notify in self._savers), *self._changes.confirmers]
         self._savers.clear()
         self._changes.confirmers = []

@@ -449,7 +449,7 @@ class Outbox:
             self.settled(columns.ns)
             details = stream.origin, acked.copies, acked.epoch, acked.machines
             StoredMessages(columns.tickets, columns.sessions, seqs, columns.senders, columns.ns, details).report(columns.owners)
-        self._progressed()
+            self._progressed()
 
     def _settle_each(self, flow: PartitionFlow, stream: Stream, parcel: Parcel, acked: wire.Acked) -> None:
         notes = {note.row: note for note in acked.notes}
@@ -486,11 +486,11 @@ class Outbox:
                 self.fail(message, error)
         if kept:
             self.keep(stream, parcel.columns.take(kept))
-        self.forget(settled)
         if moved:
             stream.successor = stream.successor or Stream(self._fresh_id())
             flow.add(stream.successor, Parcel(columns := parcel.columns.take(moved)))
             self.changed(columns.ns)
+        self.forget(settled)
 
     def end_stream(self, stream: Stream) -> None:
         """Give no new message to this stream, whose numbers somebody else may have used."""

@@ -142,7 +142,7 @@ class PartitionFlow:
         self._is_paused = False
         self._is_oldest_next = False  # Side streams go first only every other time, so that they starve nothing.
         self._last_id = 0
-        self._repeats: deque[wire.Submit] = deque()
+        self._repeats: deque[tuple[Lane, Parcel]] = deque()  # In flight, and due to be submitted again.
 
     @property
     def waiting(self) -> bool:
@@ -346,8 +346,8 @@ class PartitionFlow:
         """Return the next submission, or None if nothing can be submitted now."""
         if not self.is_open:
             return None
-        if self._repeats:
-            return self._repeats.popleft()
+        if self._repeats and (repeated := self._repeated()) is not None:
+            return repeated
         outbox, limits, pacer, window = self._outbox, self._limits, self.pacer, self._outbox.window
         if self.in_flight_messages >= limits.in_flight_messages_max or self.in_flight_bytes >= limits.in_flight_bytes_max:
             return None
@@ -499,15 +499,22 @@ class PartitionFlow:
         return None if next_due == inf else next_due
 
     def _repeat(self, lane: Lane) -> None:
-        """Submit the first parcels in flight again under their ids, so that a SessionActor which has them ignores that."""
         room = self._limits.submit_bytes_max
         for parcel in islice(lane.parcels, lane.sent):
             room -= cost_bytes(len(parcel.columns.ns), parcel.size_bytes)
-            if (room < 0 and parcel is not lane.parcels[0]) or self._sendable(lane, parcel) < len(parcel.columns.ns):
+            if room < 0 and parcel is not lane.parcels[0]:
                 return
-            parcel.submissions += 1
-            batch, given_up = self._contents(lane.stream, parcel.columns)
-            self._repeats.append(wire.Submit(parcel.id, batch, lane.stream.secret, parcel.after, given_up))
+            self._repeats.append((lane, parcel))
+
+    def _repeated(self) -> wire.Submit | None:
+        """Return the next repeat. It has the same id, so that a SessionActor which has the submission ignores it."""
+        while self._repeats:
+            lane, parcel = self._repeats.popleft()
+            if parcel in lane.parcels and self._sendable(lane, parcel) == len(parcel.columns.ns):
+                parcel.submissions += 1
+                batch, given_up = self._contents(lane.stream, parcel.columns)
+                return wire.Submit(parcel.id, batch, lane.stream.secret, parcel.after, given_up)
+        return None
 
     # ------------------------------------------------------------------ responses
 

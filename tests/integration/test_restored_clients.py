@@ -188,7 +188,7 @@ async def running_outbox_file(site: Site, name: str) -> Party:
     await is_told(lambda: client.send(name, b"pending"))
     await client.close()
     successor = await site.client(outbox=site.root / name)
-    with pytest.raises(ProofOfLoss, match="lacks the last 1 message"):
+    with pytest.raises(ProofOfLoss, match="lacks messages that it had acked"):
         await successor.flush()
     await successor.send(name, b"next")
     assert [body for body in await site.bodies(name) if body != b'"new"'] == [b"kept", b"pending", b"next"]
@@ -204,7 +204,7 @@ async def closed_outbox_file(site: Site, name: str) -> Party:
     await send(b"lost")
     await send(b"lost")
     yield
-    with pytest.raises(ProofOfLoss, match=r"lacks the last 2 messages .* restore .* send it again"):
+    with pytest.raises(ProofOfLoss, match=r"lacks messages that it had acked .* restore .* send it again"):
         await send(b"refused")
     await send(b"next")
     assert [body for body in await site.bodies(name) if body != b'"new"'] == [b"kept", b"next"]

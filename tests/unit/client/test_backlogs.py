@@ -76,21 +76,3 @@ async def test_a_members_grants_are_read_once_and_then_only_their_changes(system
         patch.setattr(grants.GrantTable, "take", lambda table, body: decoded.append(body) or take(table, body))
         assert await client.unread_counts("ann", read=[], session="room-1") == {}
     assert len(decoded) == 1
-
-
-@in_system
-async def test_a_response_with_many_runs_of_a_session_moves_its_backlog_once(system):
-    class CountedFields(list):
-        moves = 0
-
-        def __delitem__(self, part):
-            self.moves += 1
-            super().__delitem__(part)
-
-    senders = [f"user-{k // 4 % 7}" for k in range(2000)]
-    posted = system.client.post_many([("room", b"")] * len(senders), sender=senders)
-    queue = system.client._outbox.queues["room"]
-    queue.fields = fields = CountedFields(queue.fields)
-    assert [(ack.seq, ack.sender) for ack in await posted] == [*enumerate(senders, 1)]
-    assert not fields
-    assert fields.moves < 20

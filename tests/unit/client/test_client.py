@@ -42,7 +42,7 @@ async def test_an_ack_has_the_session_seq_sender_and_epoch() -> None:
         first, second = await client.send("room", b"1"), await client.send("room", b"2", sender="bob")
     assert (first.session, first.seq, first.sender, first.n, first.copies, first.epoch) == ("room", 1, "ann", 1, 3, 1)
     assert first.sender_id.startswith("ann/")
-    assert (second.seq, second.sender, second.n, second.duplicate) == (2, "bob", 1, False)
+    assert (second.seq, second.sender, second.n, second.duplicate) == (2, "bob", 2, False)
 
 
 @in_loop
@@ -51,7 +51,7 @@ async def test_posts_in_one_loop_iteration_form_one_submission() -> None:
         await client.send("room", b"0")
         acks = await asyncio.gather(*(client.post("room", b"%d" % k) for k in range(50)))
         assert [ack.seq for ack in acks] == list(range(2, 52))
-        assert [len(run[4]) for message in actor.received(wire.Submit) for run in message.runs] == [1, 50]
+        assert [*map(len, actor.submitted())] == [1, 50]
 
 
 @in_loop
@@ -60,7 +60,7 @@ async def test_an_idle_client_sends_immediately_and_batches_the_following_sends(
         await client.send("room", b"0")
         acks = await asyncio.gather(*(client.send("room", b"%d" % k) for k in range(1, 51)))
         assert [ack.seq for ack in acks] == list(range(2, 52))
-        assert [len(run[4]) for message in actor.received(wire.Submit) for run in message.runs] == [1, 1, 49]
+        assert [*map(len, actor.submitted())] == [1, 1, 49]
         assert actor.cluster.bodies("room") == [b"%d" % k for k in range(51)]
 
 
@@ -186,15 +186,14 @@ async def test_the_client_submits_nothing_until_the_partition_is_open() -> None:
 
 
 @in_loop
-async def test_detected_data_loss_stops_the_sender_and_the_error_suggests_verify() -> None:
+async def test_detected_data_loss_stops_the_partition_and_the_error_suggests_verify() -> None:
     async with system() as (client, actor):
         await client.send("room", b"1")
         actor.cluster.sessions.clear()
         with pytest.raises(ProofOfLoss, match="trilogue verify"):
             await client.send("room", b"2")
         with pytest.raises(ProofOfLoss):
-            client.post("room", b"3")
-        assert (await client.send("another room", b"1")).seq == 1
+            client.post("another room", b"3")
 
 
 @in_loop
@@ -206,7 +205,8 @@ async def test_a_conflict_raises_and_the_sender_continues_under_a_new_id() -> No
             await client.send("room", b"1")
         actor.refuse = lambda session, sender_id, n: None
         ack = await client.send("room", b"2")
-        assert (ack.seq, ack.n) == (1, 1)
+        assert ack.seq == 1
+        assert len({submit.secret for submit in actor.received(wire.Submit)}) == 2
 
 
 @in_loop
@@ -216,12 +216,12 @@ async def test_flush_waits_for_earlier_messages_and_raises_their_refusal() -> No
         futures = [client.post(f"room-{k % 3}", b"%d" % k) for k in range(30)]
         await asyncio.gather(client.flush(), client.flush())
         assert all(future.done() for future in futures)
-        actor.refuse = lambda session, sender_id, n: (Code.MESSAGE_TOO_LARGE, "too large", n) if n == 11 else None
+        actor.refuse = lambda session, sender_id, n: (Code.MESSAGE_TOO_LARGE, "too large", n) if n == 31 else None
         refused, stored = client.post("room-0", b"x"), client.post("room-0", b"y")
         with pytest.raises(MessageTooLarge):
             await client.flush()
         assert isinstance(refused.exception(), MessageTooLarge)
-        assert stored.result().n == 12
+        assert stored.result().seq == 11
 
 
 @in_loop
@@ -341,8 +341,8 @@ async def test_a_malformed_response_closes_only_that_connection() -> None:
         await client.send("room", b"0")
         for nonsense in (
             raw(wire.Acked, 1),
-            wire.Acked(1, 3, [["room"]], 1),
-            wire.Refused("x", 5),
+            wire.Acked(1, 1, 3, 1, [["room"]]),
+            wire.Refused("x", 5, 0, ""),
             wire.Open(0, None, 3, 1),
         ):
             connection = actor.submitter

@@ -1,8 +1,8 @@
 """Deadlines and cancellation report the true outcome, and do not block later messages (G4, G5, G8, G10)."""
 
 import asyncio
+import contextlib
 import shutil
-import sqlite3
 from functools import partial
 from pathlib import Path
 
@@ -12,6 +12,7 @@ import fake_session_actor
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop, until
 from trilogue import wire
 from trilogue.client import Ack, Client, GivenUp, InvalidRange, SyncClient, TrilogueError, Unsent
+from trilogue.client.outbox.sqlite_file import OutboxFile
 
 SOON_S = 0.02
 
@@ -26,6 +27,11 @@ async def shut(client: Client, actor: FakeSessionActor) -> None:
     await until(lambda: client.trouble, "the reason")
 
 
+def given_up_in(path: Path | str) -> list[int]:
+    with contextlib.closing(OutboxFile(str(path))) as file:
+        return [n for batch in file.load().batches.values() for n in batch.given_up]
+
+
 async def fails(future: asyncio.Future[Ack]) -> GivenUp:
     with pytest.raises(GivenUp) as reported:
         await future
@@ -34,7 +40,7 @@ async def fails(future: asyncio.Future[Ack]) -> GivenUp:
 
 @in_loop
 @pytest.mark.guarantee("G4", "G8")
-async def test_a_message_that_expires_unsent_is_skipped_without_blocking_later_messages() -> None:
+async def test_a_message_that_expires_unsent_is_dropped_without_blocking_later_messages() -> None:
     async with system() as (client, actor):
         await shut(client, actor)
         future = client.post("room", b"1", deadline_s=SOON_S)
@@ -44,9 +50,9 @@ async def test_a_message_that_expires_unsent_is_skipped_without_blocking_later_m
         assert "had no answer within 0.02 s, and was given up: it is not stored, and never will be" in str(error)
         assert not behind.done()
         actor.open()
-        assert (await behind).n == 3
+        assert (await behind).seq == 2
         assert actor.cluster.bodies("room") == [b"0", b"2"]
-        assert {n for _, _, n in actor.cluster.skips} == {2}
+        assert not actor.cluster.skips
         assert client.waiting == 0
 
 
@@ -56,7 +62,7 @@ async def test_a_message_stored_before_its_deadline_can_be_acked_after_the_deadl
     async with system() as (client, actor):
         actor.holding = True
         future = client.post("room", b"1", deadline_s=SOON_S)
-        await until(lambda: actor.received(wire.GiveUp), "the question what became of it")
+        await asyncio.sleep(2 * SOON_S)
         actor.release()
         ack = await future
         assert (ack.seq, ack.n) == (1, 1)
@@ -87,7 +93,7 @@ async def test_a_message_lost_in_transit_is_reported_as_not_stored_after_its_dea
         await client.send("room", b"0")
         actor.silent = True
         future = client.post("room", b"1", deadline_s=SOON_S)
-        await until(lambda: actor.received(wire.GiveUp), "the question, into the silence")
+        await asyncio.sleep(2 * SOON_S)
         actor.silent = False
         actor.hang_up()
         assert not (await fails(future)).may_be_stored
@@ -101,7 +107,8 @@ async def test_the_deadline_of_an_acked_message_has_no_effect() -> None:
         acks = await asyncio.gather(*(client.send("room", b"%d" % k, deadline_s=SOON_S) for k in range(20)))
         assert [ack.seq for ack in acks] == list(range(1, 21))
         await asyncio.sleep(2 * SOON_S)
-        assert not actor.received(wire.GiveUp)
+        assert not any(submit.given_up for submit in actor.received(wire.Submit))
+        await client.flush()
 
 
 @in_loop
@@ -119,10 +126,11 @@ async def test_the_deadline_of_a_message_still_applies_after_the_future_of_its_p
 
 
 @in_loop
-async def test_flush_waits_for_the_outcome_of_an_expired_message_before_it_raises() -> None:
+async def test_flush_waits_for_all_outcomes_before_it_raises_that_of_an_expired_message() -> None:
     async with system() as (client, actor):
         await shut(client, actor)
         future = client.post("room", b"1", deadline_s=SOON_S)
+        client.post("room", b"2")
         flush = asyncio.create_task(client.flush())
         await fails(future)
         assert not flush.done()
@@ -145,7 +153,6 @@ async def test_hundreds_of_expired_messages_do_not_reorder_the_others() -> None:
             assert not (await fails(future)).may_be_stored
         actor.open()
         assert [ack.seq for ack in await asyncio.gather(*kept, last)] == [2, 3, 4, 5]
-        assert len(actor.received(wire.GiveUp)) <= 10, "consecutive numbers are given up together"
 
 
 @pytest.mark.parametrize("deadline_s", [0, -1.0, float("nan"), float("inf")])
@@ -214,8 +221,9 @@ async def test_the_next_client_does_not_send_abandoned_messages(tmp_path: Path) 
     path = tmp_path / "ann.db"
     async with system(outbox=path) as (client, actor):
         await shut(client, actor)
-        cancelled, passed = client.post("room", b"1"), client.post("room", b"2", deadline_s=SOON_S)
+        cancelled, passed = client.post("room", b"1"), client.post("room", b"2", deadline_s=1)
         kept = client.post("room", b"3")
+        await client.saved()
         assert client.cancel(cancelled)
         for future in (cancelled, passed):
             assert not (await fails(future)).may_be_stored
@@ -223,15 +231,13 @@ async def test_the_next_client_does_not_send_abandoned_messages(tmp_path: Path) 
         with pytest.raises(TrilogueError):
             await kept
         cluster = actor.cluster
-    with sqlite3.connect(path) as file:
-        assert file.execute("SELECT n FROM given_up ORDER BY n").fetchall() == [(2,), (3,)]
+    assert given_up_in(path) == [2, 3]
     actor = FakeSessionActor(cluster)
     await actor.start()
     async with Client("ann", address=actor.server.address, token=TOKEN, outbox=path) as client:
         await client.flush()  # It raises nothing, because the previous client has reported them.
         assert cluster.bodies("room") == [b"0", b"3"]
-    with sqlite3.connect(path) as file:
-        assert file.execute("SELECT count(*) FROM given_up").fetchone() == (0,)
+    assert given_up_in(path) == []
     await actor.server.close()
 
 
@@ -242,19 +248,19 @@ async def test_a_given_up_message_is_recorded_in_the_outbox_file_before_its_erro
     async with system(outbox=path) as (client, actor):
         await shut(client, actor)
         future = client.post("room", b"1")
+        await client.saved()
         assert client.cancel(future)
-        reported: list[list[tuple[int]]] = []
+        reported: list[list[int]] = []
 
         def look(_: object) -> None:
             for suffix in ("", "-wal"):  # Read a copy, because the file itself is locked.
                 shutil.copy(f"{path}{suffix}", f"{path}-copy{suffix}")
-            with sqlite3.connect(f"{path}-copy") as file:
-                reported.append(file.execute("SELECT n FROM given_up").fetchall())
+            reported.append(given_up_in(f"{path}-copy"))
 
         future.add_done_callback(look)
         await fails(future)
         await until(lambda: reported, "the callback")
-        assert reported == [[(2,)]]
+        assert reported == [[2]]
 
 
 def test_the_sync_client_supports_deadlines_and_cancel(tmp_path: Path) -> None:

@@ -9,12 +9,11 @@ from typing import Any
 import pytest
 
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop, opened, threaded_actor, until
-from outbox_harness import Caller, OutboxHarness, file_outbox
+from outbox_harness import Caller, MemoryFile, OutboxHarness
 from trilogue import wire
 from trilogue.actors.protocol.limits import OUTBOX_DISK_TRIES
-from trilogue.client import DEFAULT_LIMITS, Client, ConflictingKey, InvalidKey, Limits, OutboxDiskFull, Overloaded, SyncClient
-from trilogue.client.outbox.durable import OutboxContents
-from trilogue.client.outbox.session_queue import MESSAGE_OVERHEAD_BYTES
+from trilogue.client import Client, ConflictingKey, InvalidKey, Limits, OutboxDiskFull, Overloaded, SyncClient
+from trilogue.client.outbox.parcels import MESSAGE_OVERHEAD_BYTES
 
 
 def client_of(actor: FakeSessionActor, outbox: Path | None = None, sender: str = "ann") -> Client:
@@ -68,8 +67,8 @@ async def test_a_retry_after_a_lost_ack_is_not_reported_as_a_duplicate() -> None
 @pytest.mark.guarantee("G5")
 async def test_a_message_resent_from_a_restored_outbox_is_a_duplicate(tmp_path: Path) -> None:
     actor, path, backup = await started(), tmp_path / "ann.db", tmp_path / "backup.db"
-    async with client_of(actor, path):
-        pass
+    async with client_of(actor, path) as client:
+        await client.send("hall", b"0")
     shutil.copy(path, backup)
     for outbox, duplicate in ((path, False), (backup, True)):
         async with client_of(actor, outbox) as client:
@@ -95,17 +94,14 @@ async def test_reusing_a_key_with_a_different_body_raises_without_leaving_a_seq_
 
 
 @in_loop
-async def test_only_runs_with_idempotency_keys_have_a_key_field() -> None:
+async def test_only_batches_with_idempotency_keys_have_a_key_field() -> None:
     actor = await started()
     async with client_of(actor) as client:
         await client.send("room", b"plain")
         futures = [client.post("room", b"%d" % k, key=f"k{k}" if k % 2 else None) for k in range(400)]
         await asyncio.gather(*futures)
         await client.send("room", b"plain again")
-    runs: list[Any] = [run for message in actor.received(wire.Submit) for run in message.runs]
-    assert [len(runs[0]), len(runs[-1])] == [5, 5]
-    assert all(len(run[4]) <= DEFAULT_LIMITS.keyed_run_messages_max for run in runs)
-    assert all(len(run[5]) == len(run[4]) for run in runs[1:-1])
+    assert [submit.batch.keys is None for submit in actor.received(wire.Submit)] == [True, False, True]
     await actor.server.close()
 
 
@@ -117,8 +113,8 @@ OVERHEAD = MESSAGE_OVERHEAD_BYTES
 
 @pytest.mark.parametrize("in_a_file", [False, True])
 def test_a_key_counts_against_the_outbox_byte_limit_until_its_message_is_settled(in_a_file: bool) -> None:
-    outbox, commits = file_outbox(TIGHT) if in_a_file else (None, [])
-    bench = OutboxHarness(outbox, TIGHT)
+    file = MemoryFile()
+    bench = OutboxHarness(file.open(TIGHT) if in_a_file else None, TIGHT)
 
     def hand_over(body: bytes, key: str | None = None) -> None:
         bench.outbox.enqueue("red", body, "ann", Caller(), now_us=1, key=key)
@@ -131,31 +127,29 @@ def test_a_key_counts_against_the_outbox_byte_limit_until_its_message_is_settled
         hand_over(b"pay", "k" * 6)
     hand_over(b"pay", "k" * 5)
     assert bench.outbox.bytes == 1000
-    bench.outbox.save()
-    for _ in commits:
-        assert outbox is not None
-        outbox.committed(None)
+    if in_a_file:
+        file.commit_all()
     bench.submitted()
-    bench.ack(1, 1, 1)
-    assert bench.outbox.bytes == 1000 - (3 + OVERHEAD + 201)
-    bench.ack(2, 4, 2)
+    bench.ack(0)
+    assert bench.outbox.bytes == 1000 - 2 * (3 + OVERHEAD + 201)
+    bench.serve()
     assert (bench.outbox.messages, bench.outbox.bytes) == (0, 0)
 
 
 def test_outbox_byte_count_for_keys_stays_correct_after_a_refusal_or_restart() -> None:
-    outbox, commits = file_outbox()
+    outbox = (file := MemoryFile()).open()
     outbox.enqueue("red", b"pay 7", "ann", Caller(), now_us=1, key="order-7")
     outbox.save()
-    outbox.committed(None)
+    file.commit()
     taken = outbox.bytes
     assert taken == len(b"pay 7") + OVERHEAD + len("order-7")
     outbox.enqueue("red", b"pay 8", "ann", Caller(), now_us=1, key="order-8")
     outbox.save()
     for _ in range(OUTBOX_DISK_TRIES):
-        outbox.committed(OutboxDiskFull("no room"))
+        file.commit(OutboxDiskFull("no room"))
+        outbox.retry()
     assert outbox.bytes == taken
-    next_one, _ = file_outbox(stored=OutboxContents("a" * 32, [], [(1, commits[0].runs)]))
-    assert next_one.bytes == taken
+    assert file.open().bytes == taken
 
 
 def test_the_sync_client_counts_the_key_bytes_of_queued_posts(tmp_path: Path) -> None:

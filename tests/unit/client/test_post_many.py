@@ -7,13 +7,14 @@ import gc
 import itertools
 import random
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from fake_session_actor import TOKEN, in_loop, opened, system, systems, threaded_actor, until
-from outbox_harness import Caller, OutboxHarness, file_outbox
+from fake_session_actor import TOKEN, FakeSessionActor, in_loop, opened, system, systems, threaded_actor, until
+from outbox_harness import Caller, MemoryFile, OutboxHarness
 from trilogue import wire
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import OUTBOX_DISK_TRIES
@@ -59,7 +60,7 @@ def kinds(failure: PostsFailed) -> list[Any]:
 def post_many(harness: OutboxHarness, *bodies: bytes, sessions: tuple[str, ...] = ("red",)) -> Caller:
     caller = Caller()
     many = read_messages([*zip(itertools.cycle(sessions), bodies)], "ann", None, None, harness.outbox.limits)
-    harness.outbox.enqueue_many(many, caller, now_us=1)
+    harness.outbox.enqueue_many(harness.outbox.check_names(many), caller, now_us=1)
     harness.outbox.save()
     return caller
 
@@ -73,7 +74,9 @@ async def test_the_acks_are_in_the_order_of_the_messages_and_equal_those_of_post
             many = client.post_many([("red", b"b"), ("blue", b"c"), ("red", b"d")])
             after = await client.send("red", b"e")
             acks = await many
-            assert [*acks[::2], after] == [(await before)._replace(seq=first + k, n=first - 2 + k) for k in (1, 2, 3)]
+            assert [ack._replace(n=0) for ack in (*acks[::2], after)] == [
+                (await before)._replace(seq=first + k, n=0) for k in (1, 2, 3)
+            ]
         assert (len(acks), acks[1].session, acks[-2].seq) == (3, "blue", 2)
         assert acks == [*acks] == copy.deepcopy(acks)
         assert actor.cluster.bodies("red")[2:] == [b"a", b"b", b"d", b"e"] * 2
@@ -82,30 +85,20 @@ async def test_the_acks_are_in_the_order_of_the_messages_and_equal_those_of_post
         assert client.waiting == 0
 
 
-def test_one_acked_run_can_span_several_calls_and_end_inside_one() -> None:
-    harness = OutboxHarness()
+def test_one_submission_can_span_several_calls_and_end_inside_one() -> None:
+    harness = OutboxHarness(limits=Limits(turn_runs_max=5))
+    harness.log.cluster.sessions["red"] = [("bob", 0, b"")] * 10
     first = post_many(harness, b"1", b"2")
     [single] = harness.post(b"3")
     second = post_many(harness, b"4", b"5", b"6")
-    assert [bodies for _, _, bodies in harness.submitted()] == [[b"1", b"2", b"3", b"4", b"5", b"6"]]
-    harness.ack(1, 5, 11)
+    assert harness.submitted() == [[b"1", b"2", b"3", b"4", b"5"], [b"6"]]
+    harness.ack(0)
     assert [(ack.seq, ack.n) for ack in (*first.outcome, single.outcome)] == [(11, 1), (12, 2), (13, 3)]
     assert not second.done()
     assert harness.outbox.heads.of("red") == 15
-    harness.ack(6, 1, 30)
-    assert [(ack.seq, ack.n) for ack in second.outcome] == [(14, 4), (15, 5), (30, 6)]
+    harness.ack(1)
+    assert [(ack.seq, ack.n) for ack in second.outcome] == [(14, 4), (15, 5), (16, 6)]
     assert (harness.outbox.messages, harness.outbox.bytes) == (0, 0)
-
-
-def test_the_ack_of_a_mixed_run_is_ignored_once_some_of_its_messages_have_left():
-    harness = OutboxHarness()
-    callers = [harness.post(b"", sender=sender)[0] for sender in ("bob", "ann", "cy", "bob")]
-    [(_, (sender_ids, *_), _, _)], _ = harness.flow.take(0.0)
-    later = harness.post(b"", sender="dee") + harness.post(b"", sender="eve")
-    harness.refuse(1, 1, Code.FORBIDDEN)
-    harness.flow.take(0.0)
-    harness.flow.acked(0.0, 1, 3, [["red", [sender_ids[0], sender_ids[-1]], [1, 2], 4, 1, False]])
-    assert [caller.done() for caller in callers + later] == [False, True, False, False, False, False]
 
 
 @in_loop
@@ -141,7 +134,7 @@ async def test_keys_and_headers_apply_by_position_and_a_refusal_spares_the_other
     async with system() as (client, actor):
         await client.post_many([GOOD, GOOD], keys=["a", "b"], headers=[None, {"x": "1"}])
         await client.post_many([GOOD], headers={"y": "2"})
-        assert [run[6] for message in actor.received(wire.Submit) for [run] in [message.runs]] == [
+        assert [submit.batch.headers for submit in actor.received(wire.Submit)] == [
             [b"", b"\x81\xa1x\xa11"],
             [b"\x81\xa1y\xa12"],
         ]
@@ -212,11 +205,13 @@ def test_a_forbidden_or_stopped_session_refuses_the_whole_call() -> None:
     with pytest.raises(Forbidden, match=r"messages\[1\]"):
         post_many(harness, b"1", b"2", sessions=("red", "blue"))
     harness.outbox.rights = lambda: None
+    post_many(harness, b"1")
+    harness.serve()
+    harness.log.cluster.sessions.clear()
     caller = post_many(harness, b"1", b"2")
-    harness.submitted()
-    harness.refuse(1, 2, Code.FORBIDDEN)
-    assert kinds(caller.outcome) == [Forbidden, Forbidden]
-    with pytest.raises(Forbidden, match=r"messages\[1\]"):
+    harness.serve()
+    assert kinds(caller.outcome) == [ProofOfLoss, ProofOfLoss]
+    with pytest.raises(ProofOfLoss, match=r"messages\[0\]"):
         post_many(harness, b"1", b"2", sessions=("blue", "red"))
     assert harness.outbox.messages == 0
 
@@ -250,8 +245,8 @@ async def test_after_a_full_outbox_drain_waits_until_the_call_fits() -> None:
 
 
 @in_loop
-async def test_evicting_idle_queues_in_the_middle_of_a_call_loses_nothing() -> None:
-    async with system(limits=SMALL) as (client, actor):
+async def test_emptying_the_cache_of_names_in_the_middle_of_a_call_loses_nothing() -> None:
+    async with systems({}, limits=SMALL) as (client, [actor, _]):
         for start in range(0, 40, 4):
             names = [f"room-{k}" for k in range(start, start + 8)]
             assert [ack.session for ack in await client.post_many([(name, b"") for name in names])] == names
@@ -263,7 +258,7 @@ async def test_evicting_idle_queues_in_the_middle_of_a_call_loses_nothing() -> N
 async def test_a_deadline_says_of_each_message_whether_it_may_be_stored() -> None:
     async with systems({}, limits=Limits(settle_ms=10), close_timeout_s=0) as (client, actors):
         acks = await client.post_many([(f"room-{k}", b"") for k in range(8)])
-        silent, waiting = (actor.received(wire.Submit)[0].runs[0][0] for actor in actors)
+        silent, waiting = (actor.submitted()[0][0][0] for actor in actors)
         actors[0].holding = True
         actors[1].wait("for a test")
         await until(lambda: client.trouble, "the partition's closing")
@@ -296,7 +291,7 @@ async def test_cancel_gives_up_all_messages_or_none_and_cancelling_the_future_no
 
 @in_loop
 async def test_closing_reports_the_messages_that_are_left(caplog: pytest.LogCaptureFixture) -> None:
-    async with system(close_timeout_s=0) as (client, actor):
+    async with system(close_timeout_s=0, limits=Limits(turn_runs_max=1)) as (client, actor):
         actor.refuse = lambda session, *_: (Code.OVERLOADED, "later", 0) if session == "blue" else None
         future = client.post_many([GOOD, ("blue", b"2")])
         client.post_many([("blue", b"3")])
@@ -311,28 +306,27 @@ async def test_closing_reports_the_messages_that_are_left(caplog: pytest.LogCapt
 
 
 def test_a_full_disk_refuses_the_unsaved_end_of_a_call() -> None:
-    outbox, _ = file_outbox(Limits(outbox_commit_bytes_max=1024))
+    outbox = (file := MemoryFile()).open(Limits(outbox_commit_bytes_max=1024))
     harness = OutboxHarness(outbox)
     caller = post_many(harness, bytes(2000), bytes(2000), b"3")
-    outbox.committed(None)
+    file.commit()
     for _ in range(OUTBOX_DISK_TRIES):
-        outbox.committed(OutboxDiskFull("full"))
+        file.commit(OutboxDiskFull("full"))
         outbox.retry()
-    harness.submitted()
-    harness.ack(1, 1, 5)
-    assert kinds(caller.outcome) == [5, OutboxDiskFull, OutboxDiskFull]
+    harness.serve()
+    assert kinds(caller.outcome) == [1, OutboxDiskFull, OutboxDiskFull]
 
 
 def test_a_restore_fails_the_pending_messages_as_those_of_post() -> None:
-    harness = OutboxHarness()
+    harness = OutboxHarness(limits=Limits(in_flight_messages_max=1))
     harness.flow.was_restored = True
     caller = post_many(harness, b"1", b"2", b"3")
     harness.submitted()
-    harness.ack(1, 1, 1)
-    harness.refuse(2, 2, Code.OUT_OF_ORDER, expected_n=1)
-    harness.outbox.save()
-    assert harness.submitted() == [("give up", 1, []), ("give up", 2, [])]
-    harness.ack(1, 2, 0)
+    harness.ack()
+    harness.log.cluster.sessions.clear()
+    for _ in range(3):
+        harness.submitted()
+        harness.ack()
     assert kinds(caller.outcome) == [1, ProofOfLoss, ProofOfLoss]
 
 
@@ -360,28 +354,27 @@ async def test_random_calls_match_a_model_through_refusals_reconnects_and_restar
     """The model is a list for each session. A message whose body ends in "!" is permanently refused."""
     rng = random.Random(seed)
     model: dict[str, list[bytes]] = {f"room-{k}": [] for k in range(5)}
-    posted: dict[str, list[bytes]] = {name: [] for name in model}
     calls: list[tuple[asyncio.Future[Any], list[tuple[str, int | None]]]] = []
     numbers = itertools.count()
 
     def message() -> tuple[str, bytes, int | None]:
         session = rng.choice([*model])
         body = b"%d" % next(numbers) + (b"!" if rng.random() < 0.04 else b"")
-        posted[session].append(body)
         if body.endswith(b"!"):
             return session, body, None
         model[session].append(body)
         return session, body, len(model[session])
 
-    def refuse(session: str, _: str, n: int) -> tuple[int, str, int] | None:
-        return (Code.CLOSED, "refused", 0) if posted[session][n - 1].endswith(b"!") else None
+    def refuse(actor: FakeSessionActor, _: str, __: str, n: int) -> tuple[int, str, int] | None:
+        [body] = (body for _, own_n, body in actor.submitted()[-1] if own_n == n)
+        return (Code.CLOSED, "refused", 0) if body.endswith(b"!") else None
 
     async with systems({}) as (_, actors):
         limits = Limits(run_messages_max=128, in_flight_messages_max=rng.choice([7, 1000]))
         address = ",".join(actor.server.address for actor in actors)
         for is_last in (False, False, True):
             for actor in actors:
-                actor.refuse = refuse
+                actor.refuse = partial(refuse, actor)
                 actor.release()
             client = Client("ann", outbox=tmp_path / "a.db", address=address, token=TOKEN, limits=limits, close_timeout_s=0)
             async with contextlib.AsyncExitStack() as stack:

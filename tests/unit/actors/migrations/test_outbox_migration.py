@@ -1,4 +1,4 @@
-"""Outboxes of formats 1 and 2 open with all their contents. `fixtures/make_fixtures.py` wrote them with the earlier release."""
+"""Outboxes of earlier formats open with all their contents. The scripts in `fixtures/` wrote them with earlier releases."""
 
 import contextlib
 import fcntl
@@ -14,17 +14,21 @@ from pathlib import Path
 import pytest
 
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop, until
+from outbox_harness import LIMITS, fresh_id
+from trilogue import wire
 from trilogue.actors.protocol.errors import OutboxDiskFull, OutboxInUse, OutboxUnusable
 from trilogue.client import Client
+from trilogue.client.outbox.durable import FileOutbox
 from trilogue.client.outbox.sqlite_file import OutboxFile
 
-STATES = ["1-closed", "1-crashed", "2-closed", "2-crashed"]
+STATES = ["1-closed", "1-crashed", "2-closed", "2-crashed", "3-closed", "3-crashed", "5-closed", "5-crashed"]
 
 
 @pytest.fixture
 def old(tmp_path):
-    with tarfile.open(Path(__file__).with_name("fixtures") / "outboxes.tar.gz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    for name in ("outboxes", "numbered_outboxes"):
+        with tarfile.open(Path(__file__).with_name("fixtures") / f"{name}.tar.gz") as archive:
+            archive.extractall(tmp_path, filter="data")
     return tmp_path
 
 
@@ -40,25 +44,26 @@ def inspect(path):
 
 
 def load(path):
-    with contextlib.closing(OutboxFile(str(path), lambda: "f" * 32)) as file:
+    with contextlib.closing(OutboxFile(str(path))) as file:
         return file.load()
 
 
 @pytest.mark.parametrize("state", STATES)
-def test_outbox_is_migrated_once_with_all_its_rows(old, state, caplog):
+def test_outbox_is_migrated_once_with_its_cursors_and_its_system(old, state, caplog):
     path = old / state / "outbox.db"
     number, tables = inspect(path)
     assert number == int(state[0])
     assert not load(path).log_is_lost
     assert not load(path).log_is_lost
-    assert inspect(path) == (3, tables)
+    found, migrated = inspect(path)
+    assert (found, migrated.get("cursors"), migrated.get("system")) == (6, tables.get("cursors"), tables.get("system"))
     assert os.listdir(path.parent) == ["outbox.db"]
-    assert caplog.messages == [f"migrated the outbox {path} from format {number} to format 3"]
+    assert caplog.messages == [f"migrated the outbox {path} from format {number} to format 6"]
 
 
-@pytest.mark.parametrize("state", STATES)
+@pytest.mark.parametrize("state", STATES[:6])
 @in_loop
-async def test_unsent_messages_are_stored_once_under_their_original_numbers(old, state):
+async def test_unsent_messages_are_stored_once_and_in_order(old, state):
     sender_id = (old / f"{state[0]}.sender_id").read_text()
     actor = FakeSessionActor(Cluster())
     cluster = actor.cluster
@@ -67,14 +72,28 @@ async def test_unsent_messages_are_stored_once_under_their_original_numbers(old,
         await until(lambda: not client.waiting, "all acks")
         await client.send("room", b"new")
         assert cluster.bodies("room") == [b"acked", b"stored, not acked", b"unsent \x00\xff", b"last", b"new"]
-        assert {entry[0] for entry in cluster.sessions["room"]} == {sender_id}
-        assert cluster.sessions["Küche"] == [(sender_id.replace("ann", "bob"), 1, b"from bob")]
-        if state.startswith("2"):
-            assert cluster.keys == {("orders", "order-7"): 1}
-            assert cluster.skips == {("room", sender_id, 4)}
+        assert [(sender_id[:4], body) for sender_id, _, body in cluster.sessions["Küche"]] == [("bob/", b"from bob")]
+        assert cluster.keys == ({} if state.startswith("1") else {("orders", "order-7"): 1})
+        if state.startswith("3"):
+            assert b"\x81\xa1a\xa1b" in actor.received(wire.Submit)[0].batch.headers
         async with client.subscribe("room", cursor="shown") as reader:
-            assert (await anext(reader)).seq == (2 if state.startswith("2") else 1)
+            assert (await anext(reader)).seq == (1 if state.startswith("1") else 2)
     await actor.server.close()
+
+
+@pytest.mark.parametrize("state", STATES[6:])
+def test_a_call_keeps_its_large_arguments(old, state):
+    outbox = FileOutbox(LIMITS, fresh_id, lambda: None, lambda _: None, lambda: None)
+    outbox.restore("a.db", load(old / state / "outbox.db"))
+    [(ticket, attachment)] = outbox.attachments.items()
+    assert (attachment.group, b"".join(attachment.parts)) == ("shop", bytes(1 << 20) + b"large")
+    assert outbox.flow_of("Order/1").tickets_of("Order/1") == [ticket]
+
+
+def test_format_4_is_read_like_format_3(old):
+    with contextlib.closing(sqlite3.connect(copy := shutil.copy(old / "3-closed" / "outbox.db", old))) as database:
+        database.execute("PRAGMA user_version = 4")
+    assert load(copy) == load(old / "3-closed" / "outbox.db")
 
 
 @pytest.mark.parametrize("state", ["2-closed", "2-crashed"])
@@ -91,10 +110,13 @@ def test_deleted_wal_file_of_a_crashed_outbox_is_detected(old):
     path = old / "2-closed" / "outbox.db"
     shutil.copy(old / "2-crashed" / "outbox.db-shm", path.parent)
     assert load(path).log_is_lost
+    (old / "3-crashed" / "outbox.db-wal").unlink()
+    assert load(old / "3-crashed" / "outbox.db").log_is_lost
 
 
-def test_full_disk_is_reported_and_the_next_attempt_succeeds(old, monkeypatch):
-    path = old / "2-crashed" / "outbox.db"
+@pytest.mark.parametrize("state", ["2-crashed", "3-crashed"])
+def test_full_disk_is_reported_and_the_next_attempt_succeeds(old, state, monkeypatch):
+    path = old / state / "outbox.db"
     before = inspect(path)
     with monkeypatch.context() as patch:
         usage = shutil.disk_usage(old)._replace(free=1000)
@@ -106,7 +128,12 @@ def test_full_disk_is_reported_and_the_next_attempt_succeeds(old, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("damage", "error"), [("UPDATE batches SET crc = crc + 1", "fails its CRC"), ("PRAGMA user_version = 0", "has format 0")]
+    ("damage", "error"),
+    [
+        ("UPDATE batches SET crc = crc + 1", "fails its CRC"),
+        ("UPDATE lanes SET next_n = 0", "lacks number 0"),
+        ("PRAGMA user_version = 0", "has format 0"),
+    ],
 )
 def test_damaged_outbox_is_refused_and_keeps_its_format(old, damage, error):
     path = old / "1-closed" / "outbox.db"
@@ -131,7 +158,7 @@ def open_until(path, limit):
         database.set_trace_callback(lambda _: next(statements) == limit and os.kill(os.getpid(), signal.SIGKILL))
         return database
     sqlite3.connect = traced
-    OutboxFile(path, lambda: "f" * 32)
+    OutboxFile(path)
 
 for limit in itertools.count():
     copy = shutil.copytree(sys.argv[1], f"{sys.argv[1]}-killed-{limit}")
@@ -147,15 +174,15 @@ for limit in itertools.count():
 
 
 @pytest.mark.part("core")
-@pytest.mark.parametrize("state", ["1-closed", "2-crashed"])
+@pytest.mark.parametrize("state", ["1-closed", "2-crashed", "5-crashed"])
 def test_killing_the_migration_before_any_sql_statement_loses_no_data(old, state):
-    number, tables = inspect(old / state / "outbox.db")
+    number, _ = inspect(old / state / "outbox.db")
+    expected = load(shutil.copytree(old / state, old / "whole") / "outbox.db")
     done = subprocess.run([sys.executable, "-c", KILLER, old / state], capture_output=True, text=True, timeout=600, check=False)
     assert set(done.stdout.split()) == {str(-signal.SIGKILL), "0"}, done.stderr
     formats = set()
     for folder in list(old.glob("*-killed-*")):
         path = folder / "outbox.db"
         formats.add(inspect(path)[0])
-        assert not load(path).log_is_lost, folder.name
-        assert inspect(path) == (3, tables), folder.name
-    assert formats == {number, 3}
+        assert load(path) == expected, folder.name
+    assert formats == {number, 6}

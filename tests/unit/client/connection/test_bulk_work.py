@@ -18,7 +18,7 @@ ROOMS = [next(name for k in range(99) if partition_of(name := f"room-{k}", 2) ==
 
 def submitted(actor):
     """Return the number of messages in each submission."""
-    return [sum(len(run[4]) for run in message.runs) for message in actor.received(wire.Submit)]
+    return [len(message.batch) for message in actor.received(wire.Submit)]
 
 
 async def begin_bulk_work(client, actors):

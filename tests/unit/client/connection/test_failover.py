@@ -111,8 +111,7 @@ async def test_late_acks_from_an_unresponsive_owner_are_ignored_after_a_takeover
         spare.take_over()
         await until(lambda: spare.received(wire.Submit), "the submission to the new owner")
         assert not owner.received(wire.Ping), "the client moves before the ping timeout"
-        sender_id = owner.received(wire.Submit)[0].runs[0][1]
-        old.send(wire.Acked(owner.epoch, 3, [["room", sender_id, 2, 3, 902, False]], 1))
+        old.send(wire.Acked(owner.received(wire.Submit)[-1].id, owner.epoch, 3, 1, [902, 903, 904]))
         await until(lambda: old.closed, "the end of the old connection")
         assert not any(future.done() for future in futures)
         spare.release()
@@ -128,10 +127,10 @@ async def test_a_response_from_an_old_epoch_on_the_new_connection_is_ignored() -
         spare.holding = True
         future = client.post("room", b"2")
         await until(lambda: len(spare.received(wire.Submit)) == 2, "the submission")
-        sender_id = spare.received(wire.Submit)[0].runs[0][1]
+        submit = spare.received(wire.Submit)[-1]
         assert spare.submitter is not None
-        spare.submitter.send(wire.Acked(owner.epoch, 3, [["room", sender_id, 3, 1, 903, False]], 1))
-        spare.submitter.send(wire.Refused(owner.epoch, [["room", sender_id, 3, 1, Code.DEPOSED, "old", 0]]))
+        spare.submitter.send(wire.Acked(submit.id, owner.epoch, 3, 1, [903]))
+        spare.submitter.send(wire.Refused(submit.id, owner.epoch, Code.DEPOSED, "old"))
         spare.release()
         assert (await future).seq == 3
 

@@ -216,7 +216,9 @@ def test_reordered_and_duplicated_acks_settle_each_message_once_and_only_within_
     for acked in first, first, second:
         bench.flow.acked(0.0, acked)
     bench.serve()
-    assert [(one.outcome.seq, one.outcome.epoch, one.outcome.duplicate) for one in callers] == [(k, epoch, False) for k in (1, 2)]
+    assert [(one.outcome.seq, one.outcome.epoch, one.outcome.duplicate) for one in callers] == [
+        (k, epoch, False) for k in (1, 2)
+    ]
 
 
 @pytest.mark.parametrize(("acked_seqs", "notes"), [([1, 2], []), ([1], [wire.RowNote(1, 0, "", 1)])])
@@ -366,7 +368,7 @@ def test_a_send_overtakes_a_backlog_unless_its_session_has_a_part_in_it():
 def test_urgent_messages_do_not_starve_a_backlog():
     bench = OutboxHarness(limits=Limits(turn_runs_max=1, in_flight_messages_max=1))
     backlog = bench.post(*[b"posted"] * 4)
-    for _ in range(8):
+    for _ in range(10):
         bench.post(b"urgent", b"urgent", session="blue", awaited=True)
         bench.submitted()
         bench.ack()

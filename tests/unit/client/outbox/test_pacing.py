@@ -113,12 +113,17 @@ def test_the_batching_delay_is_bounded_even_while_messages_keep_coming():
 
 
 def test_while_a_frame_is_in_flight_the_next_frame_is_written_only_if_it_is_full():
-    sequencer, sender = Sequencer(0, 1, DEFAULT_LIMITS), f"ann/{0:032x}"
+    sequencer = Sequencer(0, 1, DEFAULT_LIMITS)
+
+    def submit(n, body):
+        effects = sequencer.submit("client", wire.Submit(n, wire.Batch("room", "ann", "", n, 0, 0, 0, [body]), "secret"), 1)
+        while effects:
+            effects += sequencer.handle(LookupResultEvent(effects.pop().asked, [StoredSessionState(0, {}, True)], 1))
+
     assert not sequencer.is_frame_due(0)
-    [look_up] = sequencer.submit("client", [["room", sender, 1, [0], [b"small"]]], 1)
-    sequencer.handle(LookupResultEvent(look_up.asked, [StoredSessionState(0, {}, True)], 1))
+    submit(1, b"small")
     assert (sequencer.is_frame_due(0), sequencer.is_frame_due(1)) == (True, False)
-    sequencer.submit("client", [["room", sender, 2, [0], [bytes(DEFAULT_LIMITS.frame_bytes_target)]]], 1)
+    submit(2, bytes(DEFAULT_LIMITS.frame_bytes_target))
     assert sequencer.is_frame_due(1)
 
 

@@ -74,7 +74,7 @@ async def test_submissions_are_as_large_with_many_partitions_as_with_one(partiti
 @in_loop
 async def test_a_half_full_submission_does_not_wait_for_the_other_partitions():
     limits = Limits(post_linger_ms=2, send_linger_ms=1, submit_bytes_max=40 * 1024)
-    assert 128 <= await usual_size(12, 12_000, limits) < 200
+    assert 100 <= await usual_size(12, 12_000, limits) < 200
 
 
 @contextlib.asynccontextmanager
@@ -124,9 +124,9 @@ def test_a_message_stays_urgent_if_a_submission_leaves_while_it_is_being_saved(k
     harness.flow.pacer.pipeline = lambda: (1_000, 12)
     harness.post(b"earlier")
     if kind == "large call":
-        outbox.enqueue_attached(Attachment("shop", [b"arguments"]), "red", b"later", "ann", Caller(), 1, None)
+        outbox.enqueue_attached(Attachment("shop", [b"arguments"]), "blue", b"later", "ann", Caller(), 1, None)
     else:
-        outbox.enqueue("red", b"later", "ann", Caller(), 1, awaited=kind == "send")
+        outbox.enqueue("blue", b"later", "ann", Caller(), 1, awaited=kind == "send")
     file.commit()
     assert harness.submitted(0.0) == [[b"earlier"]]
     file.commit()

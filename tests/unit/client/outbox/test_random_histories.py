@@ -1,6 +1,7 @@
 """Random histories of both outboxes, against models of the logs and of the file.
 
-No message may be lost, duplicated or reordered, each gets one true outcome, and the file has each one that was reported as saved.
+No message may be lost, duplicated or reordered, each gets one true outcome, and the file has each one that was reported as
+saved.
 """
 
 import random
@@ -65,6 +66,7 @@ class History:
             actor.refuse = lambda session, *_: (Code.CLOSED, "closed", 0) if session == "closed" else None
             flow = self.outbox.flow(log)
             flow.submit_now = lambda flow=flow: self.submit(flow, flow.take_alone(self.now))
+            flow.closed()
             flow.opened(self.now, 1)
 
     # ------------------------------------------------------------------ the program
@@ -122,7 +124,9 @@ class History:
     def submit(self, flow, submit):
         if submit is not None:
             assert len(submit.batch) <= SMALL.turn_runs_max
-            assert not any(isinstance(self.outcome_of(body), GivenUp) for body in submit.batch.bodies if body)
+            for n, body in zip(submit.batch.numbers(submit.batch.ns), submit.batch.bodies, strict=True):
+                if body and isinstance(self.outcome_of(body), GivenUp):
+                    assert n in {skipped for _, _, skipped in self.cluster.skips}, "it was given up, and may be stored now"
             assert self.file is None or {*submit.batch.bodies} <= {b"", *self.file.bodies}, "it is not saved"
             self.submitted.update(submit.batch.bodies)
             self.requests.append((flow, submit))

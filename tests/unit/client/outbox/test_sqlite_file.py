@@ -58,7 +58,12 @@ def test_one_commit_deletes_and_rewrites_batches_and_saves_the_streams(tmp_path:
     file.commit(commit(2, b"three")._replace(delete=[1], detach=[1], streams=streams, system="here"))
     file.close()
     stored = (file := opened(tmp_path / "a.db")).load()
-    assert (bodies_in(file), stored.streams, stored.attachments, stored.system) == ({2: [b"three"]}, streams, attachments[1:], "here")
+    assert (bodies_in(file), stored.streams, stored.attachments, stored.system) == (
+        {2: [b"three"]},
+        streams,
+        attachments[1:],
+        "here",
+    )
 
 
 @pytest.mark.guarantee("G10")
@@ -93,12 +98,15 @@ def test_saved_messages_survive_kill_9_at_any_moment(tmp_path: Path) -> None:
         assert settled + len(numbers) >= 5 * printed[-1], "every reported commit is in the file"
 
 
-HOLD = PRELUDE + """
+HOLD = (
+    PRELUDE
+    + """
 file = OutboxFile(sys.argv[1])
 file.commit(commit(1))
 print("open", flush=True)
 sys.stdin.read()
 """
+)
 
 
 @contextlib.contextmanager

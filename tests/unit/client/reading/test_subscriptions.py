@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from fake_session_actor import TOKEN, FakeSessionActor, in_loop, systems, until
-from outbox_harness import file_outbox
+from outbox_harness import MemoryFile
 from trilogue import wire
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.ids import partition_of
@@ -245,13 +245,13 @@ async def test_misuse_of_a_cursor_raises_usage_error(tmp_path: Path) -> None:
 
 
 def test_cursor_confirmations_share_one_outbox_commit_and_never_move_a_cursor_backwards() -> None:
-    outbox, commits = file_outbox()
+    outbox = (file := MemoryFile()).open()
     reported: list[TrilogueError | None] = []
     for name, session, seq in (("first", "room", 1), ("ui", "room", 5), ("ui", "room", 3), ("log", "room", 1)):
         outbox.confirm(name, session, seq, reported.append)
-    outbox.committed(None)
-    assert [commit.cursors for commit in commits] == [(("first", "room", 1),), (("ui", "room", 5), ("log", "room", 1))]
+    file.commit()
+    assert (file.cursors, file.in_flight.cursors) == ([("first", "room", 1)], [("ui", "room", 5), ("log", "room", 1)])
     outbox.confirm("ui", "room", 6, reported.append)
     assert reported == [None]
-    outbox.committed(None)
+    file.commit()
     assert reported == [None] * 4

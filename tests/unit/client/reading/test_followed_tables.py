@@ -118,9 +118,7 @@ async def test_any_mix_of_tables_batches_and_resumptions_returns_each_message_on
     await check()
     await system.take_over()
     await check()
-    items = [item for entries, *_ in pages for *_, item in entries]
-    assert any(type(item) is bytes for item in items)
-    assert any(type(item) is list and item[0] == 0 for item in items)
+    assert {type(places) for entries, *_ in pages for _, places, _ in entries} == {int, list}
 
 
 @in_system

@@ -7,7 +7,7 @@ from unittest.mock import ANY
 
 import pytest
 
-from fake_session_actor import in_loop, system, until
+from fake_session_actor import in_loop, page_of, system, until
 from trilogue import wire
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import WINDOW_MESSAGES, tuned
@@ -228,8 +228,8 @@ async def test_a_subscription_drops_duplicates_and_fetches_missing_messages() ->
         actor.cluster.sessions["room"] += [(entry[0], n, b"%d" % n) for n in range(10, 15)]
         [((number, _), (connection, _))] = actor.subscriptions.items()
         runs = {run[4]: run for run in actor.runs("room", 9, 5)}
-        for seqs in ([12, 13], [13, 12], [10], [10, 14]):
-            connection.send(wire.Deliver([number], [runs[seq] for seq in seqs]))
+        for seqs in ([12, 13], [13], [12], [10], [10], [14]):
+            connection.send(wire.Deliver([number], page_of([runs[seq] for seq in seqs])))
         assert numbers([await anext(messages) for _ in range(5)]) == [10, 11, 12, 13, 14]
         assert actor.received(wire.History)[0] == wire.History("room", 10, 1, id=ANY), "only the gap is requested"
 

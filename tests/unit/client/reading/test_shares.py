@@ -9,7 +9,6 @@ import pytest
 
 from in_process_system import in_system
 from trilogue import HistoryTrimmed, InvalidRange, reshare
-from trilogue.actors.protocol.delivery import pattern_pages
 from trilogue.client import UsageError
 from trilogue.client.reading import pattern_source
 from trilogue.client.reading.cursors import cursor_text, encoded, parse_cursor
@@ -62,7 +61,7 @@ async def test_each_session_goes_whole_to_one_share_and_no_other_is_sent(system,
     assert all(owned)
     assert sum(map(len, owned)) == len(ORDERS)
     assert {name: seqs for one in owned for name, seqs in one.items()} == all_once(4)
-    assert sum(len(run.bodies) for page in sent for *_, run in pattern_pages.unpacked_entries(page)) == 4 * len(ORDERS)
+    assert sum(len(batch) for page in sent for *_, batch in page) == 4 * len(ORDERS)
 
 
 @pytest.mark.sampled("core", every=2)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop, systems, until
+from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop, page_of, systems, until
 from trilogue import wire
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.ids import partition_of
@@ -243,7 +243,7 @@ async def test_a_subscription_raises_history_trimmed_if_messages_that_it_missed_
         runs = {run[4]: run for run in actor.runs(ROOM, 9, 5)}
         cluster.trimmed[ROOM] = 12
         for seq in (10, 13):
-            connection.send(wire.Deliver([number], [runs[seq]]))
+            connection.send(wire.Deliver([number], page_of([runs[seq]])))
         found, trimmed = await until_trimmed(messages)
         assert (seqs(found), trimmed.first_available) == ([10], 12)
 
@@ -307,7 +307,7 @@ async def test_a_permanent_error_while_fetching_a_gap_reaches_the_reader() -> No
         actor = owner(actors, ROOM)
         [((number, _), (connection, _))] = actor.subscriptions.items()
         actor.refuse_requests = [(Code.CORRUPT, "a page is damaged")]
-        connection.send(wire.Deliver([number], [[1, ROOM, f"ann/{'0' * 32}", 11, 11, 7, [5], [b"11"]]]))
+        connection.send(wire.Deliver([number], wire.ReaderBatch(ROOM, "ann", "/" + "0" * 32, 11, 11, 7, 5, [b"11"])))
         with pytest.raises(Corrupt, match="a page is damaged"):
             await anext(messages)
 

@@ -275,6 +275,7 @@ async def talk(client: Client) -> None:
     """Send messages to another session until cancelled."""
     for n in range(6, 1_000_000):
         await client.send(ELSEWHERE, b"%d" % n)
+        await asyncio.sleep(0.001)
 
 
 async def some_of(messages: Subscription, session: str, count: int) -> AsyncIterator[int]:

@@ -7,6 +7,7 @@ import asyncio
 from functools import partial
 from typing import Any, NamedTuple
 
+from msgspec import structs
 from planting import Patch, first_detection
 
 from real_shells.seeded_run import CLIENTS, Plan, Step, play
@@ -50,12 +51,11 @@ def _count_behind(self: Any, machine: Any, effects: Any, run: Any = ReplicatedLo
 
 def _renumbered(self: Any, load: Any = OutboxFile.load) -> Any:
     stored = load(self)
-    renamed = [(number, [[*run[:2], "0" * 32, *run[3:]] for run in runs]) for number, runs in stored.batches]
-    first: dict[Any, int] = {}
-    for _, runs in renamed:
-        for run in runs:
-            run[3] -= first.setdefault((run[0], run[1]), run[3] - 1)
-    return stored._replace(queues=[], batches=renamed, given_up=())
+    renamed = {
+        number: structs.replace(one, messages=structs.replace(one.messages, origins=f"new {stored.streams.last_n}"))
+        for number, one in stored.batches.items()
+    }
+    return stored._replace(batches=renamed)
 
 
 async def _saved_at_once(self: Any) -> None:

@@ -63,7 +63,7 @@ def read_log(frames: list[bytes]) -> Log:
     over: set[tuple[str, int]] = set()
     jumps: list[list[int]] = []
     for index, thin, payload in _payloads(frames, wrong):
-        for record in (one for stored in msgpack.unpackb(payload) for one in _runs_of(stored)):
+        for record in records_in(payload):
             if record[0] in (2, 4, 5, 13):  # Skips, low watermarks and trims also carry the log time (seed 4506).
                 now_us = record[-1]
             if record[0] in (4, 13):
@@ -114,18 +114,28 @@ def read_log(frames: list[bytes]) -> Log:
     return log
 
 
-def _runs_of(record: list[Any]) -> list[list[Any]]:
-    """Return a keyed run for each row of a batch, or else the record itself."""
-    if record[0] != 19:
-        return [record]
-    _, *columns, bodies, keys, _ = record
-    runs = []
+def records_in(payload: bytes) -> Iterator[list[Any]]:
+    """Yield a frame's records, with keyed runs in place of its batches."""
+    for record in msgpack.unpackb(payload):
+        if record[0] == 20:
+            _, batch, counts, keyed = record
+            runs = zip(_runs_of(batch), counts, strict=True)
+            yield from ([7, *run[1:6], count, keyed.pop(0)] if count else run for run, count in runs)
+        else:
+            yield from _runs_of(record) if record[0] == 19 else [record]
+
+
+def _runs_of(batch: list[Any]) -> list[list[Any]]:
+    _, *columns, bodies, keys, _ = batch
+    runs: list[list[Any]] = []
     for row, body in enumerate(bodies):
-        session, sender, origin, n, seq, stored_us, sent_us = (
-            column[row] if type(column) is list else column + row if at in (3, 4) else column
-            for at, column in enumerate(columns)
-        )
-        runs.append([6, session, sender + origin, n, seq, stored_us, [sent_us], [body], [keys and keys[row]]])
+        fields = [one[row] if type(one) is list else one + row if at in (3, 4) else one for at, one in enumerate(columns)]
+        session, sender, origin, n, seq, stored_us, sent_us = fields
+        size = len(runs[-1][7]) if runs else 0
+        if not runs or runs[-1][1:6] != [session, sender + origin, n - size, seq - size, stored_us]:
+            runs.append([6, session, sender + origin, n, seq, stored_us, [], [], []])
+        for column, item in zip(runs[-1][6:], (sent_us, body, keys and keys[row]), strict=True):
+            column.append(item)
     return runs
 
 

@@ -10,6 +10,7 @@ import heapq
 import random
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import msgpack
@@ -129,6 +130,7 @@ class Link:
         self._delayed = [0, 0]  # Per end, the number of delayed messages that are now being delivered.
         self._late_until = [0, 0]  # Per end, the time until which delivery is held back.
         self.replies: dict[int, Callable[[Any], None]] = {}
+        self._asked: dict[int, type] = {}
         self._ids = 0
         connector.links.append(self)
         acceptor.links.append(self)
@@ -156,7 +158,7 @@ class Link:
             self.world.at(0, sender, then, None)
             return
         self._ids += 1
-        self.replies[self._ids] = then
+        self.replies[self._ids], self._asked[self._ids] = then, type(request)
         self.send(sender, structs.replace(request, id=self._ids))
 
     def _deliver(self, side: int, packed: bytes, was_late: bool = False) -> None:
@@ -173,7 +175,9 @@ class Link:
         if isinstance(message, wire.Reply) and side == 0:
             then = self.replies.pop(message.id, None)
             if then is not None:
-                then([message.code, msgpack.unpackb(message.value, strict_map_key=False)])
+                is_page = self._asked.pop(message.id, None) is wire.History and not message.code
+                decode = wire.value_decoder(wire.History) if is_page else partial(msgpack.unpackb, strict_map_key=False)
+                then([message.code, decode(message.value)])
             return
         self.ends[side].on_message(self, message)
 

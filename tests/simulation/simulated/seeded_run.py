@@ -224,7 +224,7 @@ class PartitionRun(Faults):
             self._count_keys(log)
         if self.profile == "clocks":
             log = max(logs.values(), key=len)
-            anomalies += check_log_clock(self.history, log, self.witness.made_ms, self.now)
+            anomalies += check_log_clock(with_numbers(self.history), log, self.witness.made_ms, self.now)
         anomalies = [*self.witness.anomalies[:3], *check_run(with_numbers(self.history), logs, unacked), *anomalies]
         return Outcome(anomalies, self.fingerprint(), self)
 
@@ -310,7 +310,7 @@ class PartitionRun(Faults):
 
     def _has_read_all(self, client: ClientProcess) -> bool:
         """Return whether the client's readers have reached the last acked seqs. In a healthy system, all messages are acked."""
-        acked = [(fact[3], fact[5]) for fact in self.history if fact[0] == "acked"]
+        acked = [(fact[2].session, fact[3]) for fact in self.history if fact[0] == "acked"]
         return all(reader.inbox.at >= seq for reader in client.readers for session, seq in acked if session == reader.session)
 
 

@@ -17,7 +17,7 @@ from itertools import chain
 from typing import Any
 
 from trilogue.actors.index.partition import PartitionIndex, ReadRecord
-from trilogue.actors.protocol.delivery.chunks import Chunk, ChunkCache
+from trilogue.actors.protocol.delivery.excerpts import Excerpt, ExcerptCache
 from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition, expired_frames, has_expired
 from trilogue.actors.protocol.delivery.pattern_pages import NUMBER_END, PageBuilder, PageQuery, gap_of
 from trilogue.actors.protocol.format.blocks import reader_batch_of
@@ -80,12 +80,12 @@ class PatternScan:
         query: PageQuery,
         baseline: Sequence[int],
         has_time: Callable[[], bool],
-        shared: ChunkCache | None = None,
+        shared: ExcerptCache | None = None,
     ) -> None:
         self._index = index
         self._read = read
         self._builder = PageBuilder(query, has_time)
-        self._chunk_of = shared.of_frame if shared is not None and query.slots is not None else Chunk.of_frame
+        self._excerpt_of = shared.of_frame if shared is not None and query.slots is not None else Excerpt.of_frame
         self._last = 0
         self._baseline_frame = baseline[0] if baseline else 0
         self._removed = cache(index.removed)
@@ -106,7 +106,7 @@ class PatternScan:
                 builder.pass_over(upto, span.messages_in(number, upto))
             elif builder.room_bytes < min(len(frame), size_bytes):
                 break  # A page that is half full ends before a frame that does not fit, rather than inside it.
-            elif not builder.add(number, self._chunk_of(payload_of_records(frame)), self):
+            elif not builder.add(number, self._excerpt_of(payload_of_records(frame)), self):
                 break
             # If another such frame does not fit, the page ends here, so that the next page need not decode that frame again.
             if builder.room_bytes < builder.size_bytes - size_bytes or not builder.has_time():
@@ -146,8 +146,8 @@ class PatternScan:
             while (number := max(frames.start, swept + 1)) < frames.stop:
                 frame = read_frame(number)
                 swept = last_index_of(frame, number)
-                chunk = Chunk.of_frame(payload_of_records(frame))
-                sessions = {run.session for _, run in chunk.trimmed}.union(*[block.sessions for block in chunk.blocks])
+                excerpt = Excerpt.of_frame(payload_of_records(frame))
+                sessions = {run.session for _, run in excerpt.trimmed}.union(*[block.sessions for block in excerpt.blocks])
                 for session in sessions - reported:
                     if builder.matches(session) and has_expired(session, number, before, now):
                         reported.add(session)

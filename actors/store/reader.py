@@ -48,7 +48,7 @@ from trilogue.actors.index.search import find_times, list_sessions
 from trilogue.actors.journal.control_records import Position
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.net.connection import Connection
-from trilogue.actors.protocol.delivery.chunks import ChunkCache
+from trilogue.actors.protocol.delivery.excerpts import ExcerptCache
 from trilogue.actors.protocol.delivery.pattern_pages import PageBuilder, PageQuery
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import find_record
@@ -115,7 +115,7 @@ class StoreReader:
         self._slices = count(1)
         self._turns: dict[int, int] = {}  # partition -> the turn in which it was last indexed; the lowest goes next
         self._ahead: dict[int, ReadAhead] = {}
-        self._chunks = ChunkCache()
+        self._excerpts = ExcerptCache()
         self._expired: dict[tuple[int, int], RetentionSearch] = {}  # by (partition, position of the retention rule)
         self._summary: Iterator[None] | None = None  # The job that is summarising segment `_summarised`.
         self._summarised = 0  # All segments before this one have a summary.
@@ -463,7 +463,7 @@ class StoreReader:
         deadline = monotonic() + STATES_SLICE_S
         if partition not in self._places:
             return PageBuilder(query, lambda: True).page
-        scan = PatternScan(index, read, query, baseline, lambda: monotonic() < deadline, self._chunks)
+        scan = PatternScan(index, read, query, baseline, lambda: monotonic() < deadline, self._excerpts)
         return scan.page(last, self._frames_in_order(partition, last))
 
     def _changed_sessions(self, partition: int, upto: int, above: int) -> Any:

@@ -25,7 +25,7 @@ from typing import Any, Final, NamedTuple, cast
 
 import pyarrow as pa
 
-from trilogue.actors.protocol.delivery.chunks import rows_where
+from trilogue.actors.protocol.delivery.excerpts import rows_where
 from trilogue.actors.protocol.delivery.pattern_pages import LogPosition
 from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError
 from trilogue.actors.protocol.layout import Layout

@@ -18,7 +18,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.printable import text_or_base64
-from trilogue.actors.protocol.delivery.chunks import MESSAGE_OVERHEAD_BYTES
+from trilogue.actors.protocol.delivery.excerpts import MESSAGE_OVERHEAD_BYTES
 from trilogue.actors.protocol.delivery.fan_out import cost_of_messages
 from trilogue.actors.protocol.delivery.pattern_pages import is_large, is_too_large
 from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError

@@ -41,7 +41,7 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from trilogue.actors.protocol.delivery.chunks import Chunk
+from trilogue.actors.protocol.delivery.excerpts import Excerpt
 from trilogue.actors.protocol.delivery.feed_filters import FeedFilters, unpack_patterns
 from trilogue.actors.protocol.delivery.pattern_pages import PageBuilder
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, divide, share_of
@@ -110,14 +110,14 @@ class _PackedRuns(NamedTuple):
 class _Commit(NamedTuple):
     """The runs of the frames from `after` + 1 to `upto`.
 
-    `by_filter` has those that pass each filter, if any do. The filter None passes all. `chunk` has all messages, and is
+    `by_filter` has those that pass each filter, if any do. The filter None passes all. `excerpt` has all messages, and is
     built only if there are pattern readers.
     """
 
     after: int
     upto: int
     by_filter: dict[bytes | None, _PackedRuns]
-    chunk: Chunk | None
+    excerpt: Excerpt | None
     size_bytes: int
 
 
@@ -189,7 +189,7 @@ class Feeds:
         self._dropped = self._committed = 0  # the last frame evicted from memory, and the last committed frame
         self._revised = OrderedDict[str, int]()  # the last frame that revised each session, in ascending order
         self._all_revised = 0  # the last frame that may have revised any other session
-        self._gap = 0  # the last frame that pattern readers cannot get here: it has an imported gap, or no chunk
+        self._gap = 0  # the last frame that pattern readers cannot get here: it has an imported gap, or no excerpt
         self._groups_by_filter: dict[bytes | None, set[str]] = {}  # for all workers
         self._filters: FeedFilters | None = None  # built by the first commit after a change
         self._unreviewed_bytes = 0  # what the feed has gained since all groups were last answered
@@ -260,10 +260,10 @@ class Feeds:
         if all(name.startswith(RESERVED) and not name.startswith(ALARMS) for name in sessions_in(messages)):
             return []
         self._last_with_runs = upto
-        chunk = Chunk(messages) if now_ms < self._followed_until_ms else None
-        if chunk is None:
+        excerpt = Excerpt(messages) if now_ms < self._followed_until_ms else None
+        if excerpt is None:
             self._gap = upto
-        size_bytes = 0 if chunk is None else chunk.memory_bytes
+        size_bytes = 0 if excerpt is None else excerpt.memory_bytes
         by_filter: dict[bytes | None, _PackedRuns] = {}
         count, wanted_by = self._wanted(messages) if self.groups else (0, {})
         whole = None  # The filters that pass the same runs as all others together share one copy.
@@ -275,7 +275,7 @@ class Feeds:
             by_filter[wants] = packed
         if not size_bytes:
             return []
-        self._commits.append(_Commit(after, upto, by_filter, chunk, size_bytes))
+        self._commits.append(_Commit(after, upto, by_filter, excerpt, size_bytes))
         self._bytes += size_bytes
         self._unreviewed_bytes += size_bytes
         while self._bytes > self._limits.feed_bytes_max:
@@ -355,10 +355,10 @@ class Feeds:
             return False
         if commits and (not may_serve or commits[-1].after < above or self._is_revised(builder, commits[-1].upto)):
             return False
-        for after, upto, _, chunk, _ in reversed(commits):
-            assert chunk is not None
+        for after, upto, _, excerpt, _ in reversed(commits):
+            assert excerpt is not None
             builder.pass_over(after)
-            if not builder.add(upto, chunk) or builder.is_full or not builder.has_time():
+            if not builder.add(upto, excerpt) or builder.is_full or not builder.has_time():
                 return True
         builder.pass_over(committed)
         return True

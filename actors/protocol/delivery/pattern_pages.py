@@ -21,7 +21,7 @@ from operator import itemgetter
 from typing import Any, Final, NamedTuple, Protocol
 
 from trilogue import wire
-from trilogue.actors.protocol.delivery.chunks import MESSAGE_OVERHEAD_BYTES, Block, Chunk, cached_slot_of, rows_where
+from trilogue.actors.protocol.delivery.excerpts import MESSAGE_OVERHEAD_BYTES, Excerpt, PlacedBatch, cached_slot_of, rows_where
 from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition, changes_in
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.blocks import reader_batch_of, reader_runs_of
@@ -48,7 +48,7 @@ The number is large because ending a page inside a frame is costly: the next pag
 COSTLY_NAMES_MIN: Final = 2
 """The number of names that are matched between those checks, if the filters are costly."""
 SORTED_MESSAGES_MIN: Final = 32
-"""A smaller chunk is not worth sorting by hash slot."""
+"""A smaller excerpt is not worth sorting by hash slot."""
 NUMBER_END: Final = 1 << 62
 
 type Filters = Sequence[Sequence[str]]
@@ -152,7 +152,7 @@ def gap_of(session: str, first_seq: int, messages: int, first_available: int, st
     return RemovedMessages(session, first_seq, messages, max(first_available, first_seq + messages), stored_at_us)
 
 
-def _without_revised(blocks: list[Block], frame: int, revisions: Revisions) -> tuple[list[Block], list[_Single]]:
+def _without_revised(blocks: list[PlacedBatch], frame: int, revisions: Revisions) -> tuple[list[PlacedBatch], list[_Single]]:
     """Return the blocks without their edited and removed rows, and the runs of those rows."""
     suspects = revisions.revised_sessions(frame, set[str]().union(*[block.sessions for block in blocks]))
     firsts: dict[str, int] = {}
@@ -170,7 +170,7 @@ def _without_revised(blocks: list[Block], frame: int, revisions: Revisions) -> t
             revised[session] = first_kept, edited
     if not revised:
         return blocks, []
-    kept: list[Block] = []
+    kept: list[PlacedBatch] = []
     singles: list[_Single] = []
     for block in blocks:
         if revised.keys().isdisjoint(block.sessions):
@@ -233,39 +233,41 @@ class PageBuilder:
             sessions = {session for session in sessions if first <= cached_slot_of(session) < end}
         return sessions
 
-    def add(self, upto: int, chunk: Chunk, revisions: Revisions | None = None) -> bool:
-        """Add the chunk of the frames `position.frame` + 1 to `upto`. Return False if the page has ended within it.
+    def add(self, upto: int, excerpt: Excerpt, revisions: Revisions | None = None) -> bool:
+        """Add the excerpt of the frames `position.frame` + 1 to `upto`. Return False if the page has ended within it.
 
-        A chunk needs `revisions` if it may be outdated. It must then have only one frame.
+        An excerpt needs `revisions` if it may be outdated. It must then have only one frame.
         """
         frame, skip = self.position
-        blocks, stop = self._select(chunk)
+        blocks, stop = self._select(excerpt)
         if revisions is None:
             end = self._add_blocks(blocks)
         else:
             blocks, singles = _without_revised(blocks, upto, revisions) if blocks else ([], [])
-            if chunk.trimmed:
-                singles += [(at, run) for at, run in chunk.trimmed if skip < at + run.messages and (stop is None or at < stop)]
+            if excerpt.trimmed:
+                singles += [
+                    (at, run) for at, run in excerpt.trimmed if skip < at + run.messages and (stop is None or at < stop)
+                ]
                 singles.sort(key=itemgetter(0))
             end = self._add_between(blocks, singles, upto, revisions) if singles else self._add_blocks(blocks)
         if end is not None or (end := stop) is not None:
             self.position = LogPosition(frame, max(end, skip))
             return False
-        if revisions is not None and not self._add_changes(LogPosition(frame, max(skip, chunk.messages)), chunk, revisions):
+        if revisions is not None and not self._add_changes(LogPosition(frame, max(skip, excerpt.messages)), excerpt, revisions):
             return False
-        self.position = LogPosition(upto, max(0, skip - chunk.messages))
+        self.position = LogPosition(upto, max(0, skip - excerpt.messages))
         return True
 
-    def _select(self, chunk: Chunk) -> tuple[list[Block], int | None]:
+    def _select(self, excerpt: Excerpt) -> tuple[list[PlacedBatch], int | None]:
         """Return the rows after the position that pass the filters, and the place at which room or time ran out, if any."""
         skip, slots = self.position.passed, self._query.slots
-        blocks = chunk.blocks_in(*slots) if slots and chunk.messages >= SORTED_MESSAGES_MIN else chunk.blocks
+        blocks = excerpt.blocks_in(*slots) if slots and excerpt.messages >= SORTED_MESSAGES_MIN else excerpt.blocks
         if skip:
             blocks = (block.part(bisect_left(block.places, skip)) for block in blocks if block.places[-1] >= skip)
-        if chunk.blocks and self._is_costly:
+        if excerpt.blocks and self._is_costly:
             step = COSTLY_NAMES_MIN
             blocks = (block.part(row, row + step) for block in blocks for row in range(0, len(block.places), step))
-        selected: list[Block] = []
+        selected: list[PlacedBatch] = []
         room_bytes = self.room_bytes
         for number, block in enumerate(blocks):
             if number and (room_bytes <= 0 or not self.has_time()):
@@ -276,7 +278,7 @@ class PageBuilder:
                 room_bytes -= selected[-1].size_bytes
         return selected, None
 
-    def _add_blocks(self, blocks: Iterable[Block]) -> int | None:
+    def _add_blocks(self, blocks: Iterable[PlacedBatch]) -> int | None:
         """Add as many rows as fit, and at least one to an empty page. Return the place of the first other row, if any."""
         for block in blocks:
             part, room_bytes = block, self.room_bytes
@@ -294,7 +296,7 @@ class PageBuilder:
                 return block.places[len(places)]
         return None
 
-    def _add_between(self, blocks: list[Block], singles: list[_Single], number: int, revisions: Revisions) -> int | None:
+    def _add_between(self, blocks: list[PlacedBatch], singles: list[_Single], number: int, revisions: Revisions) -> int | None:
         """Like `_add_blocks`, with runs of the frame `number` between the rows."""
         at = row = 0  # The next block, and its next row.
         checked_after = COSTLY_NAMES_MIN if self._is_costly else RUNS_MIN
@@ -331,14 +333,14 @@ class PageBuilder:
         """Add an item, whatever its size."""
         self.entries.append((self.position.frame, place, item))
         content = item.item if isinstance(item, PageChange) else item
-        self.size_bytes += Block(content, 0).size_bytes if isinstance(content, ReaderBatch) else MESSAGE_OVERHEAD_BYTES
+        self.size_bytes += PlacedBatch(content, 0).size_bytes if isinstance(content, ReaderBatch) else MESSAGE_OVERHEAD_BYTES
 
-    def _add_changes(self, before: LogPosition, chunk: Chunk, revisions: Revisions) -> bool:
+    def _add_changes(self, before: LogPosition, excerpt: Excerpt, revisions: Revisions) -> bool:
         """Add the changes that follow the frame's last message, which ends at `before`. Return False if the page has ended."""
         if self.changes is None:
             return True
         after = self.changes.key if before.frame == self._changes_frame else (0, 0)
-        for key, record in changes_in(chunk.changes, self.matches):
+        for key, record in changes_in(excerpt.changes, self.matches):
             if key <= after:
                 continue
             if (item := revisions.changed(before.frame + 1, record)) is not None:

@@ -1,17 +1,17 @@
 """Planted bugs for `FeaturesRun`: at least one for each kind of anomaly that ``features.checker`` reports."""
 
-import itertools
 from typing import Any
 
+from msgspec.structs import replace
 from planting import Patch
 
 from real_shells.features import FeaturesRun
 from real_shells.finding import FINDING_BUGS
 from real_shells.seeded_run import play
 from trilogue.actors.index.partition import PartitionIndex
-from trilogue.actors.protocol.delivery import pattern_pages
+from trilogue.actors.protocol.delivery import excerpts, pattern_pages
 from trilogue.actors.protocol.format import watermarks
-from trilogue.actors.protocol.format.records import ExpiryRule, Run, part_of
+from trilogue.actors.protocol.format.records import ExpiryRule
 from trilogue.actors.session import retention
 from trilogue.actors.session.list_and_seek import SessionSearch
 from trilogue.actors.session.log_time import LogTime
@@ -45,8 +45,16 @@ class _KeepsOneLess(ExpiryRule):
         return ExpiryRule(pattern, upto, kept - (kept > 1))
 
 
+def _one_early(self, lane, end, steps=page_steps.Stretch.steps):
+    return steps(self._replace(places=[max(0, place - 1) for place in self.places]), lane, end)
+
+
+def _with_column(decode=excerpts._decode_sessions, **column):
+    return lambda record: replace(decode(record), **column)
+
+
 FEATURE_BUGS: dict[str, tuple[str, Patch]] = {
-    "a cursor lies before its message": ("repeated", (page_steps, "count", lambda first: itertools.count(first - 1))),
+    "a cursor lies before its message": ("repeated", (page_steps.Stretch, "steps", _one_early)),
     "a store reports no gap": (
         "skipped",
         (pattern_scan, "gap_of", lambda _session, _first, messages, _available, _at: messages),
@@ -54,8 +62,8 @@ FEATURE_BUGS: dict[str, tuple[str, Patch]] = {
     "a pattern matches every session": ("foreign", (pattern_pages, "_compiled", lambda _: [])),
     "a read to the end omits the last frames": ("incomplete", (PatternSource, "stored", _ends_early)),
     "a store ignores edits": ("body", (PartitionIndex, "last_edited", lambda *_: 0)),
-    "a store omits headers": ("headers", (pattern_scan, "part_of", lambda *part: Run(*part_of(*part)[:8]))),
-    "a store omits times": ("time", (pattern_scan, "part_of", lambda *part: part_of(*part)._replace(stored_at_us=1))),
+    "a store omits headers": ("headers", (excerpts, "_decode_sessions", _with_column(headers=None))),
+    "a store omits times": ("time", (excerpts, "_decode_sessions", _with_column(stored_at_us=1))),
     "retention ignores ages": ("deleted", (LogTime, "ago", lambda self, _: self.now_us())),
     "retention keeps one message too few": ("deleted", (retention, "ExpiryRule", _KeepsOneLess)),
     "a writer ignores new rules": ("deleted", (retention.Retention, "change", _keeps_first_rules)),

@@ -8,7 +8,7 @@ from fnmatch import fnmatchcase
 import pytest
 
 from page_rows import rows_of
-from trilogue.actors.protocol.delivery.chunks import Chunk
+from trilogue.actors.protocol.delivery.excerpts import Excerpt
 from trilogue.actors.protocol.delivery.pattern_pages import LogPosition, PageBuilder, PageQuery
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.format.watermarks import ExpiryRule, Watermarks
@@ -67,13 +67,13 @@ def test_the_worst_patterns_never_reach_the_regex_compiler(
     assert max(map(len, compiled), default=0) < 20
 
 
-def test_a_page_with_costly_patterns_ends_inside_a_chunk_when_its_time_is_over() -> None:
+def test_a_page_with_costly_patterns_ends_inside_an_excerpt_when_its_time_is_over() -> None:
     patterns, name = WORST["searches"]
-    chunk = Chunk([Run(1, name if k == 200 else f"other-{k}", "ann", 1, 1, 0, [0], [b""]) for k in range(256)])
+    excerpt = Excerpt([Run(1, name if k == 200 else f"other-{k}", "ann", 1, 1, 0, [0], [b""]) for k in range(256)])
     positions, entries = [LogPosition()], []
     while not positions[-1].frame:
         builder = PageBuilder(PageQuery(positions[-1], [patterns], 1 << 20), lambda: False)
-        builder.add(1, chunk)
+        builder.add(1, excerpt)
         positions.append(builder.position)
         entries += builder.entries
     assert len(positions) > 100

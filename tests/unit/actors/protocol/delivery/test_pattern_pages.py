@@ -10,8 +10,8 @@ import pytest
 from page_rows import rows_of
 from raw_messages import received
 from trilogue import wire
-from trilogue.actors.protocol.delivery import chunks, pattern_pages
-from trilogue.actors.protocol.delivery.chunks import ChunkCache
+from trilogue.actors.protocol.delivery import excerpts, pattern_pages
+from trilogue.actors.protocol.delivery.excerpts import ExcerptCache
 from trilogue.actors.protocol.delivery.feeds import Feeds, WorkerSlot
 from trilogue.actors.protocol.delivery.pattern_index import PatternIndex
 from trilogue.actors.protocol.delivery.pattern_pages import LogPosition, PageBuilder, PageQuery, gap_of
@@ -31,7 +31,7 @@ class World:
     """One partition. `frames[k]` has the runs of frame k + 1, and `gone` the (session, seq) of all trimmed messages."""
 
     def __init__(self, seed: int, slots: tuple[int, int] | None = None) -> None:
-        self.slots, self.cache = slots, ChunkCache()
+        self.slots, self.cache = slots, ExcerptCache()
         self.random, self.now_ms = random.Random(seed), 0
         self.frames: list[list[Run | TrimmedRun]] = []
         self.limits = DEFAULT_LIMITS
@@ -106,8 +106,10 @@ class World:
         self.index.remove(query.key, "reader", self.now_ms)
         is_fed = self.feeds.fill(builder, len(self.frames), self.now_ms, may_serve=self.random.random() < 0.9)
         for number in () if is_fed else range(builder.position.frame + 1, len(self.frames) + 1):
-            chunk = self.cache.of_frame(self.payload(number)) if self.slots else chunks.Chunk.of_frame(self.payload(number))
-            if not builder.add(number, chunk, self) or self.random.random() < 0.2:
+            excerpt = (
+                self.cache.of_frame(self.payload(number)) if self.slots else excerpts.Excerpt.of_frame(self.payload(number))
+            )
+            if not builder.add(number, excerpt, self) or self.random.random() < 0.2:
                 break
         for _, places, entry in builder.entries:
             self.served["feed" if is_fed else "store"] += 1
@@ -172,13 +174,13 @@ def test_workers_and_pattern_readers_get_the_same_runs_of_a_large_commit() -> No
 
 def test_a_frame_is_decoded_once_for_all_shares_while_it_is_among_the_last_used(monkeypatch):
     a, b, c = (pack_records([[RUN, name, SENDER_ID, 1, 1, 0, [0], [bytes(10_000)]]]) for name in "abc")
-    cache = ChunkCache(bytes_max=50_000)
+    cache = ExcerptCache(bytes_max=50_000)
     first, second = cache.of_frame(a), cache.of_frame(b)
     assert cache.of_frame(a) is first
     cache.of_frame(c)
     assert cache.of_frame(a) is first
     assert cache.of_frame(b) is not second
-    monkeypatch.setattr(chunks, "crc32", lambda _: 0)
+    monkeypatch.setattr(excerpts, "crc32", lambda _: 0)
     assert [cache.of_frame(one).blocks[0].sessions for one in (a, b, a)] == [["a"], ["b"], ["a"]]
 
 

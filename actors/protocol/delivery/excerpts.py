@@ -1,4 +1,4 @@
-"""A *chunk* has the messages of one frame or one commit, in the form from which pattern readers select theirs. Pure.
+"""An *excerpt* has the messages of one frame or one commit, in the form from which pattern readers select theirs. Pure.
 
 Each message has a *place*, which is the number of messages before it that a `LogPosition` counts. Internal sessions are left
 out. A frame's blocks stay packed, except for their sessions, until a page needs only some of their rows.
@@ -42,7 +42,7 @@ MESSAGE_OVERHEAD_BYTES: Final = 128
 """What each message counts towards a page's size, besides its contents. A whole gap counts this once."""
 DECODED_ROW_BYTES: Final = 256
 """The memory of a decoded row's objects, beyond what it counts towards a page."""
-CHUNK_OVERHEAD_BYTES: Final = 1024
+EXCERPT_OVERHEAD_BYTES: Final = 1024
 CACHED_BYTES_MAX: Final = 32 << 20
 CACHED_SLOTS_MAX: Final = 32_768
 
@@ -71,7 +71,7 @@ _decode_sessions: Final = msgpack.Decoder(_PackedBatch).decode
 _decode_batch: Final = msgpack.Decoder(ReaderBatch).decode
 
 
-class Block:
+class PlacedBatch:
     """A batch with each row's session and place. `sent` is its form in a page, of which it takes `size_bytes`."""
 
     __slots__ = ("_record", "places", "sent", "sessions", "size_bytes")
@@ -99,19 +99,19 @@ class Block:
             self.sent.keys = None
         return self.sent
 
-    def part(self, start: int, stop: int | None = None) -> Block:
+    def part(self, start: int, stop: int | None = None) -> PlacedBatch:
         rows = len(self.places)
         stop = rows if stop is None else min(stop, rows)
-        return self if stop - start == rows else Block(self.batch.part(start, stop), self.places[start:stop])
+        return self if stop - start == rows else PlacedBatch(self.batch.part(start, stop), self.places[start:stop])
 
-    def take(self, rows: Sequence[int]) -> Block:
+    def take(self, rows: Sequence[int]) -> PlacedBatch:
         """Return these ascending rows. There must be at least one."""
         if rows[-1] - rows[0] == len(rows) - 1:
             return self.part(rows[0], rows[-1] + 1)
-        return Block(self.batch.take(rows), [*map(self.places.__getitem__, rows)])
+        return PlacedBatch(self.batch.take(rows), [*map(self.places.__getitem__, rows)])
 
 
-class Chunk:
+class Excerpt:
     """Built from packed blocks, batches, and the arrays of runs and of what remains of them, in the order of the log.
 
     `trimmed` has the place of each trimmed run. `messages` is the place after the last message.
@@ -119,7 +119,7 @@ class Chunk:
 
     def __init__(self, records: Iterable[Any], changes: Sequence[Raw] = ()) -> None:
         self._changes = changes
-        self.blocks: list[Block] = []
+        self.blocks: list[PlacedBatch] = []
         self.trimmed: list[tuple[int, TrimmedRun]] = []
         self.messages = 0
         runs: list[Any] = []
@@ -127,10 +127,10 @@ class Chunk:
         for record in chain(records, [None]):
             if record is None or isinstance(record, Raw | Batch):
                 if runs:
-                    self.blocks.append(Block(ReaderBatch.of(batch_of(runs)), places))
+                    self.blocks.append(PlacedBatch(ReaderBatch.of(batch_of(runs)), places))
                     runs, places = [], []
                 if record is not None:
-                    self._add_block(Block(record if isinstance(record, Raw) else ReaderBatch.of(record), self.messages))
+                    self._add_block(PlacedBatch(record if isinstance(record, Raw) else ReaderBatch.of(record), self.messages))
             elif record[KIND] == OMITTED:
                 self.messages += sum(Omitted._make(record).messages)
             elif record[SESSION].startswith(HIDDEN):
@@ -144,7 +144,7 @@ class Chunk:
                 places += range(self.messages, self.messages + len(record[BODIES]))
                 self.messages += len(record[BODIES])
 
-    def _add_block(self, block: Block) -> None:
+    def _add_block(self, block: PlacedBatch) -> None:
         if any(map("".join(block.sessions).__contains__, HIDDEN)):  # This is much faster than a look at each name.
             if not (rows := [row for row, session in enumerate(block.sessions) if not session.startswith(HIDDEN)]):
                 return
@@ -154,8 +154,8 @@ class Chunk:
         self.messages += len(block.places)
 
     @classmethod
-    def of_frame(cls, payload: bytes | memoryview) -> Chunk:
-        """Return the chunk of a frame's records, which an index has validated."""
+    def of_frame(cls, payload: bytes | memoryview) -> Excerpt:
+        """Return the excerpt of a frame's records, which an index has validated."""
         records: list[Any] = []
         changes: list[Raw] = []
         is_inherited = False
@@ -181,9 +181,9 @@ class Chunk:
     def memory_bytes(self) -> int:
         """The approximate size in memory, once it is decoded."""
         rows = sum([len(block.places) for block in self.blocks]) + len(self.trimmed) + len(self._changes)
-        return CHUNK_OVERHEAD_BYTES + sum([block.size_bytes for block in self.blocks]) + DECODED_ROW_BYTES * rows
+        return EXCERPT_OVERHEAD_BYTES + sum([block.size_bytes for block in self.blocks]) + DECODED_ROW_BYTES * rows
 
-    def blocks_in(self, first: int, end: int) -> Iterator[Block]:
+    def blocks_in(self, first: int, end: int) -> Iterator[PlacedBatch]:
         """Yield the rows from the hash slot `first` to before `end`. After the first call, the other rows cost nothing."""
         if self.blocks:
             block, slots, order = self._by_slot
@@ -192,9 +192,9 @@ class Chunk:
                 yield block.take(sorted(order[start:stop]))
 
     @cached_property
-    def _by_slot(self) -> tuple[Block, list[int], list[int]]:
+    def _by_slot(self) -> tuple[PlacedBatch, list[int], list[int]]:
         places = [*chain.from_iterable(block.places for block in self.blocks)]
-        block = Block(concatenated([block.batch for block in self.blocks]), places)
+        block = PlacedBatch(concatenated([block.batch for block in self.blocks]), places)
         slots = [*map(cached_slot_of, block.sessions)]
         return block, slots, sorted(range(len(slots)), key=slots.__getitem__)
 
@@ -204,28 +204,28 @@ def rows_where(flags: Iterable[object]) -> list[int]:
     return [*compress(count(), flags)]
 
 
-class ChunkCache:
+class ExcerptCache:
     """The frames that a store has last read for shares, which all request the same frames at about the same time.
 
-    A chunk is looked up by its frame's bytes, so it is never outdated. For one thread.
+    An excerpt is looked up by its frame's bytes, so it is never outdated. For one thread.
     """
 
     def __init__(self, bytes_max: int = CACHED_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
-        self._cached = OrderedDict[int, tuple[bytes, Chunk, int]]()
+        self._cached = OrderedDict[int, tuple[bytes, Excerpt, int]]()
         self._size_bytes = 0
 
-    def of_frame(self, payload: bytes | memoryview) -> Chunk:
-        """Like `Chunk.of_frame`."""
+    def of_frame(self, payload: bytes | memoryview) -> Excerpt:
+        """Like `Excerpt.of_frame`."""
         payload = bytes(payload)
-        known, chunk, size_bytes = self._cached.pop(key := crc32(payload), (b"", None, 0))
+        known, excerpt, size_bytes = self._cached.pop(key := crc32(payload), (b"", None, 0))
         self._size_bytes -= size_bytes
-        if chunk is None or known != payload:
-            known, chunk = payload, Chunk.of_frame(payload)
-            size_bytes = len(payload) + chunk.memory_bytes
-        self._cached[key] = known, chunk, size_bytes
+        if excerpt is None or known != payload:
+            known, excerpt = payload, Excerpt.of_frame(payload)
+            size_bytes = len(payload) + excerpt.memory_bytes
+        self._cached[key] = known, excerpt, size_bytes
         self._size_bytes += size_bytes
         while self._size_bytes > self._bytes_max:
             _, (_, _, size_bytes) = self._cached.popitem(last=False)
             self._size_bytes -= size_bytes
-        return chunk
+        return excerpt

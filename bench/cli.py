@@ -19,8 +19,7 @@ from typer.core import TyperGroup
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.bench import limits
-from trilogue.cli.commands.declaring import Commands
-from trilogue.cli.commands.options import bytes_option, named_path, seconds_option
+from trilogue.cli.commands.options import Commands, bytes_option, named_path, seconds_option
 from trilogue.cluster.terminal import reporting_interruption, write_lines
 
 DEFAULT_SEED = 1

@@ -28,7 +28,7 @@ from trilogue.actors.runtime.process import aligned_delay_s, defer_collections, 
 from trilogue.actors.runtime.tasks import shielded
 from trilogue.client.connection.discovery import name_of_system
 from trilogue.client.connection.ray_calls import await_ray
-from trilogue.cluster.config.ports import outward_address
+from trilogue.cluster.config.addresses import outward_address
 from trilogue.cluster.config.settings import ANY_HOST, LOOPBACK
 from trilogue.cluster.control.ray_deployment import RayDeployment
 from trilogue.cluster.control.state import NoResponseYet
@@ -36,8 +36,7 @@ from trilogue.cluster.files import Desired
 from trilogue.cluster.machines import host_of_unstarted, this_host
 from trilogue.cluster.metrics.definitions import MetricSample, RayExport, samples_of, system_labels
 from trilogue.cluster.ray_support.former_ray import BookWithFormerRay, refuse_if_moved
-from trilogue.cluster.ray_support.node_tasks import setup_s
-from trilogue.cluster.ray_support.runtime_envs import RUNTIME_ENV, setup_failure
+from trilogue.cluster.ray_support.node_tasks import RUNTIME_ENV, setup_failure, setup_s
 from trilogue.cluster.status_types import AnyActorStatus
 
 if TYPE_CHECKING:
@@ -225,7 +224,7 @@ class Worker:
 
 async def _move_when_due(worker: Worker, namespace: str, group_to_spread: str | None) -> None:
     """When the worker must leave its node, let it finish its running calls and then restart."""
-    from trilogue.cluster.scaling.worker_moves import until_move_is_due
+    from trilogue.cluster.autoscaling import until_move_is_due
 
     reason = await until_move_is_due(namespace, group_to_spread, worker._preferred, worker._avoided)
     worker._moves_because = "" if worker._is_stopped else reason

@@ -20,8 +20,7 @@ from trilogue.actors.runtime.process import rare_collections
 from trilogue.client import Client, SyncClient
 from trilogue.client.connection.queries import SEQ_MAX, check_count
 from trilogue.client.sync import with_client
-from trilogue.cluster.reloading.local_workers import actors_started, thread_started
-from trilogue.cluster.reloading.notebooks import lasting_group
+from trilogue.cluster.reloading import actors_started, lasting_group, thread_started
 from trilogue.cluster.steps.ray_steps import own_ray_work
 from trilogue.commits.calls.continuations import choice_of
 from trilogue.commits.calls.schedules import Duration

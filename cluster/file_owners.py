@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from trilogue.actors.protocol.errors import DirectoryUnusable
-from trilogue.cluster.settings_warnings import SettingsWarning, warn
+from trilogue.cluster.terminal import SettingsWarning, warn
 
 ROOT_UID: Final = 0
 RECORD_MARKER: Final = "cluster.json"

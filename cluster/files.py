@@ -13,11 +13,12 @@ contents before acting on them.
 """
 
 import contextlib
+import errno
 import json
 import operator
 import os
 import secrets
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from types import MappingProxyType
@@ -28,6 +29,7 @@ from trilogue.actors.journal.media.redis_address import is_redis
 from trilogue.actors.journal.media.reserve_file import NO_SPACE, make_room_in
 from trilogue.actors.net.tokens import read_token
 from trilogue.actors.protocol.errors import (
+    DirectoryInUse,
     DirectoryUnusable,
     InvalidSettings,
     NewerFormat,
@@ -44,6 +46,7 @@ from trilogue.actors.protocol.retention_policy import RetentionPolicy, Retention
 from trilogue.actors.release import RELEASE
 from trilogue.actors.runtime import system_calls
 from trilogue.actors.runtime.clocks import wall_us
+from trilogue.actors.runtime.locks import holder_of, lock_directory
 from trilogue.actors.runtime.private_files import create_folder, private
 from trilogue.actors.runtime.system_calls import sync_path
 from trilogue.actors.text_files import TextFileError, read_text
@@ -56,12 +59,13 @@ from trilogue.cluster.file_owners import hand_over, other_owner
 from trilogue.cluster.status_types import RayStatus, RunFacts
 
 GATEWAYS: Final = "gateway/"  # prefix of a gateway's actor name; its machine follows
+RECORD, TOKEN, APPS = "cluster.json", "token", "apps.json"
 WORKERS: Final = "worker/"  # prefix of a worker's actor name
 SUPERVISOR, STANDBY = SUPERVISORS
 RECORD_FORMAT: Final = 9
 """Every start writes the record, so a program that knows only lower formats refuses all data in the directory."""
 BACKUP_FORMAT: Final = 10
-"""The format that marks the record in a backup (``restoring``). It has the same fields."""
+"""The format that marks the record in a backup (``backups.manifest``). It has the same fields."""
 RUN_FORMAT: Final = 1
 NO_NAME: Final = "default"
 PROGRAM: Final = "program"
@@ -81,6 +85,7 @@ PRIVATE_FILES: Final = (
 """What the data directory's ignore files list. They do not list everything, because the directory may be a project's own."""
 MEMORY_DEFAULT: Final = 1 << 20
 """Bytes that Ray reserves per actor. Without a reservation, Ray's autoscaler considers the node idle and terminates it."""
+_NO_LOCKS: Final = errno.ENOLCK, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS, errno.EROFS
 
 # ---------------------------------------------------------------------- cluster record
 SETBACK_JITTER_US: Final = 100_000
@@ -575,6 +580,27 @@ def make_directory(path: Path) -> None:
         create_folder(path)
     except OSError as error:
         raise DirectoryUnusable(f"cannot create {path}: {error.strerror}; choose another directory") from None
+
+
+@contextlib.contextmanager
+def locked(directory: Path, in_use: str = "") -> Iterator[bool]:
+    """Create and lock a directory, and yield whether its file system has locks.
+
+    Raises `DirectoryUnusable`, or `DirectoryInUse`, whose text says `in_use` or else names the lock's holder.
+    """
+    make_directory(directory)
+    with contextlib.ExitStack() as stack:
+        is_locked = False
+        try:
+            stack.callback(lock_directory(directory).release)
+            is_locked = True
+        except DirectoryInUse:
+            in_use = in_use or f"{directory} is in use by {holder_of(directory)}"
+            raise DirectoryInUse(f"{in_use}: wait for it to finish") from None
+        except OSError as error:
+            if error.errno not in _NO_LOCKS:
+                raise DirectoryUnusable(f"cannot lock {directory}: {error.strerror}") from None
+        yield is_locked
 
 
 def _write_json(path: Path, fields: dict[str, Any]) -> None:

@@ -36,6 +36,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.private_files import create_file
 from trilogue.actors.text_files import read_text
 from trilogue.client.connection.ray_calls import call_ray
+from trilogue.cluster import restoring
 from trilogue.cluster.config.placement import RayNode, fitting, homes_for, machine_name, own_directory
 from trilogue.cluster.config.settings import Settings
 from trilogue.cluster.directory_owners import unless_taken, with_owners
@@ -44,6 +45,7 @@ from trilogue.cluster.files import (
     RunFile,
     check_not_taken,
     data_run_file,
+    locked,
     make_directory,
     overwritten_error,
     read_record,
@@ -54,10 +56,7 @@ from trilogue.cluster.files import (
 )
 from trilogue.cluster.ray_support.node_tasks import NodeTasks
 from trilogue.cluster.ray_support.ray_internals import private_name
-from trilogue.cluster.restoring import first_start
-from trilogue.cluster.restoring.manifest import FOLDER
-from trilogue.cluster.restoring.places import Directory
-from trilogue.cluster.restoring.unpacking import check_no_backup
+from trilogue.cluster.restoring import FOLDER, check_no_backup
 from trilogue.cluster.running.outside_stores import note_home
 
 RESTORE_WAIT_MS: Final = 24 * 3_600_000
@@ -379,7 +378,7 @@ def note(known: RunFile) -> None:
 def placing_restored_store(
     record: ClusterRecord, settings: Settings, credentials: Credentials, nodes: Sequence[RayNode]
 ) -> Iterator[None]:
-    """At the first start of a backup, take its store to where the record says (``first_start``). The block writes the record.
+    """At the first start of a backup, take its store to where the record says (``restoring``). The block writes the record.
 
     Raises `DataError`, or `LaunchError` if no machine has that store.
     """
@@ -387,7 +386,7 @@ def placing_restored_store(
         yield
         return
     data = str(settings.data)
-    has_store = on_all(nodes, first_start.check_directories, data, record)
+    has_store = on_all(nodes, restoring.check_directories, data, record)
     holder = sorted(
         (node for node in nodes if has_store.get(node.host)), key=lambda node: node.host != machine_name(this_host())
     )
@@ -396,10 +395,10 @@ def placing_restored_store(
     if not (settings.data / FOLDER).exists():  # The restored store is on another machine.
         on_each(holder[:1], check_restored, data, timeout_ms=RESTORE_WAIT_MS)
     arguments = data, record, credentials, settings.allow_tmpfs
-    if not on_each(holder[:1], first_start.copy_restored_store, *arguments, timeout_ms=RESTORE_WAIT_MS):
+    if not on_each(holder[:1], restoring.copy_restored_store, *arguments, timeout_ms=RESTORE_WAIT_MS):
         raise LaunchError(f"{holder[0].host}, which has the restored store, does not respond: start the system again")
     yield
-    on_all(holder[:1], first_start.remove_restored_store, data, record)
+    on_all(holder[:1], restoring.remove_restored_store, data, record)
 
 
 def find_stores(record: ClusterRecord, data: Path, nodes: Sequence[RayNode]) -> dict[str, str]:
@@ -452,7 +451,7 @@ def _directories(record: ClusterRecord, data: Path) -> dict[str, str]:
 
 def check_restored(data: str) -> None:
     """Raise `DirectoryUnusable` if this machine's data directory is a backup, or a restore that is not whole."""
-    with Directory(Path(data)).lock():
+    with locked(Path(data)):
         check_no_backup(Path(data))
 
 

@@ -5,6 +5,8 @@
    sends two, and people press Ctrl-C twice. After that time, a signal exits the process at once, in case the cleanup hangs.
 
 This module imports little, so that `trilogue send` starts quickly.
+
+Warnings about settings that are accepted, but are probably a mistake.
 """
 
 import asyncio
@@ -23,6 +25,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import IO, Any, Final, Protocol
 
 from trilogue.actors.printable import printable_text
+from trilogue.actors.protocol.caller_warnings import warn_caller
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
 INTERRUPTED: Final = 130
@@ -229,3 +232,12 @@ def reporting_interruption(doing: str, state: str | Callable[[], str] = "") -> I
 
 
 SIGNAL_REPEAT_S: Final = 0.01
+
+
+class SettingsWarning(UserWarning):
+    """A setting is accepted, but is probably not what the user wants."""
+
+
+def warn(message: str, category: type[SettingsWarning] = SettingsWarning) -> None:
+    """Issue a warning, attributed to the first caller outside this package."""
+    warn_caller(message, category)

@@ -1,7 +1,7 @@
 """Test handlers and actors in one process, with a virtual clock and injected crashes. See docs/guides/actors/testing.md.
 
 ``system`` runs a store and the SessionActors in one thread, and the workers in another, connected in memory. ``worker`` adds
-probes to the real worker, and ``completion_order`` varies the order of concurrent work.
+probes to the real worker, and ``loops`` varies the order of concurrent work.
 
 Pytest loads this package in every run, because it has a plugin. So the public names are imported only on first use.
 """
@@ -10,9 +10,8 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from trilogue.testing.crashes import CrashPoint
+    from trilogue.testing.crashes import CrashPoint, Failure, HandlerFailed, NotSettled
     from trilogue.testing.every_crash import at_every_crash_point
-    from trilogue.testing.failures import Failure, HandlerFailed, NotSettled
     from trilogue.testing.system import TestSystem
 
 __all__ = ["TestSystem", "at_every_crash_point", "CrashPoint", "Failure", "HandlerFailed", "NotSettled"]

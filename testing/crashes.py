@@ -1,4 +1,7 @@
-"""Records the points at which a worker can crash, and decides at which of them it crashes."""
+"""Records the points at which a worker can crash, and decides at which of them it crashes.
+
+What a test system reports when handlers fail or do not finish.
+"""
 
 from collections import Counter
 from dataclasses import dataclass
@@ -7,6 +10,39 @@ from typing import Final, Literal, NamedTuple, get_args
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.plain_numbers import make_fields_plain
+
+
+class Failure(NamedTuple):
+    """A session that is parked or waits for a retry, or a call whose replay has differed from its journal.
+
+    Attributes:
+        app: The app's name.
+        session: The session's name, such as "Account/ann".
+        attempts: The number of failed attempts. It is 0 if only the test system's own replay has differed.
+        is_parked: True if no further attempt follows.
+        error: The traceback of the last attempt, or another reason.
+    """
+
+    app: str
+    session: str
+    attempts: int
+    is_parked: bool
+    error: str
+
+    def __str__(self) -> str:
+        if not self.attempts and not self.is_parked:
+            return f"{self.app} has a call to {self.session!r} that is not deterministic:\n{self.error}"
+        what = "has parked" if self.is_parked else "is retrying"
+        return f"{self.app} {what} session {self.session!r} after {self.attempts} failed attempt(s):\n{self.error}"
+
+
+class HandlerFailed(AssertionError):
+    """A session is parked or waits for a retry, a replay has differed, or a worker has failed. The message has the causes."""
+
+
+class NotSettled(AssertionError):
+    """Handlers were still working at the timeout, or a start was stuck. The message says what waits, and at which lines."""
+
 
 Moment = Literal["before_commit", "after_commit", "before_step", "after_step", "before_send", "after_send"]
 POINTS_RECORDED_MAX: Final = 100_000

@@ -9,8 +9,7 @@ from typing import Any, Final, cast, overload
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.connection.queries import check_count
-from trilogue.testing.crashes import CrashPoint, may_bypass
-from trilogue.testing.failures import HandlerFailed, NotSettled
+from trilogue.testing.crashes import CrashPoint, HandlerFailed, NotSettled, may_bypass
 from trilogue.testing.system import TestSystem
 
 ORDERS_MAX: Final = 10_000

@@ -22,7 +22,7 @@ from trilogue.actors.runtime.loop_thread import LoopThread
 from trilogue.actors.runtime.process import embed
 from trilogue.actors.session.actor import SessionActor
 from trilogue.actors.store.actor import StoreActor
-from trilogue.testing.failures import NotSettled
+from trilogue.testing.crashes import NotSettled
 from trilogue.testing.loops import ActorLoop
 from trilogue.testing.memory_medium import MemoryDisk, MemoryMedium
 

@@ -22,7 +22,7 @@ from trilogue.durable.replay.journal import Kind
 from trilogue.durable.retries import Difference
 from trilogue.durable.workers.rules.effects import HandledSession, WriteCommitEffect
 from trilogue.durable.workers.rules.pending_events import runs_up_to
-from trilogue.testing.failures import Failure
+from trilogue.testing.crashes import Failure
 from trilogue.testing.loops import HandlerTimers, WorkerLoop, own_timers
 
 POLL_S: Final = 0.002

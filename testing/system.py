@@ -1,13 +1,19 @@
-"""`TestSystem`: a system for one test, with its workers, its clients and a virtual clock."""
+"""`TestSystem`: a system for one test, with its workers, its clients and a virtual clock.
+
+Sets the draws of test systems apart, whose virtual clocks may show the same time (``durable.handlers.keys``).
+"""
 
 import asyncio
 import concurrent.futures
 import contextlib
 import math
+import os
+import secrets
 import sys
 import threading
 import traceback
 import warnings
+from collections import Counter
 from collections.abc import Callable, Coroutine, Mapping
 from datetime import UTC, datetime
 from functools import partial
@@ -23,6 +29,8 @@ from trilogue.actors.runtime.green_threads import require_real_threads
 from trilogue.actors.runtime.loop_thread import LoopThread
 from trilogue.client import Client, SyncClient
 from trilogue.client.calls.caller import Caller
+from trilogue.client.calls.causes import cause_of
+from trilogue.client.calls.choices import Choice, choice_of
 from trilogue.client.connection import discovery
 from trilogue.client.connection.queries import check_count
 from trilogue.cluster.app import App
@@ -31,15 +39,27 @@ from trilogue.durable.handlers.context import LATER_S_MAX
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.resources import name_of, test_replacements
 from trilogue.durable.management import operator_commands
-from trilogue.testing.crashes import CrashPlan, CrashPoint, Moment, Order
-from trilogue.testing.failures import Failure, HandlerFailed, NotSettled
+from trilogue.testing.crashes import CrashPlan, CrashPoint, Failure, HandlerFailed, Moment, NotSettled, Order
 from trilogue.testing.in_process import MemoryBackend
 from trilogue.testing.loops import WorkerLoop
-from trilogue.testing.salts import new_salt
 from trilogue.testing.workers import VirtualClock, WorkerRunner
 
 if TYPE_CHECKING:
     from trilogue.testing.on_ray import RayBackend
+
+_systems = Counter[str]()  # Those of the running test.
+
+
+def new_salt() -> int:
+    """Return the salt of a new system. Under pytest, each run of a test gets the same series, so that a failure repeats."""
+    test = os.environ.get("PYTEST_CURRENT_TEST") if "pytest" in sys.modules else None
+    if test is None:
+        return cause_of(secrets.token_bytes())
+    if test not in _systems:
+        _systems.clear()
+    _systems[test] += 1
+    return cause_of(test, _systems[test])
+
 
 LAST_START: Final = datetime(2200, 1, 1, tzinfo=UTC)
 SENDER: Final = "test"

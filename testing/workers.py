@@ -33,10 +33,8 @@ from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.handlers.tracebacks import stack_of
 from trilogue.durable.workers.limits.permits import Permits
-from trilogue.testing.completion_order import CompletionOrder
-from trilogue.testing.crashes import Crashed
-from trilogue.testing.failures import Failure, HandlerFailed, NotSettled
-from trilogue.testing.loops import WorkerLoop
+from trilogue.testing.crashes import Crashed, Failure, HandlerFailed, NotSettled
+from trilogue.testing.loops import CompletionOrder, WorkerLoop
 from trilogue.testing.virtual_limits import awaits_table, count_grants, has_all_grants
 from trilogue.testing.worker import Observations, ProbedPartition, ProbedWorker
 

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
-from trilogue.cluster.config.ports import PORTS, free_port
+from trilogue.cluster.config.addresses import PORTS, free_port
 
 HOST = "127.0.0.1"
 PORTS_TRIED = 50

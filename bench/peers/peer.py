@@ -17,7 +17,7 @@ from trilogue.bench.harness.redis_process import HOST, LOG_TAIL_BYTES, PORTS_TRI
 from trilogue.bench.load.endpoint import Endpoint
 from trilogue.bench.output.report import Progress
 from trilogue.client.extras import install_advice
-from trilogue.cluster.config.ports import PORTS, free_port
+from trilogue.cluster.config.addresses import PORTS, free_port
 
 PARTITIONS: Final = 1  # the default of trilogue, and of a topic in Kafka
 READING_WORKLOADS: Final = ("history", "cold-reads")  # They need a request that returns a session's last messages.

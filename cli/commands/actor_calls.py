@@ -9,8 +9,7 @@ import typer
 
 from trilogue.actors.printable import printable_block
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.cli.commands.declaring import Commands
-from trilogue.cli.commands.failures.failed_calls import (
+from trilogue.cli.commands.failed_calls import (
     CallOptions,
     ErrorType,
     Method,
@@ -19,7 +18,17 @@ from trilogue.cli.commands.failures.failed_calls import (
     need_failed_status,
     print_failed_calls,
 )
-from trilogue.cli.commands.options import Address, Data, Json, flag, named_by, option, read_standard_input, seconds_option
+from trilogue.cli.commands.options import (
+    Address,
+    Commands,
+    Data,
+    Json,
+    flag,
+    named_by,
+    option,
+    read_standard_input,
+    seconds_option,
+)
 from trilogue.cli.commands.output import FAILURE, end_with, json_lines, print_table
 from trilogue.cli.commands.sessions import local_time
 from trilogue.cluster.running.locate import locate

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 import typer
 
 from trilogue.actors.protocol.errors import Unavailable, UsageError, counted
-from trilogue.cli.commands.declaring import Commands
 from trilogue.cli.commands.options import (
     Address,
+    Commands,
     Data,
     Json,
     flag,
@@ -78,7 +78,7 @@ def _print_abandoned(report: dict[str, Any]) -> None:
 
 
 def _print_exported(report: dict[str, Any]) -> None:
-    from trilogue.data_tools.export.left_behind import left_behind_lines
+    from trilogue.data_tools.export.survey import left_behind_lines
 
     _print_exported_messages(report)
     if report["left_behind"] is None:
@@ -135,7 +135,8 @@ def backup(
         ),
     ] = None,
 ) -> None:
-    from trilogue.data_tools.backups.writing import open_place, write_backup
+    from trilogue.data_tools.backups.places import open_place
+    from trilogue.data_tools.backups.writing import write_backup
 
     keep_s = None if keep_for is None else _kept_seconds(keep_for)
     state = f"any earlier backup in {shown_url(to)} is intact: repeat the command"
@@ -197,8 +198,8 @@ def restore(
         list[str] | None, option("PATTERN", "Bring these sessions back, although they were forgotten since; repeatable.")
     ] = None,
 ) -> None:
+    from trilogue.data_tools.backups.places import open_place
     from trilogue.data_tools.backups.restore import restore_backup
-    from trilogue.data_tools.backups.writing import open_place
 
     until = datetime.now(UTC) - at if isinstance(at, timedelta) else at
     with long_work("restoring", "the backup is intact: repeat the command") as bars:
@@ -238,8 +239,8 @@ def verify(
     from trilogue.cli.operations.verifying import verify_up_or_down
 
     if backup is not None:
+        from trilogue.data_tools.backups.places import open_place
         from trilogue.data_tools.backups.restore import verify_place
-        from trilogue.data_tools.backups.writing import open_place
 
         if (address, data, export) != (None, None, None):
             raise UsageError("--backup checks only a backup: leave out --address, --data and --export")
@@ -337,7 +338,7 @@ def _ask(question: str) -> bool:
 
 
 def _rescue_stopped(data: Path, *, accept_loss: bool, yes: bool, json: bool) -> NoReturn:
-    from trilogue.cli.operations.repair import discard_lost_frames, inspect_losses
+    from trilogue.cli.operations.verifying import discard_lost_frames, inspect_losses
 
     with long_work("reading the stores", "nothing was changed") as bars:
         before = inspect_losses(data, bars)

@@ -8,9 +8,9 @@ from typing import Annotated
 import typer
 
 from trilogue.actors.protocol.errors import counted
-from trilogue.cli.commands.declaring import Commands
 from trilogue.cli.commands.options import (
     Address,
+    Commands,
     Data,
     Json,
     days_option,

@@ -10,11 +10,8 @@ import typer
 
 from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.actors.runtime.process import rare_collections
-from trilogue.cli.commands.app_sessions import AppOrActor, app_and_sessions
-from trilogue.cli.commands.check_text import check_in_words
-from trilogue.cli.commands.declaring import Commands
-from trilogue.cli.commands.failures import discarding
-from trilogue.cli.commands.failures.failed_calls import (
+from trilogue.cli.commands import retrying
+from trilogue.cli.commands.failed_calls import (
     CallOptions,
     Confirmation,
     ErrorType,
@@ -24,10 +21,10 @@ from trilogue.cli.commands.failures.failed_calls import (
     need_failed_status,
     resumed_in_words,
 )
-from trilogue.cli.commands.failures.retrying import RetryCommand
-from trilogue.cli.commands.handlers_text import print_groups
-from trilogue.cli.commands.options import Address, Data, Json, flag, named_by, option
+from trilogue.cli.commands.handlers_text import check_in_words, print_groups
+from trilogue.cli.commands.options import Address, Commands, Data, Json, flag, named_by, option
 from trilogue.cli.commands.output import PROBLEMS_SHOWN, end_with, print_lines
+from trilogue.cli.commands.retrying import AppOrActor, RetryCommand, app_and_sessions
 from trilogue.cli.operations import handler_groups, resuming
 from trilogue.cli.operations.user_code import print_handler_logs
 from trilogue.client.connection.queries import SEQ_MAX
@@ -277,7 +274,7 @@ def skip(
 
 _add_order("pause", "pause")
 _add_order("unpause", "resume")
-app.command(help=discarding.HELP)(discarding.discard)
+app.command(help=retrying.HELP)(retrying.discard)
 
 
 @app.command(hidden=True, add_help_option=False, context_settings={"ignore_unknown_options": True, "allow_extra_args": True})

@@ -1,14 +1,16 @@
-"""The text of `trilogue handlers status`."""
+"""The text of `trilogue handlers status`.
+
+The output of `trilogue handlers check`.
+"""
 
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from itertools import islice
 from typing import Final
 
 from trilogue.actors.protocol.errors import counted
-from trilogue.cli.commands.failures.failed_calls import (
-    counts_in_words,
-)
+from trilogue.cli.commands.failed_calls import counts_in_words
 from trilogue.cli.commands.output import PROBLEMS_SHOWN
 from trilogue.cli.console import OutputConsole
 from trilogue.cluster.health import kinds
@@ -16,6 +18,7 @@ from trilogue.cluster.health.groups import choices_in_words, limit_in_words
 from trilogue.cluster.health.kinds import HealthProblem
 from trilogue.cluster.terminal import duration, shell_command_line
 from trilogue.durable.management.backlog import BacklogStatus
+from trilogue.durable.management.deploy_check import CheckReport
 from trilogue.durable.management.failing_calls import FailingSession
 from trilogue.durable.management.group_status import GroupStatus, HungSession, ParkedSession, command_names
 from trilogue.durable.management.statuses import CallStatus
@@ -167,3 +170,42 @@ def _parked_in_words(names: Sequence[str], parked: ParkedSession, named: Sequenc
     when = f"is in {duration(parked['retry_in_s'])}" if parked["retry_in_s"] else "is due or running"
     heading = f"  {parked['status']:7} {session}{at}, {since}; attempt {parked['attempts'] + 1} {when}"
     return [(heading, "yellow"), *reason, (f"          to try now, `{retry}`; or `{skip}`", None)]
+
+
+SESSIONS_SHOWN_MAX: Final = 5
+
+
+def check_in_words(group: str, report: CheckReport, arguments: Sequence[object]) -> list[str]:
+    """Describe each reason with its first call. `arguments` are those that repeat the command."""
+    parking = sum(len(one.calls) for one in report.reasons)
+    accepted = f", {report.accepted:,} accepted" if report.accepted else ""
+    lines = [f"{group}: {counted(report.tried, 'unfinished call')} tried{accepted}, {parking or 'none'} would park"]
+    lines += _patches_in_words(report.patched)
+    for one in report.reasons[:PROBLEMS_SHOWN]:
+        lines += ["", f"reason {one.id}, {counted(len(one.calls), 'call')}: {one.text}", f"  {_first_of(one.calls)}"]
+        lines += [f"  | {line}" for line in next(iter(one.calls.values())).split("\n")]
+        accept = shell_command_line("handlers", "check", *arguments, "--anyway", one.id)
+        lines.append(f"  change the code, or accept this with `{accept}`" if one.needs_choice else "  change the code")
+    if rest := report.reasons[PROBLEMS_SHOWN:]:
+        lines += ["", f"{counted(len(rest), 'more reason')}: --json lists them"]
+    return lines
+
+
+def _patches_in_words(patched: Mapping[str, Mapping[str, bool]]) -> list[str]:
+    """Name the patches whose old branches are needed, and then the others."""
+    needing = {name: [session for session, answer in answers.items() if not answer] for name, answers in patched.items()}
+    needed = [(name, sessions) for name, sessions in needing.items() if sessions]
+    lines = [
+        f"patch {name!r}: keep its old branch for {counted(len(sessions), 'call')}: {_first_of(sessions)}"
+        for name, sessions in needed[:PROBLEMS_SHOWN]
+    ]
+    if rest := needed[PROBLEMS_SHOWN:]:
+        return [*lines, f"keep the old branches of {len(rest):,} more: --json lists them"]
+    if unneeded := [repr(name) for name, sessions in needing.items() if not sessions]:
+        return [*lines, f"no call needs the old branch of {_first_of(unneeded)}, or of any patch that is not named here"]
+    return [*lines, "no call needs the old branch of any other patch"] if needed else []
+
+
+def _first_of(names: Collection[str]) -> str:
+    more = f" and {len(names) - SESSIONS_SHOWN_MAX:,} more" if len(names) > SESSIONS_SHOWN_MAX else ""
+    return ", ".join(islice(names, SESSIONS_SHOWN_MAX)) + more

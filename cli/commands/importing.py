@@ -11,8 +11,7 @@ import typer
 
 from trilogue.actors.protocol.errors import counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.cli.commands.declaring import Commands
-from trilogue.cli.commands.options import Address, Data, Json, by_name, option
+from trilogue.cli.commands.options import Address, Commands, Data, Json, by_name, option
 from trilogue.cli.commands.output import end_with, long_work, print_lines
 from trilogue.cluster.running.locate import check_system_responds, locate
 from trilogue.cluster.terminal import run
@@ -77,8 +76,8 @@ def import_(
     ] = False,
 ) -> None:
     from trilogue.client.client import Client
+    from trilogue.data_tools.importing.findings import Meter
     from trilogue.data_tools.importing.job import ImportJob, ImportOptions
-    from trilogue.data_tools.importing.meter import Meter
 
     columns = by_name("--column", column, "FIELD=NAME", "body=message")
     defaults = by_name("--default", default, "FIELD=VALUE", "session=general")
@@ -97,7 +96,7 @@ def import_(
 
 
 def _print_imported(report: dict[str, Any], warned: list[str]) -> None:
-    from trilogue.data_tools.export.left_behind import left_behind_lines
+    from trilogue.data_tools.export.survey import left_behind_lines
 
     stored = f"{report['stored']:,} stored"
     if report["dry_run"]:

@@ -11,16 +11,14 @@ import typer
 from trilogue.actors.log_records import escape_record
 from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.actors.protocol.limits import WORKERS_MAX
-from trilogue.cli.commands.declaring import Commands
-from trilogue.cli.commands.options import Address, Data, Json, flag, named_path, option, seconds_option
+from trilogue.cli.commands.options import Address, Commands, Data, Json, flag, named_path, option, seconds_option
 from trilogue.cli.commands.output import end_with, print_lines, step_progress
 from trilogue.client.paths import absolute_data_path
 from trilogue.cluster.config.settings import option_text, settings_of
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import data_run_file, read_record
 from trilogue.cluster.running.locate import LocatedSystem, locate
-from trilogue.cluster.settings_warnings import SettingsWarning, warn
-from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, write_lines
+from trilogue.cluster.terminal import SettingsWarning, reporting_interruption, run, shell_command_line, warn, write_lines
 
 if TYPE_CHECKING:
     from trilogue.cli.operations.remembered_apps import AppChanges
@@ -185,8 +183,8 @@ def up(
     data_moved: DataMoved = False,
     forget_app: ForgottenApps = None,
 ) -> None:
+    from trilogue.cli.operations import gateway_launcher, project_records, ray_move, remembered_apps, up_down
     from trilogue.cli.operations import gateway_launcher as gateway
-    from trilogue.cli.operations import project_records, ray_move, remembered_apps, sign_in, up_down
 
     if store and stores not in (None, len(store)):
         raise UsageError(f"--stores {stores} and {counted(len(store), '--store option')} disagree: omit --stores")
@@ -236,7 +234,7 @@ def up(
             if moved is not None:
                 result = result._replace(changed=result.changed | ray_move.finish(moved, timeout, progress))
     _warn_of(result, is_on_new_ray=ray_address is not None and not has_workers)
-    links = sign_in.sign_in_lines(result.http, options, result.run.token()) if options and not json else []
+    links = gateway_launcher.sign_in_lines(result.http, options, result.run.token()) if options and not json else []
     end_with(result.report | changes.report, json, lambda _: _print_started(result, changes, links))
 
 
@@ -332,8 +330,7 @@ def gateway(
 ) -> None:
     import uvloop
 
-    from trilogue.cli.operations.gateway_launcher import load_check, parse_gateway_options
-    from trilogue.cli.operations.sign_in import sign_in_lines
+    from trilogue.cli.operations.gateway_launcher import load_check, parse_gateway_options, sign_in_lines
 
     options = parse_gateway_options(f"{listen}:{port}", key, origin, audience, issuer, leeway, certificate, certificate_key)
     check = None if before_write is None else load_check(before_write)

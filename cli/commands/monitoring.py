@@ -11,17 +11,15 @@ from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.actors.protocol.limits import LOG_EVENTS_MAX
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, RetentionRule
 from trilogue.actors.runtime.event_log import LEVELS, line_of
-from trilogue.cli.commands.declaring import Commands
-from trilogue.cli.commands.options import Address, Data, Json, flag, named_by, named_path, option, seconds_option
+from trilogue.cli.commands.options import Address, Commands, Data, Json, flag, named_by, named_path, option, seconds_option
 from trilogue.cli.commands.output import console, end_with, print_lines, print_table
 from trilogue.cli.operations.merged_logs import recent_events
-from trilogue.cluster.config.descriptions import describe_policy
 from trilogue.cluster.config.settings import split_listen
 from trilogue.cluster.health.groups import all_problems, limit_in_words, read_groups, with_group_facts
 from trilogue.cluster.health.kinds import HealthProblem, passes
 from trilogue.cluster.health.problems import ALL_SERVED, is_all_served, margins_in_words, notes_in_words, voters_in_words
 from trilogue.cluster.running.locate import locate
-from trilogue.cluster.running.status import gather, weakness
+from trilogue.cluster.running.status import describe_policy, gather, weakness
 from trilogue.cluster.status_types import GatewayStatus, PartitionSummary, RetentionStatus, StoreSummary, SystemStatus
 from trilogue.cluster.terminal import duration, json_text, reporting_interruption, run, size, write_lines
 

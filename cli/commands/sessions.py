@@ -14,9 +14,9 @@ from trilogue.actors.protocol.errors import HistoryTrimmed, UsageError, counted
 from trilogue.actors.protocol.format.headers import pack_headers
 from trilogue.actors.protocol.messages import Message, SessionInfo
 from trilogue.actors.protocol.provenance import shown_time_us
-from trilogue.cli.commands.declaring import Commands
 from trilogue.cli.commands.options import (
     Address,
+    Commands,
     Data,
     Json,
     Session,

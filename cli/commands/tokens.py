@@ -10,12 +10,10 @@ import typer
 from trilogue.actors.net.tokens import Prefix
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.rights import Rights
-from trilogue.cli.commands.declaring import Commands
-from trilogue.cli.commands.options import Address, Data, Json, named_by, named_path
+from trilogue.cli.commands.options import Address, Commands, Data, Json, named_by, named_path
 from trilogue.cli.commands.output import end_with
 from trilogue.cli.operations.gateway_launcher import check_installed
-from trilogue.cli.operations.limited_tokens import own_token, write_limited_token
-from trilogue.cli.operations.token_rotation import rotate_token
+from trilogue.cli.operations.tokens import own_token, rotate_token, write_limited_token
 from trilogue.cluster.config.quantities import FOREVER, bytes_text, seconds_of, size_of
 from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, shell_word

@@ -16,8 +16,8 @@ from trilogue.actors.protocol.errors import Unavailable, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cli.console import OutputConsole, plain
 from trilogue.cli.operations.nodes import machines_of
+from trilogue.cluster.health.doctor import Look, Watch
 from trilogue.cluster.health.problems import ALL_SERVED, is_all_served
-from trilogue.cluster.health.watch import Look, Watch
 from trilogue.cluster.metrics.activity import ActorActivity, activity_between
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.running.status import writer_of

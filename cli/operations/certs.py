@@ -26,7 +26,7 @@ from trilogue.actors.protocol.errors import DirectoryUnusable, UsageError
 from trilogue.cluster.config.certificates import Key, draft_of, named, pem_of
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import make_directory, write_whole
-from trilogue.cluster.settings_warnings import SettingsWarning, warn
+from trilogue.cluster.terminal import SettingsWarning, warn
 
 AUTHORITY_DAYS: Final = 3_650
 

@@ -19,11 +19,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.protocol.errors import LaunchError
 from trilogue.actors.runtime.loop_thread import LoopThread
-from trilogue.cli.operations.development_worker import WorkerProcess
+from trilogue.cli.operations.development_worker import SourceWatch, WorkerProcess
+from trilogue.cli.operations.gateway_launcher import sign_in_lines
 from trilogue.cli.operations.handler_groups import check_module
 from trilogue.cli.operations.project_records import claiming_data, recorded
-from trilogue.cli.operations.sign_in import sign_in_lines
-from trilogue.cli.operations.source_watch import SourceWatch
 from trilogue.client.paths import absolute_data_path
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.on_ray.launcher import launch

@@ -13,12 +13,12 @@ from trilogue.actors.host_checks import checkup
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.platforms import platform_problem
-from trilogue.cluster.config.descriptions import one_copy_in_words
-from trilogue.cluster.config.ports import PORT_TRIES, PORTS, is_free
+from trilogue.cluster.config.addresses import PORT_TRIES, PORTS, is_free
 from trilogue.cluster.files import read_record
 from trilogue.cluster.health.doctor import Finding, examine_system, of_disk, of_machines
 from trilogue.cluster.on_ray.head import HEAD_PORTS
 from trilogue.cluster.running.locate import data_unless_running, locate
+from trilogue.cluster.running.status import one_copy_in_words
 
 
 async def examine(address: str | None, data: Path | None) -> list[Finding]:

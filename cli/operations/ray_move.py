@@ -16,7 +16,7 @@ from trilogue.cli.operations import remembered_apps
 from trilogue.cli.operations.gateway_launcher import create_gateway_actor, is_installed, url_of
 from trilogue.cli.operations.remembered_apps import AppRequest
 from trilogue.client.extras import install_advice
-from trilogue.cluster.config.hosts import is_same_address
+from trilogue.cluster.config.addresses import is_same_address
 from trilogue.cluster.config.settings import Settings
 from trilogue.cluster.files import make_directory, write_whole
 from trilogue.cluster.machines import adopt, living_nodes, on_all
@@ -26,8 +26,7 @@ from trilogue.cluster.on_ray.moving import RayMove, leave_former_ray, responding
 from trilogue.cluster.on_ray.startup import start_lock
 from trilogue.cluster.running.locate import LocatedSystem, ask, wait_for
 from trilogue.cluster.running.status import gather_running, session_actors_in
-from trilogue.cluster.settings_warnings import SettingsWarning, warn
-from trilogue.cluster.terminal import Progress, run
+from trilogue.cluster.terminal import Progress, SettingsWarning, run, warn
 
 
 def move_actors_and_gateways(

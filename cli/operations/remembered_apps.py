@@ -23,8 +23,7 @@ from trilogue.cluster.on_ray.startup import is_responding
 from trilogue.cluster.on_ray.worker_homes import join_system
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.running.status import gather_running
-from trilogue.cluster.settings_warnings import SettingsWarning, warn
-from trilogue.cluster.terminal import Progress, shell_command_line
+from trilogue.cluster.terminal import Progress, SettingsWarning, shell_command_line, warn
 
 FILE: Final = "apps.json"
 NONE: Final = "none"

@@ -17,7 +17,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.platforms import check_platform
 from trilogue.cli.operations.project_records import record_up, yield_to_up
 from trilogue.client.connection.projects import systems_of_up
-from trilogue.cluster.config.hosts import is_same_address
+from trilogue.cluster.config.addresses import is_same_address
 from trilogue.cluster.config.keep_rules import check_removed, options_text
 from trilogue.cluster.config.placement import machine_of
 from trilogue.cluster.config.settings import Settings, changes, check_running, option_text, rules_after, settings_of
@@ -67,9 +67,8 @@ from trilogue.cluster.running.changes import add_copies, grow, request_superviso
 from trilogue.cluster.running.local_nodes import forget_witnesses, head_of, node_data
 from trilogue.cluster.running.locate import LocatedSystem, local_run_file, locate, run_file_behind, wait_for
 from trilogue.cluster.running.status import gather_running, is_change_complete, record_in
-from trilogue.cluster.settings_warnings import SettingsWarning, warn
 from trilogue.cluster.status_types import SystemStatus
-from trilogue.cluster.terminal import Progress, run, shell_command_line
+from trilogue.cluster.terminal import Progress, SettingsWarning, run, shell_command_line, warn
 
 
 class UpResult(NamedTuple):

@@ -22,7 +22,7 @@ class RayNode(NamedTuple):
 
     `host` is the address of the node's machine. In a simulated cluster, several nodes share that address. `has` holds the
     node's labels (KEY=VALUE) and resource names. `cpus` is the CPU count that the node declares to Ray. `is_releasable`
-    says that Ray's autoscaler may remove the node, and is set only by ``lasting_nodes``.
+    says that Ray's autoscaler may remove the node, and is set only by ``autoscaling``.
     """
 
     node_id: str

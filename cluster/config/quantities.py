@@ -2,17 +2,178 @@
 
 Retention deletes messages permanently. So an ambiguous value (`6M`, `1,5h`, `3 months`) is refused with an explanation, and
 so is a number without a unit.
+
+Reads dates and times of day, for options and for imported rows. A spelling that has several meanings is refused.
+
+The patterns here account for every character, because the libraries guess. `fromisoformat` reads `20240131113000Z` as 13:00,
+and skips the PM after a long fraction. `dateutil` inverts `GMT+1`, and fills in what is missing.
 """
 
 import math
 import re
-from datetime import UTC, datetime, timedelta
+from contextlib import suppress
+from datetime import UTC, date, datetime, timedelta, timezone, tzinfo
 from fractions import Fraction
+from functools import lru_cache
 from typing import Final
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from trilogue.actors.printable import printable_text
 from trilogue.actors.protocol.errors import InvalidSettings
-from trilogue.cluster.config.dates import read_moment
+
+_UTC_NAMES: Final = ("Z", "UT", "UTC", "GMT")
+# IST, CST, BST and AST are missing, because each names several zones.
+_HOURS_BY_REGION: Final = {
+    "Europe/Lisbon": {"WET": 0, "WEST": 1}, "Europe/Paris": {"CET": 1, "CEST": 2}, "Europe/Athens": {"EET": 2, "EEST": 3},
+    "Europe/Moscow": {"MSK": 3}, "Asia/Hong_Kong": {"HKT": 8}, "Asia/Singapore": {"SGT": 8}, "Asia/Tokyo": {"JST": 9},
+    "Asia/Seoul": {"KST": 9}, "Australia/Sydney": {"AEST": 10, "AEDT": 11}, "Pacific/Auckland": {"NZST": 12, "NZDT": 13},
+    "America/New_York": {"EST": -5, "EDT": -4}, "America/Chicago": {"CDT": -5}, "America/Denver": {"MST": -7, "MDT": -6},
+    "America/Los_Angeles": {"PST": -8, "PDT": -7},
+}  # fmt: skip
+_REGIONS: Final = {name: region for region, hours in _HOURS_BY_REGION.items() for name in hours}
+_MONTH_NAMES: Final = "january february march april may june july august september october november december"
+_MONTHS: Final = {name[:length]: month for month, name in enumerate(_MONTH_NAMES.split(), 1) for length in (3, 4, None)}
+_FILLER: Final = re.compile(r"(mon|tues?|wed(nes)?|thu(rs?)?|fri|sat(ur)?|sun)(day)?|at|on|of|t|st|nd|rd|th")
+_WORD: Final = re.compile(r"[0-9]+|[a-z]+|[^\s,;.:/|@_-]")
+_ISO_DAY: Final = r"[0-9]{4}-?(?:W[0-9]{2}-?[0-9]|[0-9]{2}-?[0-9]{2})"
+_ISO: Final = re.compile(
+    rf"({_ISO_DAY})(?:[T ,;:/_-]|(?<=^\d{{8}})(?=\d{{6}}(?!\d)))(\d\d(?:(:?)\d\d(?:\3\d\d(?:[.,]\d+)?)?)?)"
+    r" ?(Z|[+-]\d\d(?:(:?)[0-5]\d(?:\5[0-5]\d)?)?|)",
+    re.ASCII,
+)
+_CLOCK: Final = re.compile(
+    r"(?:(?<![0-9])|(?<=[0-9])T)(?P<hour>[0-9]{1,2})(?P<rest>:[0-9]{2}(?::[0-9]{2}(?:[.,][0-9]+)?)?)"
+    r"(?:\s*(?P<half>[AP])\.?M\b\.?)?"
+    r"\s*(?:(?:GMT|UTC)?(?P<sign>[+-])(?P<hours>[0-9]{1,2}):?(?P<minutes>[0-5][0-9])?(?![0-9]))?"
+    r"\s*(?:\[(?P<region>[\w/+-]+)\]|\((?P<remark>[^)]*)\)|(?P<zone>[A-Z][\w/+-]*))?",
+    re.IGNORECASE | re.ASCII,
+)
+"""Finds the time of day and its zone, where they are not in ISO 8601."""
+_EARLY_FRACTION: Final = re.compile(rf"{_ISO_DAY}\D(?:.*[+-])?\d\d(?::?\d\d)?[.,]\d")
+_CLOCK_OR_OFFSET: Final = re.compile(rf"{_ISO_DAY}(?:[+-]\d\d(?::?\d\d)?|\D\d\d-\d\d)")
+_YEAR_LAST: Final = re.compile(r"(?<![\d:./-])\d\d?[./-]\s?\d\d?[./-]\s?\d\d")
+_NO_TIME: Final = "it is not a date with a time of day such as 10:30"
+
+
+class UnclearTime(ValueError):
+    """A time has several meanings."""
+
+
+class UnclearZone(UnclearTime):
+    """The name of a zone stands for several offsets, or for none."""
+
+
+def read_datetime(text: str, firsts: set[str] | None = None) -> datetime:
+    """Read a date, with or without a time of day and a zone. Raises `ValueError`.
+
+    The dates of one input share the set `firsts`, so that they cannot begin with the day in some rows and the month in others.
+    """
+    text = " ".join(text.split())
+    if _EARLY_FRACTION.match(text):
+        raise UnclearTime("a dot or comma could begin a fraction or stand for a colon")
+    if _CLOCK_OR_OFFSET.fullmatch(text):
+        raise UnclearTime("its end could be a time of day or the offset of a time zone")
+    if iso := _ISO.fullmatch(text.upper()):
+        return datetime.fromisoformat(f"{iso[1]}T{iso[2]}{iso[4]}")
+    clock = _CLOCK.search(text)
+    before, after = (text[: clock.start()], text[clock.end() :]) if clock else (text, "")
+    # A sign begins an offset. Only the year may be apart from the rest of the date, as in the output of `date`.
+    if before.endswith(" -") or (before and any(len(number) != 4 for number in re.findall("[0-9]+", after))):
+        raise ValueError(_NO_TIME)
+    day, first = _day(f"{before} {after}")
+    if first and firsts is not None:
+        firsts.add(first)
+        if len(firsts) > 1:
+            raise UnclearTime(f"it begins with the {first}, but an earlier date does not")
+    if clock is None:
+        return datetime(day.year, day.month, day.day)
+    hour = int(clock["hour"])
+    if clock["half"]:
+        if hour > 12:
+            raise ValueError("AM and PM need an hour up to 12")
+        hour = hour % 12 + 12 * (clock["half"] in "Pp")
+    return in_zone(datetime.fromisoformat(f"{day}T{hour:02}{clock['rest']}"), _zone(clock))
+
+
+def zone_named(name: str) -> tzinfo:
+    """Return the zone with this name or offset, for `in_zone`. Raises `ValueError`."""
+    if (clock := _CLOCK.fullmatch(f"00:00 {name}")) is None or clock["half"] or (zone := _zone(clock)) is None:
+        raise ValueError(f"{name!r} is not a time zone")
+    return zone
+
+
+def in_zone(time: datetime, zone: tzinfo | None) -> datetime:
+    """Give a time this zone. Raises `UnclearZone` for an abbreviation out of its season, such as CET in July."""
+    if zone is not None and (region := _REGIONS.get(name := zone.tzname(None) or "")):
+        regional = time.replace(tzinfo=ZoneInfo(region))
+        if zone.utcoffset(None) not in (regional.replace(fold=0).utcoffset(), regional.replace(fold=1).utcoffset()):
+            fixed = time.replace(tzinfo=zone)
+            raise UnclearZone(f"{name} may mean {fixed:%:z}, or the {regional:%:z} that {region} has at that time")
+    return time.replace(tzinfo=zone)
+
+
+def read_moment(text: str, now: datetime) -> datetime:
+    """Read the time that an option names. Without a zone it is local time, and the result has none. Raises `ValueError`.
+
+    A time of day without a date means its last occurrence up to `now`.
+    """
+    if _YEAR_LAST.search(text):
+        raise UnclearTime("the day or the month may be first, so begin with the year")
+    try:
+        if clock := _CLOCK.fullmatch(text):
+            time = read_datetime(f"{now.astimezone(_zone(clock)).date()} {text}")
+            if time.timestamp() > now.timestamp():
+                time = in_zone(time - timedelta(days=1), time.tzinfo)
+        else:
+            time = read_datetime(text)
+    except UnclearZone as error:
+        raise UnclearZone(f"{error}, so write an offset such as +01:00") from None
+    # A bare date means the start of that day, even where the clocks change at midnight.
+    if not re.fullmatch(_ISO_DAY, text) and time.timestamp() != time.replace(fold=1).timestamp():
+        raise UnclearTime("the clocks change then, so that time occurs twice or never: add an offset such as +01:00")
+    return time
+
+
+@lru_cache(maxsize=1024)
+def _day(text: str) -> tuple[date, str]:
+    """Return the date, and "day" or "month" if it has only numbers and begins with that one."""
+    if re.fullmatch(_ISO_DAY, iso := text.strip(" ,;.:/|@_-").upper()):
+        return date.fromisoformat(iso), ""
+    words = [word for word in _WORD.findall(text.lower()) if not _FILLER.fullmatch(word)]
+    numbers = [word for word in words if re.fullmatch("[0-9]{1,2}|[0-9]{4}", word)]
+    months = [_MONTHS[word] for word in words if word in _MONTHS]
+    if len(words) != 3 or len(numbers) + len(months) != 3 or len(months) > 1:
+        raise ValueError(_NO_TIME)
+    if len(numbers[0]) == 4:
+        return date(int(numbers[0]), *months, *map(int, numbers[1:])), ""
+    if len(numbers[-1]) != 4:
+        raise UnclearTime("its year is unclear")
+    *parts, year = map(int, numbers)
+    one, other = *parts, *months
+    if months or one == other:
+        return date(year, other, one), ""
+    if other > 12:
+        return date(year, one, other), "month"
+    if one <= 12 and not re.search(r"[0-9]\. ?[0-9]+\.", text):  # With dots, the day is first.
+        raise UnclearTime("the day or the month may be first")
+    return date(year, other, one), "day"
+
+
+def _zone(clock: re.Match[str]) -> tzinfo | None:
+    if clock["sign"] and (clock["zone"] or "").upper() not in ("AM", "PM"):
+        offset = timedelta(hours=int(clock["hours"]), minutes=int(clock["minutes"] or 0))
+        return timezone(-offset if clock["sign"] == "-" else offset)
+    if not (name := clock["region"] or clock["remark"] or clock["zone"]):
+        return None
+    if (abbreviation := name.upper()) in _UTC_NAMES:
+        return timezone(timedelta())
+    if region := _REGIONS.get(abbreviation):
+        return timezone(timedelta(hours=_HOURS_BY_REGION[region][abbreviation]), abbreviation)
+    if "/" in name:
+        with suppress(ZoneInfoNotFoundError, ValueError, OSError):
+            return ZoneInfo(name)
+    raise UnclearZone(f"the time zone {name!r} is unknown or has several meanings")
+
 
 # The ClusterRecord stores 0 for "keep everything". Users may not pass 0, because it could also mean "keep nothing".
 FOREVER, ALL = "forever", "all"

@@ -24,9 +24,8 @@ from trilogue.actors.protocol.register.voter_set import FOUNDERS
 from trilogue.actors.protocol.replication.partition_record import births_of, register_keys
 from trilogue.actors.runtime.process import aligned_delay_s, spawn
 from trilogue.cluster.control import assignment
-from trilogue.cluster.control.leadership import Leadership
 from trilogue.cluster.control.register_keeper import RegisterKeeper
-from trilogue.cluster.control.state import SupervisorState
+from trilogue.cluster.control.state import Leadership, SupervisorState
 
 logger = logging.getLogger(__name__)
 

@@ -24,9 +24,8 @@ from trilogue.actors.session.actor import DIVIDED
 from trilogue.actors.status import InheritanceStatus
 from trilogue.cluster.config.partitions import check_growth, space_problem
 from trilogue.cluster.control.coordinator import Coordinator
-from trilogue.cluster.control.leadership import Leadership
 from trilogue.cluster.control.reconfiguration import Reconfigurer
-from trilogue.cluster.control.state import SupervisorState
+from trilogue.cluster.control.state import Leadership, SupervisorState
 from trilogue.cluster.status_types import DivisionStatus
 
 logger = logging.getLogger(__name__)

@@ -18,18 +18,17 @@ from trilogue.actors.protocol.errors import DataError, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.process import end_process
 from trilogue.client.connection.ray_calls import call_ray
-from trilogue.cluster import files, machines
-from trilogue.cluster.config import lasting_nodes, placement
+from trilogue.cluster import autoscaling, files, machines
+from trilogue.cluster.autoscaling import scaling_of
+from trilogue.cluster.config import placement
+from trilogue.cluster.config.addresses import choose_ports
 from trilogue.cluster.config.placement import RayNode, fitting
-from trilogue.cluster.config.ports import choose_ports
-from trilogue.cluster.control.actor_configs import session_config, store_config
+from trilogue.cluster.control.state import session_config, store_config
 from trilogue.cluster.directory_owners import other_system_in, unless_taken
 from trilogue.cluster.files import STANDBY, SUPERVISOR, ClusterRecord, Desired, Places, session_names, store_names
 from trilogue.cluster.machines import System, living_nodes, on_each
 from trilogue.cluster.ray_support.former_ray import HAS_MOVED
-from trilogue.cluster.ray_support.node_tasks import NodeTasks, setup_s
-from trilogue.cluster.ray_support.runtime_envs import RUNTIME_ENV
-from trilogue.cluster.scaling.autoscaling import scaling_of
+from trilogue.cluster.ray_support.node_tasks import RUNTIME_ENV, NodeTasks, setup_s
 
 logger = logging.getLogger(__name__)
 
@@ -55,7 +54,7 @@ def create_actor(cls: type, arguments: Sequence[Any], node: str, *, soft: bool =
 
 
 def _marked(nodes: list[RayNode]) -> list[RayNode]:
-    return lasting_nodes.marked(nodes, scaling_of(nodes))
+    return autoscaling.marked(nodes, scaling_of(nodes))
 
 
 class RayDeployment:
@@ -83,8 +82,8 @@ class RayDeployment:
         """
         record, living = self._desired.record, living_nodes()
         scaling = scaling_of(living)
-        living = lasting_nodes.marked(living, scaling)
-        self._releasable = lasting_nodes.releasable_machines(living) if scaling.releases else None
+        living = autoscaling.marked(living, scaling)
+        self._releasable = autoscaling.releasable_machines(living) if scaling.releases else None
         homes = {*self._hosts.values()}
         nodes = [node for node in living if node.host in homes or not (node.is_avoided(record) or node.is_left_alone(record))]
         hosts, fit = {node.host for node in nodes}, {node.host for node in fitting(record, nodes)}
@@ -118,7 +117,7 @@ class RayDeployment:
         if name in (SUPERVISOR, STANDBY):
             # There may be no other Supervisor to recreate this one. So use soft affinity, which lets Ray restart it on any
             # node, if possible on a lasting one.
-            options |= lasting_nodes.supervisor_options(self.moved(record), nodes, scaling_of(nodes))
+            options |= autoscaling.supervisor_options(self.moved(record), nodes, scaling_of(nodes))
             return create_actor(supervisor, (self._desired, self._here, name), node, soft=True, **options)
         # Use hard affinity, because Ray may ignore soft affinity and put several actors on one node. If the actor's node is
         # lost, Ray reports the actor as dead, and the Supervisor recreates it on a live node.

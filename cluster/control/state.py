@@ -1,19 +1,95 @@
-"""The state that a Supervisor's components share: the desired state, the connections to the actors, and derived values."""
+"""The state that a Supervisor's components share: the desired state, the connections to the actors, and derived values.
+
+Derives the configuration of each store and SessionActor from the system's desired state.
+
+Decides which Supervisor leads. If the stores are on several machines, two Supervisors run on different machines. Both watch
+every actor. The primary Supervisor takes the lead once it has connected to every actor. Until then, the previous leader
+continues. It is harmless if both lead for a while.
+
+Keeps the run files up to date as actors move, and reads the system's location from them for `trilogue status`.
+"""
 
 import asyncio
+import contextlib
+import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import count, takewhile
 from operator import attrgetter
+from pathlib import Path
 from typing import Any, Protocol
 
-from trilogue.actors.net.addresses import split_address
-from trilogue.actors.net.connection import Connection
+from trilogue import wire
+from trilogue.actors.config import NOBODY, SessionConfig, StoreConfig
+from trilogue.actors.net.addresses import join_address, split_address
+from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.tokens import Trust
-from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.errors import NewerFormat, TrilogueError, Unavailable
 from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.runtime.process import aligned_delay_s
+from trilogue.client.connection.ray_calls import is_head_silent
+from trilogue.cluster.config.placement import own_directory
 from trilogue.cluster.config.settings import LOOPBACK
-from trilogue.cluster.files import ClusterRecord, Desired, session_name, session_names, store_names, supervisor_names
+from trilogue.cluster.files import (
+    SUPERVISOR,
+    ClusterRecord,
+    Desired,
+    actor_names,
+    fields_of,
+    find_run_file,
+    read_run_file,
+    session_name,
+    session_names,
+    store_names,
+    supervisor_names,
+)
+from trilogue.cluster.status_types import RunFacts
+
+
+def store_config(desired: Desired, name: str) -> StoreConfig:
+    server = desired.record.server_of(name)
+    return StoreConfig(
+        directory=own_directory(desired.record, name, Path(desired.data)),
+        allow_tmpfs=desired.allow_tmpfs,
+        url=server,
+        credentials=desired.credentials if server else NOBODY,
+        **_shared_config(desired, name),
+    )
+
+
+def session_config(desired: Desired, name: str) -> SessionConfig:
+    record, stores = desired.record, store_names(desired.record)
+    return SessionConfig(
+        stores=stores,
+        copies=record.copies,
+        min_copies=record.min_copies,
+        first_stores=stores[: record.first_stores],
+        keep_s=record.keep_s,
+        keep_bytes=record.keep_bytes,
+        keep_rules=tuple((pattern, keep_s, last) for pattern, keep_s, last in record.keep_rules),
+        setbacks=(*record.setbacks,),
+        **_shared_config(desired, name),
+    )
+
+
+def _shared_config(desired: Desired, name: str) -> dict[str, Any]:
+    record = desired.record
+    return {
+        "name": name,
+        "cluster_id": record.cluster,
+        "log_id": record.log_id,
+        "partitions": record.partitions,
+        "layouts": record.divisions,
+        "restore_id": record.restore_id,
+        "ray_moves": record.ray_moves,
+        "token": desired.token,
+        "listen": join_address(desired.host, desired.places.ports.get(name, 0)),
+        "data": desired.data,
+        "system": record.label,
+        "tls": record.tls,
+        "mutual": record.mutual,
+        "encrypts": record.encrypts,
+    }
 
 
 class NoResponseYet(Unavailable):
@@ -149,3 +225,106 @@ class SupervisorState:
         """Stopped stores on drained or lost machines. Only the Supervisor tries to reconnect to them, at long intervals."""
         machines, hosts = self.drained.union(self.desired.record.gone), self.desired.places.hosts
         return frozenset(name for name in self.stores if hosts.get(name) in machines and self.connection_to(name) is None)
+
+
+class Leadership:
+    """Tracks whether this Supervisor is the leader, and handles all communication with the other Supervisor."""
+
+    def __init__(self, state: SupervisorState) -> None:
+        self._state, self._limits = state, state.limits
+        self._has_reached_all = self.is_shutting_down = False
+        # When the other Supervisor last reported that it leads. The initial value is in the future, so that the other
+        # Supervisor gets a grace period.
+        self.other_led_s = state.clock() + state.limits.supervisor_grace_ms / 1000 if state.others else -math.inf
+
+    @property
+    def leads(self) -> bool:
+        is_preferred = self._state.name == SUPERVISOR and self._has_reached_all
+        is_alone = self._state.clock() - self.other_led_s > self._limits.supervisor_silent_ms / 1000
+        return (is_preferred or is_alone) and not self.is_shutting_down
+
+    def check_connections(self) -> None:
+        if not self._has_reached_all:
+            state = self._state
+            self._has_reached_all = all(map(state.connection_to, state.watched.keys() - state.retired_stores))
+
+    async def poll_other(self, other: Connection) -> None:
+        """Poll whether the other Supervisor leads. If it has an older ClusterRecord, send it this Supervisor's record."""
+        while not other.closed:
+            with contextlib.suppress(Unavailable, Refused):
+                match await other.request(wire.Ping(), timeout_ms=self._limits.supervisor_silent_ms):
+                    case [str(), str(), bool(leads), int(changes)] if not other.closed:
+                        if leads:
+                            self.other_led_s = self._state.clock()
+                        if changes < self._state.desired.record.changes:
+                            await self.send_record(self._state.desired.record)
+            await asyncio.sleep(aligned_delay_s(self._limits.supervisor_ping_ms / 1000))
+
+    async def send_record(self, record: ClusterRecord) -> None:
+        if (other := self._state.other_supervisor) is not None:
+            with contextlib.suppress(Unavailable, Refused):
+                await other.request(wire.Written(fields_of(record)), timeout_ms=self._limits.supervisor_silent_ms)
+
+    async def forward[Value](self, request: wire.LeaderRequest[Value]) -> Value:
+        """Forward a request to the leading Supervisor and return the response. Raises `Unavailable` on failure or refusal."""
+        if (other := self._state.other_supervisor) is None:
+            raise Unavailable("no Supervisor leads at this moment: try again")
+        try:
+            return await other.request(request, timeout_ms=2 * self._limits.machine_answer_ms)
+        except Refused as refusal:
+            raise Unavailable(refusal.text) from None
+
+
+class RunFileUpdater:
+    def __init__(self, state: SupervisorState, leadership: Leadership) -> None:
+        self._state, self._leadership = state, leadership
+        self._addresses: dict[str, str] = {}
+        self.processes: dict[str, int] = {}
+        self.facts: RunFacts | None = None
+
+    async def poll_facts(self) -> None:
+        """Periodically read the run file, and check that Ray's head node responds.
+
+        Commands on other machines can then show the system's location and the state of the head node.
+        """
+        while True:
+            with contextlib.suppress(TrilogueError):
+                run = await asyncio.to_thread(find_run_file, Path(self._state.desired.data))
+                if run is not None and run.cluster == self._state.desired.record.cluster:
+                    facts = run.facts
+                    if (ray := facts["ray"]) is not None:
+                        ray["answers"] = not is_head_silent() and await self._is_listening(ray["address"])
+                    self.facts = facts
+            await asyncio.sleep(aligned_delay_s(self._state.limits.machines_look_ms / 1000))
+
+    async def _is_listening(self, address: str) -> bool:
+        with contextlib.suppress(OSError):  # includes `TimeoutError`
+            async with asyncio.timeout(self._state.limits.ray_connect_ms / 1000):
+                _, writer = await asyncio.open_connection(*split_address(address))
+            writer.close()
+            return True
+        return False
+
+    def record(self, name: str, address: str, pid: Any) -> None:
+        """Write an actor's new address and process id to the run files.
+
+        A run file that lists no actors is skipped. Its system is still starting, and the startup code will fill in the actors.
+        """
+        if not isinstance(pid, int):
+            return
+        self._addresses[name] = address
+        self.processes[name] = pid
+        desired = self._state.desired
+        for path in map(Path, desired.run_files if self._leadership.leads else ()):
+            try:
+                run = read_run_file(path)
+                if run is not None and run.is_of(desired.record.cluster, desired.data) and run.actors:
+                    running = {*actor_names(desired.record)} - self._state.retired_stores
+                    actors = {name: address for name, address in (run.actors | self._addresses).items() if name in running}
+                    processes = {name: pid for name, pid in (run.processes | self.processes).items() if name in actors}
+                    if (actors, processes) != (run.actors, run.processes):
+                        replace(run, actors=actors, processes=processes).write(path)
+            except NewerFormat:
+                continue  # This file belongs to another system, which runs a later version.
+            except TrilogueError as error:
+                self._state.problem = str(error)

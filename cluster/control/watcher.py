@@ -14,10 +14,8 @@ from trilogue.actors.protocol.errors import NotAuthorized, TrilogueError, Unavai
 from trilogue.actors.runtime.process import spawn
 from trilogue.cluster.control.assignment import ActorDisconnectedEvent
 from trilogue.cluster.control.coordinator import Coordinator
-from trilogue.cluster.control.leadership import Leadership
-from trilogue.cluster.control.run_files import RunFileUpdater
-from trilogue.cluster.control.state import NoResponseYet, SupervisorState, WatchedActor
-from trilogue.cluster.ray_support.runtime_envs import RUNTIME_ENV
+from trilogue.cluster.control.state import Leadership, NoResponseYet, RunFileUpdater, SupervisorState, WatchedActor
+from trilogue.cluster.ray_support.node_tasks import RUNTIME_ENV
 from trilogue.cluster.terminal import one_line
 
 logger = logging.getLogger(__name__)

@@ -1,9 +1,22 @@
-"""The checks of `trilogue doctor` for a running system. Each store reports on its machine and disk."""
+"""The checks of `trilogue doctor` for a running system. Each store reports on its machine and disk.
+
+Finds the machines that Ray's autoscaler cannot release because something of the system runs on them.
+
+Keeps the list of a system's problems up to date, for `top` and the metrics. Rules:
+
+1. Each look reads the actors' status. The groups and the set-up cost more, so they are read less often, and in other threads.
+   Only the first look waits for them, because a scrape that times out would reset the timers of all alerts.
+2. For the same reason, a group that cannot be read keeps its last known problems.
+"""
 
 import asyncio
+import contextlib
+import math
+import threading
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from datetime import UTC, datetime
+from time import monotonic
 from typing import Any, Final, NamedTuple
 
 from cryptography import x509
@@ -11,10 +24,11 @@ from cryptography import x509
 from trilogue import wire
 from trilogue.actors.net.addresses import split_address
 from trilogue.actors.net.expiry import CERTIFICATE_NOTICE_DAYS
-from trilogue.actors.protocol.errors import Unavailable, counted
+from trilogue.actors.protocol.errors import TrilogueError, Unavailable, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.clocks import wall_us
-from trilogue.cluster.config.hosts import is_same_host
+from trilogue.cluster.autoscaling import CHOOSE_NODES, crowding_in_words
+from trilogue.cluster.config.addresses import is_same_host
 from trilogue.cluster.config.placement import machine_of
 from trilogue.cluster.config.ray_settings import (
     CUT_COST,
@@ -28,14 +42,44 @@ from trilogue.cluster.config.ray_settings import (
 )
 from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.health import kinds
-from trilogue.cluster.health.groups import all_problems, read_groups
-from trilogue.cluster.health.kept_nodes import kept_nodes_in_words
-from trilogue.cluster.health.kinds import FREE_SHARE_MIN, KINDS, HealthProblem, ProblemKind, passes
+from trilogue.cluster.health.groups import Groups, all_problems, problems_of_group, read_groups
+from trilogue.cluster.health.kinds import FREE_SHARE_MIN, KINDS, HealthProblem, ProblemKind, passes, worst_first
 from trilogue.cluster.health.problems import ALL_SERVED, is_all_served, low_priority, notes_in_words, system_problems
 from trilogue.cluster.running.locate import LocatedSystem, ask, connection_to
-from trilogue.cluster.running.status import gather, leading
+from trilogue.cluster.running.status import StatusPoller, gather, leading, record_in, session_actors_in
 from trilogue.cluster.status_types import AnyActorStatus, RunFacts, SystemStatus
 from trilogue.cluster.terminal import size
+from trilogue.durable.management.group_status import GroupStatus
+
+
+def kept_nodes_in_words(status: SystemStatus) -> Iterator[tuple[str, str, str]]:
+    """Yield a machine, a finding and advice for each kept machine. Yield nothing if no autoscaler releases nodes."""
+    supervisor, record = leading(status["actors"]), record_in(status)
+    if supervisor is None or record is None or (releasable := supervisor["releasable"]) is None:
+        return
+    homes = {*supervisor["machines"].values()} - {*supervisor["drained"], *supervisor["gone"]}
+    if crowding := crowding_in_words(record, homes):
+        found, _, advice = crowding.rpartition(": ")
+        yield "", found, advice
+    users = defaultdict[str, set[str]](set)
+    for name, actor in status["actors"].items():
+        users[machine_of(actor["address"])].add(name)
+    named = {name: machine for machine, name in releasable.items()}  # Workers and gateways report their host names.
+    for writer in session_actors_in(status["actors"]).values():
+        for group, workers in writer["workers"].items():
+            for worker in workers:
+                users[named.get(worker.rpartition(":")[0], "")].add(f"workers of {group}")
+    for gateway in supervisor["gateways"]:
+        if gateway["state"] == "open":
+            users[named.get(gateway["name"].partition("/")[0], "")].add("a gateway")
+    kept = sorted(users.keys() & releasable.keys())
+    for machine in kept:
+        found = f"Ray cannot release this node, because it runs {', '.join(sorted(users[machine]))}"
+        is_unchosen = machine in homes and not record.on
+        yield machine, found, f"{CHOOSE_NODES}, or run `trilogue drain {machine}`" if is_unchosen else ""
+    if not kept:
+        yield "", "the system keeps no node alive that Ray could release", ""
+
 
 SYNC_SLOW_S, SYNC_TOO_FAST_S = 0.02, 0.000_01
 OPEN_FILES_MIN: Final = 2 * DEFAULT_LIMITS.connections_max
@@ -275,3 +319,89 @@ def of_actors(actors: Mapping[str, AnyActorStatus]) -> Iterator[Finding]:
     tokens = max(one["tokens"] for one in actors.values())
     advice = "once all clients have the new token, run `trilogue tokens retire`"
     yield _check(kinds.ROTATION_UNFINISHED, "", counted(tokens, "valid token"), advice if tokens > 1 else "")
+
+
+SET_UP_EVERY_S: Final = 600.0
+
+
+class Look(NamedTuple):
+    """What is known of a system at one moment."""
+
+    status: SystemStatus
+    groups: list[GroupStatus]
+    problems: list[HealthProblem]
+
+
+class _Refresher:
+    """Runs a read in a thread when it is due, and never two at once."""
+
+    def __init__(self, every_s: float, first_in_s: float = 0.0) -> None:
+        self._every_s = every_s
+        self._due_s = monotonic() + first_in_s
+        self._waits = not first_in_s
+
+    async def run_if_due(self, read: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        if monotonic() < self._due_s:
+            return
+        self._due_s = math.inf
+        thread = threading.Thread(target=self._run, args=(read,), name="trilogue-watch", daemon=True)
+        thread.start()
+        if self._waits:
+            self._waits = False
+            await asyncio.to_thread(thread.join)
+
+    def _run(self, read: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        try:
+            with contextlib.suppress(TrilogueError):  # The next status shows why.
+                asyncio.run(read())
+        finally:
+            self._due_s = monotonic() + self._every_s
+
+
+class Watch:
+    """Watches one system. `parked_max` and `timeout_s` are those of `read_groups`.
+
+    The set-up is first examined after `set_up_in_s`, and only with the system's token.
+    """
+
+    def __init__(
+        self, system: LocatedSystem, groups_every_s: float, set_up_in_s: float, parked_max: int = 0, timeout_s: float = 0
+    ) -> None:
+        self.poller = StatusPoller(system)
+        self._bounds = parked_max, timeout_s
+        self._group_reads = _Refresher(groups_every_s)
+        self._set_up_reads = _Refresher(SET_UP_EVERY_S, set_up_in_s)
+        self._groups = Groups({})
+        self._unread: list[GroupStatus] = []  # The last known status of the groups that the last read has missed.
+        self._of_set_up: list[HealthProblem] = []
+
+    def _keep(self, groups: Groups) -> None:
+        missed = {group for group, one in groups.statuses.items() if one is None}
+        earlier = [*self._groups.known, *self._unread]
+        self._groups, self._unread = groups, [one for one in earlier if groups.unlisted_because or one["group"] in missed]
+
+    async def look(self) -> Look:
+        """Return the current state. Raises `Unavailable` if no actor responds, or `NotAuthorized`."""
+        status = await self.poller.status()
+        system = self.poller.system
+
+        async def read_all_groups() -> None:
+            groups = Groups({}, "reading them has failed")
+            try:
+                groups = await read_groups(system, status, *self._bounds)
+            finally:
+                self._keep(groups)
+
+        async def read_set_up() -> None:
+            self._of_set_up = await set_up_problems(system, status)
+
+        await self._group_reads.run_if_due(read_all_groups)
+        if system.trust.rights is None:
+            await self._set_up_reads.run_if_due(read_set_up)
+        groups = self._groups
+        problems = [*all_problems(status, groups), *self._of_set_up]
+        current = {(one.kind, one.subject) for one in problems}
+        problems += (
+            one for group in self._unread for one in problems_of_group(group) if (one.kind, one.subject) not in current
+        )
+        return Look(status, groups.known, worst_first(problems))

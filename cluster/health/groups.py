@@ -9,10 +9,8 @@ from trilogue.actors.protocol.delivery.named_limits import LimitStatus
 from trilogue.actors.protocol.errors import TrilogueError, counted
 from trilogue.client import Client
 from trilogue.cluster.health import kinds
-from trilogue.cluster.health.deadlines import utc_minute
-from trilogue.cluster.health.failing_steps import persistently_failing
-from trilogue.cluster.health.kinds import BACKLOG_AGE_MINUTES_MAX, HealthProblem, worst_first
-from trilogue.cluster.health.problems import system_problems
+from trilogue.cluster.health.kinds import BACKLOG_AGE_MINUTES_MAX, HealthProblem, persistently_failing, worst_first
+from trilogue.cluster.health.problems import system_problems, utc_minute
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.running.status import session_actors_in
 from trilogue.cluster.status_types import StuckKind, StuckSessions, SystemStatus, UnservedGroup

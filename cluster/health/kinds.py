@@ -2,15 +2,22 @@
 
 1. Whatever needs an operator's attention is a `HealthProblem` of a kind in `KINDS`. The commands, the console and the metric
    `problems` show these, and decide nothing themselves.
-2. Each kind has an alert (``metrics.alerts``), and says which commands exit with 1 because of it.
+2. Each kind has an alert (``metrics.dashboard``), and says which commands exit with 1 because of it.
 3. A new kind needs an entry here, a function that yields it (``problems``, ``groups`` or ``doctor``), a cause in
    `tests/integration/test_problems.py`, and `make reference`. The names of kinds and alerts are public.
+
+Selects the failing steps that health checks and metrics count. Every actor imports this module, so it needs no client.
 """
 
 from collections.abc import Iterable
-from typing import Final, Literal, NamedTuple
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from trilogue.cluster.status_types import ProblemStatus, Severity
+from trilogue.durable.management.statuses import CallStatus
+
+if TYPE_CHECKING:
+    from trilogue.durable.management.failing_calls import FailingSession
+    from trilogue.durable.management.group_status import GroupStatus
 
 type Command = Literal["status", "handlers status", "doctor"]
 Label = Literal["", "actor", "partition", "group", "machine"]
@@ -376,3 +383,14 @@ ROTATION_UNFINISHED: Final = _add(ProblemKind(
     topic="tokens",
 ))
 # fmt: on
+
+
+PERSISTENT_S: Final = 10
+
+
+def persistently_failing(group: GroupStatus) -> list[FailingSession]:
+    """Return the sessions that have been failing for `PERSISTENT_S`.
+
+    Health checks count only these, because a brief retry of a step is routine.
+    """
+    return [one for one in group.get("failing", ()) if one["status"] == CallStatus.FAILING and one["for_s"] >= PERSISTENT_S]

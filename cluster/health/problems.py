@@ -1,6 +1,12 @@
-"""Finds the problems that a system's status shows: those of its processes, its copies and its versions. Pure."""
+"""Finds the problems that a system's status shows: those of its processes, its copies and its versions. Pure.
+
+Finds what will go wrong at a known time unless an operator acts, in a system's status. Pure.
+
+Finds the processes that a rolling upgrade has not reached yet.
+"""
 
 import datetime
+import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
@@ -9,9 +15,13 @@ from trilogue.actors.protocol.errors import counted
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.cluster.config.placement import machine_of
 from trilogue.cluster.health import kinds
-from trilogue.cluster.health.deadlines import deadline_problems
-from trilogue.cluster.health.kinds import CLOCK_ERROR_S_MAX, RETENTION_BEHIND_S_MAX, HealthProblem
-from trilogue.cluster.health.upgrades import upgrade_problems
+from trilogue.cluster.health.kinds import (
+    BACKUP_AGE_HOURS_MAX,
+    CLOCK_ERROR_S_MAX,
+    FREE_SHARE_MIN,
+    RETENTION_BEHIND_S_MAX,
+    HealthProblem,
+)
 from trilogue.cluster.running.changes import balance_in_words, copies_in_words, division_in_words, partitions_command
 from trilogue.cluster.running.locate import restart_command
 from trilogue.cluster.running.status import backfilling_replicas, former_actors, leading, session_actors_in, stores_in
@@ -24,7 +34,70 @@ from trilogue.cluster.status_types import (
     RunFacts,
     SystemStatus,
 )
-from trilogue.cluster.terminal import shell_command_line
+from trilogue.cluster.terminal import duration, shell_command_line, size
+
+CREDENTIALS_NAMED_MAX: Final = 5
+_CREDENTIALS: Final = {
+    "certificate": (kinds.CERTIFICATE_EXPIRING, "the system's certificate on {}", ""),
+    "authority": (
+        kinds.CERTIFICATE_EXPIRING,
+        "the authority of the certificate on {}",
+        "issue all certificates from a new one (`trilogue certs NEW_DIR`), and trust both until all are replaced",
+    ),
+    "client certificate": (
+        kinds.CERTIFICATE_EXPIRING,
+        "the certificate of the client {}",
+        "renew it (`trilogue certs DIR --client NAME`), and copy it to that client",
+    ),
+    "token": (kinds.TOKEN_EXPIRING, "the token of {}", ""),
+}
+
+
+def deadline_problems(found: SystemStatus) -> Iterator[HealthProblem]:
+    """Yield the problems of space, backups and credentials."""
+    for name, store in stores_in(found["actors"]).items():
+        free_bytes, total_bytes = store["disk_bytes_free"], store["disk_bytes"]
+        if free_bytes is not None and total_bytes and free_bytes < FREE_SHARE_MIN * total_bytes:
+            where = f"the Redis memory of {name}" if store["url"] else f"the disk of {name}"
+            sentence = f"only {size(free_bytes)} of {size(total_bytes)} are free in {where}"
+            yield kinds.DISK_ALMOST_FULL.problem(sentence, subject=name)
+    if (backup := found.get("last_backup")) and backup["age_s"] > 3600 * BACKUP_AGE_HOURS_MAX:
+        yield kinds.BACKUP_OLD.problem(f"the last backup is {duration(backup['age_s'])} old")
+    yield from _of_credentials(found["actors"])
+
+
+def _of_credentials(actors: Mapping[str, AnyActorStatus]) -> Iterator[HealthProblem]:
+    for what, (kind, subject, remedy) in _CREDENTIALS.items():
+        ends_s: dict[str, int] = {}
+        for actor in actors.values():
+            for one in actor.get("expiring", ()):
+                if one["what"] == what:
+                    name = one["name"] or machine_of(actor["address"])
+                    ends_s[name] = min(one["end_s"], ends_s.get(name, one["end_s"]))
+        for name, end_s in sorted(ends_s.items(), key=lambda item: item[1])[:CREDENTIALS_NAMED_MAX]:
+            yield kind.problem(f"{subject.format(name)} is valid until {utc_minute(end_s)}", remedy)
+
+
+def utc_minute(unix_s: float) -> str:
+    """Format a deadline."""
+    return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(unix_s))
+
+
+def upgrade_problems(actors: Mapping[str, AnyActorStatus]) -> Iterator[HealthProblem]:
+    """Compare the wire versions of all actors and workers with the newest one among the actors."""
+    newest = max((one["version"] for one in actors.values()), default=0)
+    if old := [name for name, one in actors.items() if one["version"] < newest]:
+        yield kinds.UPGRADE_UNFINISHED.problem(f"an earlier release still runs {', '.join(old)}")
+    lowest: dict[str, int] = {}
+    for writer in session_actors_in(actors).values():
+        for group, version in writer["worker_versions"].items():
+            # A worker speaks at most its writer's version, so only a lower one is its own.
+            if writer["workers"].get(group) and version < writer["version"]:
+                lowest[group] = min(version, lowest.get(group, version))
+    for group, version in sorted(lowest.items()):
+        sentence = f"workers of {group} run an earlier release (wire version {version}, not {newest})"
+        yield kinds.WORKERS_OUTDATED.problem(sentence, subject=group)
+
 
 MACHINES_TO_LOSE_ONE: Final = 3
 SATURATED_CORES: Final = 0.85

@@ -1,4 +1,7 @@
-"""The Grafana dashboard, and the files for Grafana and Prometheus. In a query, `@name` stands for the metric `name`."""
+"""The Grafana dashboard, and the files for Grafana and Prometheus. In a query, `@name` stands for the metric `name`.
+
+Derives the Prometheus alert rules from the kinds of problems.
+"""
 
 import json
 import re
@@ -9,8 +12,37 @@ import yaml
 
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import write_whole
-from trilogue.cluster.metrics.alerts import SYSTEM_LABELS, alert_rules
+from trilogue.cluster.health.kinds import KINDS, NO_METRICS, ProblemKind
 from trilogue.cluster.metrics.definitions import PREFIX
+
+SYSTEM_LABELS: Final = ("job", "system", "system_id")
+"""The labels that tell systems apart. A restored copy has its original's name and id, so only its Prometheus job differs.
+`instance` is not among them, because the leading Supervisor moves between Ray's nodes."""
+
+
+def alert_name(kind: ProblemKind) -> str:
+    """Return the name of the alert that reports this kind."""
+    return "Trilogue" + (kind.shares_alert_of or kind.name).title().replace("_", "")
+
+
+def alert_rules() -> dict[str, Any]:
+    """Return the contents of the Prometheus rule file."""
+    return {"groups": [{"name": "trilogue", "rules": [_rule(kind) for kind in KINDS.values() if not kind.shares_alert_of]}]}
+
+
+def _rule(kind: ProblemKind) -> dict[str, Any]:
+    names = "|".join(one.name for one in KINDS.values() if alert_name(one) == alert_name(kind))
+    labels = ", ".join(filter(None, ("$system", kind.about)))
+    query = kind.query.replace("$problem", f'max by ({labels}) (@problems{{kind=~"{names}"}}) > 0')
+    text = f"{'' if kind is NO_METRICS else '{system} ({job}, {system_id}): '}{kind.summary}: {kind.remedy}"
+    return {
+        "alert": alert_name(kind),
+        "expr": query.replace("@", PREFIX).replace("$system", ", ".join(SYSTEM_LABELS)),
+        "for": kind.lasts,
+        "labels": {"severity": kind.severity},
+        "annotations": {"summary": re.sub(r"{(\w+)}", r"{{ $labels.\1 }}", text)},
+    }
+
 
 SOURCE: Final = {"type": "prometheus", "uid": "${datasource}"}
 ONE_SYSTEM: Final = ",".join(f'{label}="${label}"' for label in SYSTEM_LABELS)

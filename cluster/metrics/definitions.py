@@ -15,8 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.runtime.counters import BUCKETS_S
 from trilogue.actors.status import ServerStatus, SessionActorStatus, StoreStatus
-from trilogue.cluster.health.failing_steps import persistently_failing
-from trilogue.cluster.health.kinds import SILENT, HealthProblem, ProblemKind
+from trilogue.cluster.health.kinds import SILENT, HealthProblem, ProblemKind, persistently_failing
 from trilogue.cluster.running.status import backfilling_replicas
 from trilogue.cluster.status_types import AnyActorStatus, AssignmentStatus, GatewayStatus, SupervisorStatus
 from trilogue.durable.management.statuses import CallStatus

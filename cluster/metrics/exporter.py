@@ -12,8 +12,8 @@ from prometheus_client.registry import Collector, CollectorRegistry
 from trilogue.actors.net.addresses import join_address
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.cluster.health.doctor import SET_UP_EVERY_S, Look, Watch
 from trilogue.cluster.health.kinds import SILENT, Label
-from trilogue.cluster.health.watch import SET_UP_EVERY_S, Look, Watch
 from trilogue.cluster.metrics.definitions import (
     PARKED_COUNTED_MAX,
     PREFIX,

@@ -5,7 +5,7 @@
    code is loaded once without those resources. If a new worker still fails, the stopped workers are started again.
 3. Workers that the cluster's nodes cannot hold are refused at once, unless an autoscaler may add nodes. No wait for resources
    is unlimited.
-4. With an autoscaler, workers prefer the lasting nodes (``lasting_nodes``). If they all fit there, rule 2 disregards the room
+4. With an autoscaler, workers prefer the lasting nodes (``autoscaling``). If they all fit there, rule 2 disregards the room
    on other nodes. A worker that no lasting node could hold gets no selector. Nor does one that needs a new node at once,
    which any autoscaler then adds, whatever labels its configuration has.
 5. Workers do not start on *outdated* nodes, which have a lower wire version than the deploying program. The nodes are asked
@@ -26,17 +26,28 @@ from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.protocol.errors import LaunchError, UsageError, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.connection.discovery import SUPERVISORS
-from trilogue.cluster.config.lasting_nodes import avoidances, matches_any, preferences
+from trilogue.cluster.autoscaling import avoidances, matches_any, preferences, scaling_of
 from trilogue.cluster.files import ClusterRecord
 from trilogue.cluster.machines import draining_nodes, free_resources, living_nodes
-from trilogue.cluster.on_ray.room import Resources, count_fitting, in_words, wanted_by, with_released
 from trilogue.cluster.on_ray.shipping import pack
 from trilogue.cluster.on_ray.startup import call_actor
 from trilogue.cluster.on_ray.worker_homes import WorkerHome
-from trilogue.cluster.on_ray.workers import Blueprint, WorkerActor, WorkerOrigin, actors_of, start_error, stop_all, wire_version
+from trilogue.cluster.on_ray.workers import (
+    Blueprint,
+    Resources,
+    WorkerActor,
+    WorkerOrigin,
+    actors_of,
+    count_fitting,
+    in_words,
+    start_error,
+    stop_all,
+    wanted_by,
+    wire_version,
+    with_released,
+)
 from trilogue.cluster.ray_support.node_tasks import QUIET_S, NodeTasks, setup_s, wait_until_installed
 from trilogue.cluster.running.locate import wait_for
-from trilogue.cluster.scaling.autoscaling import scaling_of
 from trilogue.durable.handlers.group import Group
 
 logger = logging.getLogger(__name__)

@@ -33,12 +33,16 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.private_files import FOLDER_MODE, copy_file, create_folder, private
 from trilogue.client import ownership
 from trilogue.client.connection.discovery import RAY_NAMESPACE
-from trilogue.cluster.config.hosts import is_own_name, network_address
-from trilogue.cluster.config.ports import free_port
+from trilogue.cluster.config.addresses import free_port, is_own_name, network_address
 from trilogue.cluster.config.ray_settings import ACTORS_ENVIRONMENT
 from trilogue.cluster.files import PROGRAM, RayRun, make_directory, write_whole
-from trilogue.cluster.on_ray.ray_start import with_chosen_agent_ports, with_own_switches, without_unused_processes
-from trilogue.cluster.on_ray.start_failures import VERSION_MISMATCH, mismatch_in_words
+from trilogue.cluster.on_ray.ray_start import (
+    VERSION_MISMATCH,
+    mismatch_in_words,
+    with_chosen_agent_ports,
+    with_own_switches,
+    without_unused_processes,
+)
 from trilogue.cluster.ray_support.ray_auth import check_token, enable_token, read_settings_again
 from trilogue.cluster.running.local_nodes import prepare_for_node
 from trilogue.cluster.running.locate import wait_for

@@ -16,7 +16,7 @@ from typing import Any, Final
 import ray
 from ray.util.placement_group import PlacementGroup
 
-from trilogue.cluster.config.lasting_nodes import HEAD_RESOURCE
+from trilogue.cluster.autoscaling import HEAD_RESOURCE
 
 SYSTEM: Final = "system"
 _HELD, _TO_STOP = "held", "to-stop"

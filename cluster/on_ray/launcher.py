@@ -34,7 +34,7 @@ from trilogue.client.connection.discovery import (
 )
 from trilogue.client.connection.programs import ray_job
 from trilogue.cluster import files
-from trilogue.cluster.config.hosts import is_same_address
+from trilogue.cluster.config.addresses import is_same_address
 from trilogue.cluster.config.keep_rules import Keep
 from trilogue.cluster.config.quantities import KeepBytes, KeepFor
 from trilogue.cluster.config.settings import (
@@ -330,7 +330,7 @@ def _find_or_start(settings: Settings, ray_address: str | None, timeout_s: float
 
 
 def _find_or_start_in_process(settings: Settings, timeout_s: float) -> Cluster:
-    from trilogue.cluster.in_process.startup import sized_for_process, start
+    from trilogue.cluster.in_process import sized_for_process, start
 
     files.make_directory(settings.data)
     with start_lock(settings.data), contextlib.ExitStack() as stack:

@@ -23,14 +23,13 @@ import psutil
 
 from trilogue.actors.net.addresses import join_address
 from trilogue.actors.protocol.errors import LaunchError, UsageError
-from trilogue.cluster.config.hosts import is_own_name, network_address, resolved
-from trilogue.cluster.config.ports import is_free, is_own_host
+from trilogue.cluster.config.addresses import is_free, is_own_host, is_own_name, network_address, resolved
 from trilogue.cluster.config.ray_settings import NODE_ENVIRONMENT, NODE_MARK, TABLES, TABLES_PATH
 from trilogue.cluster.config.settings import ANY_HOST
 from trilogue.cluster.files import RayRun, make_directory
 from trilogue.cluster.on_ray import head_guards
 from trilogue.cluster.on_ray.head import NOT_FOR_RAY, QUIET, boot_mark, end_session, members, name_of
-from trilogue.cluster.on_ray.start_failures import BAD_OPTION, REFUSED, StartFailure
+from trilogue.cluster.on_ray.ray_start import BAD_OPTION, REFUSED, StartFailure
 from trilogue.cluster.ray_support.ray_auth import installed_ray
 from trilogue.cluster.running import ray_tls
 from trilogue.cluster.running.local_nodes import only_node_of, witness_file

@@ -11,8 +11,7 @@ import threading
 from importlib import import_module
 from pathlib import Path
 
-from trilogue.cluster.on_ray.ray_start import with_chosen_agent_ports
-from trilogue.cluster.on_ray.start_failures import failure_of
+from trilogue.cluster.on_ray.ray_start import failure_of, with_chosen_agent_ports
 
 
 def _exit_with_parent(pipe: int) -> None:
@@ -32,7 +31,7 @@ def main() -> None:
     threading.Thread(target=_exit_with_parent, args=(pipe,), daemon=True).start()
     command_line = import_module("ray.scripts.scripts")
     if options.watch:
-        from trilogue.cluster.on_ray.head_watch import watch_tables
+        from trilogue.cluster.on_ray.head_guards import watch_tables
 
         threading.Thread(target=asyncio.run, args=(watch_tables(*options.watch),), daemon=True).start()
     try:

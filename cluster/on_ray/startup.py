@@ -33,12 +33,11 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.locks import DirectoryLock
 from trilogue.actors.runtime.platforms import check_platform
 from trilogue.actors.status import StoreStatus
-from trilogue.cluster import files
-from trilogue.cluster.config.hosts import check_node_addresses
-from trilogue.cluster.config.lasting_nodes import marked
+from trilogue.cluster import files, restoring
+from trilogue.cluster.autoscaling import marked, marked_for_start, scaling_of, warn_of_autoscaler
+from trilogue.cluster.config.addresses import check_host, check_node_addresses, choose_ports, listening
 from trilogue.cluster.config.partitions import partitions_for
 from trilogue.cluster.config.placement import RayNode, check_on, homes_for, own_directory, plan, spot_warning
-from trilogue.cluster.config.ports import check_host, choose_ports, listening
 from trilogue.cluster.config.settings import Settings, open_data, redis_credentials, split_listen
 from trilogue.cluster.control.register_keeper import SILENT
 from trilogue.cluster.directory_owners import owners_in
@@ -59,16 +58,12 @@ from trilogue.cluster.machines import (
 )
 from trilogue.cluster.on_ray.head import AUTO, alive, boot_mark, end_head, keep_logs, members, name_of, wait_for_actors
 from trilogue.cluster.ray_support.node_tasks import wait_until_installed
-from trilogue.cluster.restoring import first_start
-from trilogue.cluster.restoring.manifest import FOLDER
-from trilogue.cluster.restoring.unpacking import check_no_backup
+from trilogue.cluster.restoring import FOLDER, check_no_backup
 from trilogue.cluster.running.locate import LocatedSystem, first_responding_address, stop_workers, wait_for
 from trilogue.cluster.running.outside_stores import check_new_servers, former_directory, note_home, refuse_copy, retire
 from trilogue.cluster.running.setbacks import noting_copy, witness
-from trilogue.cluster.scaling.autoscaling import marked_for_start, scaling_of, warn_of_autoscaler
-from trilogue.cluster.settings_warnings import SettingsWarning, warn
 from trilogue.cluster.status_types import STILL_STARTING, RegisterStatus, SupervisorStatus
-from trilogue.cluster.terminal import Progress, one_line, run, shell_command_line, write_lines
+from trilogue.cluster.terminal import Progress, SettingsWarning, one_line, run, shell_command_line, warn, write_lines
 
 
 class NeedsRescue(LaunchError):
@@ -248,11 +243,11 @@ def _check_start(settings: Settings, record: ClusterRecord) -> None:
     if record.places is None:
         _check_disk(settings)
     if record.is_from_backup:
-        if not settings.expire_restored and (danger := first_start.retention_danger(record)):
+        if not settings.expire_restored and (danger := restoring.retention_danger(record)):
             raise InvalidSettings(danger)
-        first_start.check_directories(str(settings.data), record)
+        restoring.check_directories(str(settings.data), record)
         if (settings.data / FOLDER).exists() and any(map(record.server_of, store_names(record))):
-            first_start.check_servers(settings.data, record, redis_credentials())
+            restoring.check_servers(settings.data, record, redis_credentials())
         if (settings.data / FOLDER).exists():  # The first store stays on this machine.
             _check_disk(replace(settings, data=Path(own_directory(record, FOLDER, settings.data))))
 

@@ -3,6 +3,8 @@
 An actor is named `worker/GROUP/SLOT/ID`. SLOT is the worker's index in its group. There is no coordinator: Ray restarts a
 failed worker, and meanwhile the SessionActors give its shares to the other workers. An actor that does not stop when asked is
 killed.
+
+Counts how many workers fit into the resources of a Ray cluster.
 """
 
 import contextlib
@@ -13,25 +15,58 @@ import os
 import pickle  # noqa: TID251  # Ray pickles the workers' code in any case.
 import secrets
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 import ray
 
 from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.protocol.errors import LaunchError
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, WORKERS_MAX
 from trilogue.client.connection import discovery
 from trilogue.client.connection.discovery import OwnSystem
 from trilogue.cluster import actor_classes
-from trilogue.cluster.config.lasting_nodes import Selector, avoiding_options, ray_options
+from trilogue.cluster.autoscaling import Selector, avoiding_options, ray_options
 from trilogue.cluster.config.placement import RayNode
 from trilogue.cluster.control.ray_deployment import ACTOR_OPTIONS
 from trilogue.cluster.files import GATEWAYS, WORKERS
 from trilogue.cluster.machines import host_of_unstarted, node_of_unstarted
 from trilogue.cluster.on_ray.holds import Hold
-from trilogue.cluster.on_ray.room import wanted_by
-from trilogue.cluster.ray_support.runtime_envs import setup_failure
+from trilogue.cluster.ray_support.node_tasks import setup_failure
+
+type Resources = Mapping[str, float]
+_PRECISION: Final = 1e-4  # Ray rounds amounts to this.
+
+
+def wanted_by(options: Mapping[str, Any]) -> dict[str, float]:
+    """Return the resources that an actor with these Ray options reserves."""
+    wanted = {"CPU": options.get("num_cpus"), "GPU": options.get("num_gpus"), "memory": options.get("memory")}
+    wanted |= options.get("resources") or {}
+    if accelerator := options.get("accelerator_type"):
+        wanted[f"accelerator_type:{accelerator}"] = 0.001  # Ray turns the option into this resource.
+    return {name: amount for name, amount in wanted.items() if amount}
+
+
+def count_fitting(wanted: Resources, nodes: Iterable[Resources]) -> int:
+    """Return how many actors that want these resources the nodes can hold."""
+    return sum(
+        min((math.floor((has.get(name, 0) + _PRECISION) / amount) for name, amount in wanted.items()), default=WORKERS_MAX)
+        for has in nodes
+    )
+
+
+def with_released(free: Mapping[str, Resources], released: Iterable[tuple[str, Resources]]) -> list[Resources]:
+    """Return each node's free resources after some actors have stopped. `released` holds their node ids and resources."""
+    nodes = {node: Counter(has) for node, has in free.items()}
+    for node, resources in released:
+        nodes.get(node, Counter()).update(resources)
+    return [*nodes.values()]
+
+
+def in_words(wanted: Resources) -> str:
+    return " and ".join(f"{amount:,.12g} {name}" for name, amount in wanted.items()) or "a node"
+
 
 logger = logging.getLogger(__name__)
 

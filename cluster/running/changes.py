@@ -11,10 +11,9 @@ from trilogue.actors.net.connection import Refused
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import LaunchError, Unavailable, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.cluster.config.descriptions import one_copy_in_words
 from trilogue.cluster.config.settings import REDUNDANCY, Settings, changes, leaves_one_copy
 from trilogue.cluster.files import session_names
-from trilogue.cluster.ray_support.runtime_envs import INSTALLING
+from trilogue.cluster.ray_support.node_tasks import INSTALLING
 from trilogue.cluster.running.locate import LocatedSystem, check_system_responds, connection_to, wait_for
 from trilogue.cluster.running.status import (
     StatusPoller,
@@ -22,6 +21,7 @@ from trilogue.cluster.running.status import (
     gather_running,
     layout_in,
     leading,
+    one_copy_in_words,
     record_in,
     session_actors_in,
     stores_in,

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from trilogue.actors.protocol.errors import DirectoryUnusable, LaunchError
-from trilogue.cluster.config.hosts import is_same_address
+from trilogue.cluster.config.addresses import is_same_address
 from trilogue.cluster.files import make_directory, write_whole
 from trilogue.cluster.ray_support.ray_auth import read_settings_again
 

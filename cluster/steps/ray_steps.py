@@ -39,11 +39,9 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.cluster.ray_support.ray_internals import private_name
-from trilogue.cluster.steps.actor_subtasks import ActorSubtasks
 from trilogue.cluster.steps.lasting_thread import in_lasting_thread
 from trilogue.cluster.steps.late_imports import after_import
-from trilogue.cluster.steps.ray_subtasks import GRACE_S_MIN, Subtasks, shorter_grace_s
-from trilogue.cluster.steps.serve_requests import ReplicaQuestion, ServeRequest
+from trilogue.cluster.steps.subtasks import GRACE_S_MIN, ActorSubtasks, ReplicaQuestion, ServeRequest, Subtasks, shorter_grace_s
 from trilogue.durable.replay.step_runs import StepRun
 
 GRACE_S: Final = 10.0

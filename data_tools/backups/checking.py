@@ -6,12 +6,20 @@ from typing import Any, Final
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.layout import partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.cluster.restoring.manifest import FOLDER, BackupManifest, Piece, manifests_in, time_of
-from trilogue.cluster.restoring.pieces import bad_copies, bad_pieces, read_piece
-from trilogue.cluster.restoring.places import BackupPlace, read_manifest
+from trilogue.cluster.restoring import FOLDER, time_of
 from trilogue.cluster.terminal import Bars
 from trilogue.cluster.verify.log_checker import Findings, PartitionChecker
-from trilogue.data_tools.backups.history import unexpired
+from trilogue.data_tools.backups.destination import unexpired
+from trilogue.data_tools.backups.manifest import (
+    BackupManifest,
+    Piece,
+    bad_copies,
+    bad_pieces,
+    manifests_in,
+    read_manifest,
+    read_piece,
+)
+from trilogue.data_tools.backups.places import BackupPlace
 
 THE_BACKUP: Final = "the backup"
 

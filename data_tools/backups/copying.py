@@ -1,6 +1,6 @@
 """Copies the logs of a running system into pieces, or adds what is new to those of the previous state. Rules:
 
-1. The logs are copied in *rounds*, each up to a fresh cut (``cut``). Each frame must continue the CRC chain.
+1. The logs are copied in *rounds*, each up to a fresh cut. Each frame must continue the CRC chain.
 2. A compacted frame may lack what a frame after the cut has superseded or restated, such as an actor's state. So a round that
    has read one, in any log, is followed by another round.
 3. The previous state is continued only if the system still has its last frames. Otherwise the system was set back, and the
@@ -8,23 +8,341 @@
 4. The logs that a division creates are copied from their start.
 5. New frames come first. Earlier pieces are then replaced as far as the place has room, and the others are marked as stale.
    A stale piece is still correct: it only holds more than the store does.
+
+Reads the ends up to which a backup copies the logs, by the rules of ``protocol.replication.cuts``.
+
+An attempt holds no writer until all of them respond, so a failover does not pause the other partitions. A lease
+that proves too short is doubled for the next attempt.
+
+Reads one log's committed frames for a backup. Rules:
+
+1. It stays with one store, if possible that of the previous backup, because stores compact their frames differently. If that
+   store fails, it continues with another one.
+2. A store first removes the bodies that were erased before the cut. If it takes too long, the backup is doubtful.
+
+Decides the size of a backup's pieces, and which of the previous pieces a run copies again. Pure. Rules:
+
+1. A piece is a fixed share of the backup, within bounds. So an erasure rewrites little, and a large backup has few files.
+2. A piece is copied again if its store has rewritten any of its frames. The backup thus holds nothing that the store has freed.
+3. Small neighbours are merged if that at least doubles the largest of them, so each byte is rewritten only a few times. A run
+   spends a small share of the backup's size on that, beginning with the merges that remove a file most cheaply.
 """
 
 import asyncio
 import contextlib
-from collections.abc import Collection, Sequence
-from typing import Final
+import time
+from bisect import bisect_left
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final, NamedTuple
 
-from trilogue.actors.protocol.errors import DirectoryInUse, Unavailable, WrongCluster
+from trilogue import wire
+from trilogue.actors.net.connection import Connection, Refused
+from trilogue.actors.net.request_strategies import retry_until
+from trilogue.actors.protocol.errors import Corrupt, DirectoryInUse, ProtocolError, Unavailable, WrongCluster
 from trilogue.actors.protocol.format.compacted_frame import is_compacted
-from trilogue.actors.protocol.layout import partition_number
-from trilogue.cluster.restoring.manifest import BackupManifest, ChainEnd, LogCopy, Piece
-from trilogue.cluster.running.locate import LocatedSystem
+from trilogue.actors.protocol.format.inherited_frames import marker_in
+from trilogue.actors.protocol.format.records import Inherited
+from trilogue.actors.protocol.layout import Layout, partition_number
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.protocol.replication.cuts import HOLD_MS_MAX, HoldEnd, overrun_logs, unconfirmed_logs
+from trilogue.cluster.files import ClusterRecord
+from trilogue.cluster.running.locate import LocatedSystem, ask, check_system_responds, connection_to
+from trilogue.cluster.running.status import StatusPoller, layout_in, record_in
+from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Bars
-from trilogue.data_tools.backups.cut import Cut, read_cut
 from trilogue.data_tools.backups.destination import Destination
-from trilogue.data_tools.backups.log_source import LogDivided, LogSource
-from trilogue.data_tools.backups.planning import PIECE_BYTES_MAX, merges, piece_bytes, touched
+from trilogue.data_tools.backups.manifest import BackupManifest, ChainEnd, LogCopy, Piece, follow
+
+CUT_WAIT_S: Final = 60.0
+FIRST_LEASE_MS: Final = 125
+_MAY_BE_TORN: Final = "so the partitions may be copied as of different moments"
+
+
+class Cut(NamedTuple):
+    """The last frame of each serving log, and the system to which those logs belong. The keys are the logs' numbers."""
+
+    record: ClusterRecord
+    status: SystemStatus
+    ends: dict[int, int]
+    holders: dict[int, list[str]]  # The addresses of the stores that had the whole log.
+    doubt: str = ""  # Why an effect may be included without its cause, or "" if that is impossible.
+    read_at_s: float = 0.0  # By `time.monotonic`.
+
+    @property
+    def layout(self) -> Layout:
+        """The layout of the logs."""
+        return self.record.layouts.serving
+
+
+async def read_cut(system: LocatedSystem, wait_s: float = CUT_WAIT_S) -> Cut:
+    """Return ends that include every frame that was committed before the call, and no effect without its cause.
+
+    The cut has a `doubt` if no writer can be confirmed because the metadata quorum is lost: such
+    a system needs its backup most. Raises `Forbidden` for a restricted token, and `Unavailable` if the system is down or a
+    partition is not served for `wait_s` seconds.
+    """
+    system.trust.need_all_rights("make a backup")
+    await check_system_responds(system)
+    return await retry_until(asyncio.get_running_loop().time() + wait_s, _CutReader(system).attempt)
+
+
+class _CutReader:
+    def __init__(self, system: LocatedSystem) -> None:
+        self._poller = StatusPoller(system)
+        self._lease_ms = FIRST_LEASE_MS
+
+    async def attempt(self) -> Cut:
+        status = await self._poller.status()
+        record = record_in(status)
+        if record is None:
+            raise Unavailable("no Supervisor responds, and a backup needs its record of the system: try again shortly")
+        if record.layouts.serving != layout_in(status):
+            raise Unavailable("partitions are being added: try again shortly")
+        partitions = dict(zip(record.layouts.serving.logs, status["partitions"], strict=True))
+        async with contextlib.AsyncExitStack() as stack:  # Closing a connection ends its hold.
+
+            async def connect(log: int) -> Connection:
+                if not (address := partitions[log]["address"]):
+                    raise Unavailable(partitions[log]["state"])
+                writer = await stack.enter_async_context(connection_to(address, self._poller.system.trust))
+                await writer.request(wire.Holders(log))  # Refused until the partition is open.
+                return writer
+
+            writers = await _of_each(partitions, connect)
+            return await self._with_holds(record, status, writers)
+
+    async def _with_holds(self, record: ClusterRecord, status: SystemStatus, writers: Mapping[int, Connection]) -> Cut:
+        lease_ms = self._lease_ms
+        proposed = await _of_each(writers, lambda log: writers[log].request(wire.Hold(log, lease_ms)))
+        reports = await _of_each(
+            writers, lambda log: writers[log].request(wire.EndHold(), timeout_ms=DEFAULT_LIMITS.request_timeout_ms)
+        )
+        ends = {log: HoldEnd(*end) for log, (end, _) in reports.items()}
+        if overrun := overrun_logs(proposed, ends):
+            self._lease_ms = min(2 * lease_ms, HOLD_MS_MAX)
+            raise Unavailable(f"the hold on {_named(overrun)} expired after {lease_ms} ms: try again under less load")
+        doubt = ""
+        if unconfirmed := unconfirmed_logs(ends):
+            problem = f"the stores do not confirm the writer of {_named(unconfirmed)}"
+            if not _has_lost_quorum(status) or not _has_lost_quorum(await self._poller.status()):
+                raise Unavailable(problem)
+            doubt = f"the metadata quorum is lost, and {problem}, {_MAY_BE_TORN}" if len(ends) > 1 else ""
+        holders = {log: addresses for log, (_, addresses) in reports.items()}
+        return Cut(record, status, {log: end.committed for log, end in ends.items()}, holders, doubt, time.monotonic())
+
+
+async def _of_each(logs: Iterable[int], ask: Callable[[int], Awaitable[Any]]) -> dict[int, Any]:
+    """Return {log: response} once all have responded. Raises `Unavailable`, with the partition's number, if one fails."""
+    asked = list(logs)
+    responses = dict(zip(asked, await asyncio.gather(*map(ask, asked), return_exceptions=True), strict=True))
+    for log, response in responses.items():
+        if isinstance(response, Unavailable | Refused):
+            raise Unavailable(f"{_named([log])} cannot be backed up now: {response}")
+        if isinstance(response, BaseException):
+            raise response
+    return responses
+
+
+def _has_lost_quorum(status: SystemStatus) -> bool:
+    return status["may_lose"]["register"]["at_once"] is None
+
+
+def _named(logs: list[int]) -> str:
+    numbers = ", ".join(str(partition_number(log)) for log in logs)
+    return f"partitions {numbers}" if len(logs) > 1 else f"partition {numbers}"
+
+
+ERASE_WAIT_S: Final = 60.0
+FULL_ERASE_WAIT_S: Final = 5.0
+POLL_S: Final = 0.2
+ERASE_PAUSE_S: Final = 0.02
+"""A busy store erases mostly within the requests, which take 50 ms each. A longer pause would leave that work undone."""
+
+
+class LogDivided(Exception):
+    """Partitions have been added, so the log no longer serves."""
+
+
+class LogSource:
+    """One log of a running system. The async methods raise `LogDivided`, or `Unavailable` if no store serves it for long."""
+
+    def __init__(self, system: LocatedSystem, cut: Cut, previous: LogCopy) -> None:
+        self.log = previous.log
+        self.store = previous.store
+        self.rewrites = ""
+        """The state of `store` that everything read so far includes, or "" if it came from several stores."""
+        self.may_have_erased = False
+        """True if a store still had erased bodies when it was read."""
+        self._previous = previous
+        self._cut = cut
+        self._poller = StatusPoller(system)
+        self._names = {one["address"]: name for name, one in cut.status["actors"].items()}
+        self._holders = sorted(cut.holders[self.log], key=lambda address: self._names.get(address) != previous.store)
+        self._stack = contextlib.AsyncExitStack()
+        self._connection: Connection | None = None
+        self._reported = ""  # The connected store's response to REWRITTEN, with `_rewritten`.
+        self._rewritten: list[list[int]] | None = None
+
+    async def close(self) -> None:
+        self._connection = None
+        await self._stack.aclose()
+
+    async def rewritten(self) -> list[list[int]] | None:
+        """Return the inclusive ranges of the frames that may have changed since the previous backup, or None for all."""
+
+        async def report(_: Connection) -> None:
+            self.rewrites = self._reported
+
+        await self._with_store(report)
+        return self._rewritten
+
+    async def has(self, end: ChainEnd) -> bool:
+        """Return whether the log has this frame, as opposed to another one with its index."""
+
+        async def compare(store: Connection) -> bool:
+            crc, epoch = await store.request(wire.FrameCrc(end.frame).at(self.log))
+            return bool(epoch == end.epoch and crc in (end.crc, None))  # A frame inside a span has no CRC.
+
+        return end.frame <= self._cut.ends[self.log] and (not end.frame or await self._with_store(compare))
+
+    async def has_inherited(self, end: ChainEnd) -> bool:
+        """Return whether the log has the frame of an ancestor, as far as compaction lets it tell."""
+        if not 0 < end.frame <= self._cut.ends[self.log]:
+            return not end.frame
+        frames = await self._with_store(lambda store: store.request(wire.Frames(end.frame, end.frame).at(self.log)))
+        markers = [marker for marker in map(marker_in, frames) if isinstance(marker, Inherited)]
+        return all(end.crc in marker.crcs or 0 in marker.crcs for marker in markers)
+
+    async def frames(self, end: ChainEnd, upto: int, stop: ChainEnd | None) -> AsyncIterator[tuple[ChainEnd, bytes]]:
+        """Yield the results of `follow` for the frames after `end`, at least up to the index `upto`."""
+
+        async def page(store: Connection) -> list[tuple[ChainEnd, bytes]]:
+            reached, taken = end, []
+            for frame in await store.request(wire.Frames(end.frame + 1, upto).at(self.log)):
+                reached, stored = follow(reached, frame, stop)
+                taken.append((reached, stored))
+            if not taken:
+                raise Unavailable(f"{self.store} lacks frame {end.frame + 1}")
+            return taken
+
+        while end.frame < upto:
+            for one in await self._with_store(page):
+                end, _ = one
+                yield one
+
+    async def _with_store[Result](self, use: Callable[[Connection], Awaitable[Result]]) -> Result:
+        clock = asyncio.get_running_loop().time
+        deadline = None
+        while True:
+            try:
+                return await use(self._connection or await self._connect())
+            except (Unavailable, Refused, Corrupt, ProtocolError) as error:
+                await self.close()
+                self.rewrites = ""
+                deadline = deadline or clock() + CUT_WAIT_S
+                if clock() > deadline:
+                    raise Unavailable(f"partition {partition_number(self.log)} cannot be copied: {error}") from None
+                if not self._holders:
+                    await asyncio.sleep(POLL_S)
+                    await self._find_holders()
+
+    async def _find_holders(self) -> None:
+        with contextlib.suppress(Unavailable):
+            status = await self._poller.status()
+            if layout_in(status).generation > self._cut.layout.generation:
+                raise LogDivided
+            self._names = {one["address"]: name for name, one in status["actors"].items()}
+            if writer := status["partitions"][partition_number(self.log)]["address"]:
+                _, self._holders = await ask(writer, self._poller.system.trust, wire.Holders(self.log))
+
+    async def _connect(self) -> Connection:
+        if not self._holders:
+            raise Unavailable("no store that responds has all its frames")
+        address = self._holders.pop(0)
+        store = await self._stack.enter_async_context(connection_to(address, self._poller.system.trust))
+        self.store = self._names.get(address, address)
+        self._reported, self._rewritten = "", None
+        await self._wait_for_erasures(store)
+        self._reported, self._rewritten = await store.request(wire.Rewritten(self._previous.rewrites).at(self.log))
+        self._connection = store
+        return store
+
+    async def _wait_for_erasures(self, store: Connection) -> None:
+        clock = asyncio.get_running_loop().time
+        began = clock()
+        segments: Any = None
+        while True:
+            segments, is_full = await store.request(wire.EraseNow(segments).at(self.log, self._cut.ends[self.log]))
+            if segments == []:
+                return
+            if clock() - began > (FULL_ERASE_WAIT_S if is_full else ERASE_WAIT_S):
+                self.may_have_erased = True
+                return
+            await asyncio.sleep(ERASE_PAUSE_S)
+
+
+PIECE_BYTES_MIN: Final = 1 << 20
+PIECE_BYTES_MAX: Final = 8 << 20
+"""A piece must fit into one request to an object store (``file_trees``)."""
+PIECE_SHARE: Final = 256
+MERGED_PIECES_MIN: Final = 4
+MERGE_SHARE: Final = 64
+MERGE_BYTES_MIN: Final = 256 << 10
+
+
+class Merge(NamedTuple):
+    """Neighbouring pieces of a log, by their positions, and their total size in bytes."""
+
+    log: int
+    positions: range
+    size: int
+
+
+def piece_bytes(backup_bytes: int) -> int:
+    """Return the size at which a piece ends, in a backup of this size (rule 1)."""
+    return min(max(backup_bytes // PIECE_SHARE, PIECE_BYTES_MIN), PIECE_BYTES_MAX)
+
+
+def touched(pieces: Sequence[Piece], ranges: Sequence[Sequence[int]] | None) -> set[int]:
+    """Return the positions of the pieces with a frame in one of the inclusive `ranges`. None stands for all frames."""
+    if ranges is None:
+        return set(range(len(pieces)))
+    ends = [piece.end.frame for piece in pieces]
+    return {at for first, last in ranges for at in range(bisect_left(ends, first), min(bisect_left(ends, last) + 1, len(ends)))}
+
+
+def merges(logs: Mapping[int, Sequence[Piece]]) -> list[Merge]:
+    """Return the merges of one run (rule 3)."""
+    total = sum(piece.size for pieces in logs.values() for piece in pieces)
+    possible = [
+        merge for log, pieces in logs.items() for merge in _possible(log, [one.size for one in pieces], piece_bytes(total))
+    ]
+    left = max(total // MERGE_SHARE, MERGE_BYTES_MIN)
+    chosen: list[Merge] = []
+    for merge in sorted(possible, key=lambda merge: merge.size / (len(merge.positions) - 1)):
+        if merge.size <= left or not chosen:
+            chosen.append(merge)
+            left -= merge.size
+    return chosen
+
+
+def _possible(log: int, sizes: list[int], bytes_max: int) -> Iterator[Merge]:
+    """Yield the longest merges that do not overlap."""
+    start = 0
+    while start < len(sizes):
+        longest = None
+        total = largest = 0
+        for at in range(start, len(sizes)):
+            total += sizes[at]
+            largest = max(largest, sizes[at])
+            if total > bytes_max:
+                break
+            if at + 1 - start >= MERGED_PIECES_MIN and 2 * largest <= total:
+                longest = Merge(log, range(start, at + 1), total)
+        if longest is not None:
+            yield longest
+        start = longest.positions.stop if longest is not None else start + 1
+
 
 ROUNDS_MAX: Final = 32
 SPARED_SHARE: Final = 4

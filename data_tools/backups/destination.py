@@ -10,32 +10,121 @@
 5. Without a lock, an unfinished run leaves its pieces, and the next run uses those that have the right content. It takes only
    those of runs above the newest manifest, because by rule 3 nobody is removing these.
 6. A run whose pieces do not fit continues without writing, so that its error can say how much space is missing.
+
+Decides which earlier states a place keeps. Pure. Rules:
+
+1. A state serves every moment until the next one, so it is kept for `keep_s` from then on. The newest one never expires.
+2. A period belongs to the place: a run that is not given one uses the last, and a new one applies to all states. A place
+   that has none keeps every state, because any of them may be the last copy of something. 0 applies to its own run only.
+3. A state can also be *held* until a fixed time (``writing``).
+4. The states that share a piece are consecutive. The newest manifest lists the piece with the last of them, so a run reads no
+   other manifest.
+5. Beyond `STATES_MAX`, the states that leave the smallest gaps go, so that the rest still cover the whole period.
+   None goes from a place that keeps every state.
 """
 
 import contextlib
+import math
 import re
 import secrets
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
 from trilogue.actors.protocol.errors import Corrupt, DirectoryInUse, DirectoryUnusable, TrilogueError, WrongCluster
-from trilogue.cluster.files import PRIVATE_FILES, ClusterRecord, record_text
-from trilogue.cluster.restoring import manifest as names
-from trilogue.cluster.restoring.manifest import (
-    APPS,
-    RECORD,
-    TOKEN,
+from trilogue.cluster.files import APPS, PRIVATE_FILES, RECORD, TOKEN, ClusterRecord, record_text
+from trilogue.cluster.restoring import BUILT
+from trilogue.cluster.terminal import size
+from trilogue.data_tools.backups import manifest as names
+from trilogue.data_tools.backups.manifest import (
+    FOREVER_S,
     BackupManifest,
     ChainEnd,
     KeptState,
     Piece,
     checksum,
+    is_backup,
+    read_manifest,
     run_of,
 )
-from trilogue.cluster.restoring.places import BackupPlace, is_backup, read_file, read_manifest
-from trilogue.cluster.restoring.unpacking import BUILT, OF_A_REFUSED_START
-from trilogue.cluster.terminal import size
-from trilogue.data_tools.backups.history import files_of
+from trilogue.data_tools.backups.places import BackupPlace, read_file
+from trilogue.data_tools.backups.unpacking import OF_A_REFUSED_START
+
+STATES_MAX: Final = 2_500
+"""Every manifest lists the earlier states. This bound allows a run every five minutes for a week."""
+
+
+def period_s(asked_s: int | None, previous: BackupManifest | None) -> int:
+    """Return for how long to keep states: as asked, or else as in the previous run."""
+    if asked_s is not None:
+        return asked_s
+    return previous.keep_s if previous is not None and previous.keep_s else FOREVER_S
+
+
+def as_earlier(path: str, manifest: BackupManifest, shared: Collection[str], held_until_ms: int = 0) -> list[KeptState]:
+    """Return all states of a place whose newest manifest is `manifest`, once a state with the pieces `shared` follows.
+
+    If the newest state is held, the others are held for as long as they would have been kept.
+    """
+    earlier = list(manifest.earlier)
+    if held_until_ms:
+        ends = period_ends(earlier, manifest.keep_s, manifest.made_ms)
+        earlier = [one._replace(held_until_ms=max(one.held_until_ms, ends[one.manifest])) for one in earlier]
+    own = tuple(piece.path for piece in manifest.pieces if piece.path not in shared)
+    return [*earlier, KeptState(path, manifest.made_ms, held_until_ms, own)]
+
+
+def period_ends(states: Sequence[KeptState], keep_s: int, newest_ms: int) -> dict[str, int]:
+    """Return the Unix time in ms until which rule 1 keeps each state, by its manifest. A state of `newest_ms` follows them."""
+    times = [*(state.made_ms for state in states), newest_ms]
+    return {state.manifest: next_ms + 1000 * keep_s if keep_s else 0 for state, next_ms in zip(states, times[1:], strict=True)}
+
+
+def unexpired(states: Sequence[KeptState], keep_s: int, newest_ms: int, now_ms: int) -> list[KeptState]:
+    """Apply rules 1 and 3."""
+    ends = period_ends(states, keep_s, newest_ms)
+    return [state for state in states if now_ms < max(ends[state.manifest], state.held_until_ms)]
+
+
+def _thinned(states: Sequence[KeptState], now_ms: int, states_max: int) -> list[KeptState]:
+    """Apply rule 5. A state stays if it is the first to cover the period, or is held for longer than the next one."""
+    left = list(states)
+
+    def gap_ms(index: int) -> float:
+        state, following = left[index], left[index + 1]
+        if state.held_until_ms > max(now_ms, following.held_until_ms):
+            return math.inf
+        if index == 0:
+            return math.inf if state.made_ms < following.made_ms else 0
+        return following.made_ms - left[index - 1].made_ms
+
+    while len(left) > states_max:
+        del left[min(range(len(left) - 1), key=gap_ms)]
+    return left
+
+
+def kept_states(
+    states: Sequence[KeptState], keep_s: int, now_ms: int, files: Collection[str], states_max: int = STATES_MAX
+) -> tuple[KeptState, ...]:
+    """Return the states that stay, with the pieces that they need. A state whose manifest is not in `files` is gone."""
+    present = [state for state in states if state.manifest in files]
+    if keep_s < FOREVER_S:
+        present = _thinned(unexpired(present, keep_s, now_ms, now_ms), now_ms, states_max)
+    staying = {state.manifest for state in present}
+    kept: list[KeptState] = []
+    for state in states:
+        if state.manifest in staying:
+            kept.append(state)
+        elif kept:
+            last = kept[-1]
+            older = (path for path in state.pieces if run_of(path) <= run_of(last.manifest))
+            kept[-1] = last._replace(pieces=(*last.pieces, *older))
+    return tuple(kept)
+
+
+def files_of(states: Sequence[KeptState]) -> set[str]:
+    """Return the files that these states need beyond those of the newest state."""
+    return {path for state in states for path in (state.manifest, *state.pieces)}
+
 
 IGNORE_FILES: Final = ".gitignore", ".rayignore"
 SMALL_FILES_BYTES: Final = 256 << 10

@@ -7,11 +7,11 @@ from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable, UsageErr
 from trilogue.actors.runtime import system_calls
 from trilogue.actors.runtime.private_files import private
 from trilogue.actors.runtime.system_calls import sync_path
-from trilogue.cluster.files import make_directory, read_record
-from trilogue.cluster.restoring.manifest import APPS, FOLDER, RECORD, TOKEN
-from trilogue.cluster.restoring.places import BackupPlace, Directory
+from trilogue.cluster.files import APPS, RECORD, TOKEN, make_directory, read_record
+from trilogue.cluster.restoring import FOLDER
 from trilogue.cluster.terminal import Bars, shell_command_line
 from trilogue.cluster.verify.stopped_system import verify_down
+from trilogue.data_tools.backups.places import BackupPlace, Directory
 
 
 def check_restore(place: BackupPlace, files: dict[str, int], option: str = "") -> None:

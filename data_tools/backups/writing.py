@@ -5,55 +5,117 @@
    that it has replaced. If the place keeps them for earlier states, later runs replace the rest as space becomes free.
 3. A *doubtful* run stores its state, because the system may need that most, but fails and is not recorded as a backup. A state
    that may be inconsistent displaces no other.
+
+Decides whether a system may continue the place of another copy of itself, so that a drill never replaces a real backup.
+
+A restored system is a new *copy*, which its restore id identifies. It may be the original's successor or a drill. Rules:
+
+1. A copy is refused while the one that wrote the newest state still responds.
+2. A copy that was first started without the backup's token is a drill, and is always refused.
+3. Any other copy may continue the place if it has all the frames there (``copying``). Unless it has taken over the
+   other's *home*, its machine and data directory, the other's last state is held for `HOLD_S`.
+4. The copy from which the place was taken may take it back. It starts from nothing, and the newest state is held in turn.
+5. A copy that was set back to an earlier state, in the same home, does the same if the place keeps states.
+
+Tells a system that it has been backed up, for its status, its metrics and its console.
+
+The Supervisor stores the time in the `ClusterRecord`. It is told an age, so that only its own clock is involved.
 """
 
+import asyncio
 import contextlib
+import socket
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Final, NamedTuple
 
 from trilogue import wire
 from trilogue.actors.net.connection import Refused
-from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.errors import DirectoryInUse, TrilogueError, Unavailable
 from trilogue.actors.protocol.layout import partition_number
 from trilogue.cluster.file_owners import refuse_root
-from trilogue.cluster.files import MEMORY_DEFAULT, ClusterRecord, record_text
-from trilogue.cluster.restoring.manifest import (
-    APPS,
-    FOREVER_S,
-    RECORD,
-    TOKEN,
-    BackupManifest,
-    KeptState,
-    LogCopy,
-    Piece,
-    time_of,
-)
-from trilogue.cluster.restoring.places import BackupPlace, Directory, read_file
+from trilogue.cluster.files import APPS, MEMORY_DEFAULT, RECORD, TOKEN, ClusterRecord, record_text
+from trilogue.cluster.restoring import time_of
+from trilogue.cluster.running.changes import request_supervisor
 from trilogue.cluster.running.locate import LocatedSystem, connection_to
+from trilogue.cluster.running.status import leading
 from trilogue.cluster.terminal import Bars, duration, size
-from trilogue.data_tools.backups import history
-from trilogue.data_tools.backups.copying import SPARED_SHARE, LogCopier
-from trilogue.data_tools.backups.cut import Cut, read_cut
-from trilogue.data_tools.backups.destination import Destination
-from trilogue.data_tools.backups.last_backup import note_backup
-from trilogue.data_tools.backups.log_source import LogDivided
-from trilogue.data_tools.backups.succession import HOLD_S, Succession, home_of, succession_of
-from trilogue.data_tools.external_files.destinations import check_destination, local_path
+from trilogue.data_tools.backups.copying import SPARED_SHARE, Cut, LogCopier, LogDivided, read_cut
+from trilogue.data_tools.backups.destination import STATES_MAX, Destination, as_earlier, kept_states, period_ends, period_s
+from trilogue.data_tools.backups.manifest import FOREVER_S, BackupManifest, KeptState, LogCopy, Piece
+from trilogue.data_tools.backups.places import BackupPlace, Directory, read_file
+from trilogue.data_tools.external_files.destinations import check_destination
+
+HOLD_S: Final = 7 * 86_400
+PROBE_WAIT_S: Final = 5.0
 
 
-def open_place(where: str) -> BackupPlace:
-    """Return the place that a directory's name or a URL names. Raises `UsageError`."""
-    if (path := local_path(where)) is not None:
-        return Directory(path)
-    from trilogue.data_tools.backups.remote_place import place_at
+class Succession(NamedTuple):
+    """How a run follows the newest state. `taken_from` is the restore id of the copy that may take the place back."""
 
-    return place_at(where)
+    shares_pieces: bool = True
+    holds_previous: bool = False
+    taken_from: str | None = None
+
+
+def home_of(cut: Cut) -> str:
+    """Return the home of the system, as far as this command can tell."""
+    return f"{socket.gethostname()}:{cut.status.get('data', '')}"
+
+
+async def succession_of(previous: BackupManifest | None, system: LocatedSystem, cut: Cut, place: str) -> Succession:
+    """Apply the rules to the newest state of the place with this name. Raises `DirectoryInUse`."""
+    if previous is None:
+        return Succession()
+    other, own = previous.record, cut.record
+    if other.restore_id == own.restore_id:
+        return Succession(taken_from=previous.taken_from)
+    if any(await asyncio.gather(*(_is_served_at(address, previous, system) for address in previous.addresses))):
+        raise DirectoryInUse(
+            f"{place} holds the backup of another copy of this system, which is still running ({previous.home}): "
+            "use another place, or stop that copy if this one replaces it"
+        )
+    if previous.taken_from == own.restore_id:
+        return Succession(shares_pieces=False, holds_previous=True)
+    if own.drill_id != other.drill_id:
+        raise DirectoryInUse(f"{place} holds the backup of another copy of this system, with another token: use another place")
+    is_at_home = previous.home == home_of(cut)
+    is_set_back = is_at_home and previous.keep_s > 0 and own.backed_up_ms < previous.made_ms
+    return Succession(not is_set_back, is_set_back or not is_at_home, other.restore_id)
+
+
+async def _is_served_at(address: str, previous: BackupManifest, system: LocatedSystem) -> bool:
+    try:
+        async with asyncio.timeout(PROBE_WAIT_S), connection_to(address, system.trust) as actor:
+            found = actor.peer_info.get("cluster"), actor.peer_info.get("restore")
+    except TimeoutError, TrilogueError:
+        return False
+    return found == (previous.record.cluster, previous.record.restore_id)
+
+
+NOTE_WAIT_S: Final = 30.0
+_NOT_NOTED: Final = "the backup is complete, but `trilogue status` will not show it"
+
+
+async def note_backup(system: LocatedSystem, cut: Cut) -> str:
+    """Record that a complete backup reaches up to `cut`. Return "", or a warning if the system could not record that."""
+    supervisor = leading(cut.status["actors"])
+    if supervisor is None:
+        return f"{_NOT_NOTED}: no Supervisor responds"
+    system = system._replace(addresses=[*dict.fromkeys([*cut.status["addresses"], *system.addresses])])
+    try:
+        async with asyncio.timeout(NOTE_WAIT_S):
+            await request_supervisor(system, wire.BackedUp(int((time.monotonic() - cut.read_at_s) * 1000)))
+    except TimeoutError:
+        return f"{_NOT_NOTED}: no Supervisor has recorded it within {NOTE_WAIT_S:.0f} s"
+    except TrilogueError as error:
+        return f"{_NOT_NOTED}: {error}"
+    return ""
 
 
 async def write_backup(
-    system: LocatedSystem, place: BackupPlace, bars: Bars, keep_s: int | None = None, states_max: int = history.STATES_MAX
+    system: LocatedSystem, place: BackupPlace, bars: Bars, keep_s: int | None = None, states_max: int = STATES_MAX
 ) -> dict[str, Any]:
     """Write a backup to `place`. Return the `--json` report. Raises `Unavailable` or `DataError`.
 
@@ -77,7 +139,7 @@ async def write_backup(
     keeps_all = manifest.keep_s == FOREVER_S
     if owed:  # In a place that keeps every state, the rewriting would remove nothing.
         (run.warnings if keeps_all else run.problems).append(_shortage(manifest, place))
-    ends = history.period_ends(manifest.earlier, manifest.keep_s, manifest.made_ms)
+    ends = period_ends(manifest.earlier, manifest.keep_s, manifest.made_ms)
     if held := [one for one in manifest.earlier if ends[one.manifest] <= manifest.made_ms < one.held_until_ms]:
         until = time_of(max(one.held_until_ms for one in held))
         run.warnings.append(f"the snapshots of a former copy of this system stay until {until}, with any text erased since")
@@ -149,7 +211,7 @@ class _BackupRun:
 
     async def _copy(self, destination: Destination, succession: Succession, only: set[str] | None) -> BackupManifest:
         previous = destination.previous
-        keep_s = history.period_s(self._keep_s, previous)
+        keep_s = period_s(self._keep_s, previous)
         # This cut is later than the previous manifest, even if a concurrent run has just written that.
         cut = await read_cut(self._system)
         async with LogCopier(self._system, cut, destination, previous if succession.shares_pieces else None, self._bars) as one:
@@ -190,8 +252,8 @@ def _earlier_states(
     now_ms = _record_of(cut).backed_up_ms
     shared = {piece.path for log in logs for piece in log.pieces}
     held_until_ms = now_ms + 1000 * HOLD_S if succession.holds_previous else 0
-    states = history.as_earlier(destination.previous_path, destination.previous, shared, held_until_ms)
-    return history.kept_states(states, FOREVER_S if cut.doubt else keep_s, now_ms, destination.files, states_max)
+    states = as_earlier(destination.previous_path, destination.previous, shared, held_until_ms)
+    return kept_states(states, FOREVER_S if cut.doubt else keep_s, now_ms, destination.files, states_max)
 
 
 def _record_of(cut: Cut) -> ClusterRecord:

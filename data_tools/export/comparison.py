@@ -37,9 +37,7 @@ from trilogue.client.reading.tables import SCHEMA, RowCollector, Tables, headers
 from trilogue.cluster.running.locate import LocatedSystem, client_of
 from trilogue.cluster.terminal import Bars, one_line
 from trilogue.cluster.verify.log_checker import Findings
-from trilogue.data_tools.export.columns import FILE_SCHEMA, text_of
 from trilogue.data_tools.export.formats import DAMAGED, read_manifest, read_ranges
-from trilogue.data_tools.export.grants import GrantsOfMember, current_grants, read_grants
 from trilogue.data_tools.export.history_checks import SET_BACK, HistoryChecks
 from trilogue.data_tools.export.large_calls import EXPORTED, split_exported
 from trilogue.data_tools.export.manifest import (
@@ -56,7 +54,8 @@ from trilogue.data_tools.export.manifest import (
 )
 from trilogue.data_tools.export.sessions import read_session_page
 from trilogue.data_tools.export.state_files import read_part
-from trilogue.data_tools.export.target import ExportTarget
+from trilogue.data_tools.export.survey import GrantsOfMember, current_grants, read_grants
+from trilogue.data_tools.export.target import FILE_SCHEMA, ExportTarget, text_of
 
 Parts = AsyncGenerator[pa.Table]
 BATCH_ROWS: Final = 16 * 1024

@@ -17,7 +17,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
-from trilogue.cluster.config.lasting_nodes import ID_LABEL, avoiding_options
+from trilogue.cluster.autoscaling import ID_LABEL, avoiding_options
 from trilogue.cluster.machines import living_nodes
 from trilogue.cluster.ray_support.ray_internals import private_name
 from trilogue.data_tools.export.read_tasks import WITH_CALLS, AnyPart, read

@@ -12,7 +12,7 @@
 4. Rows are sorted by session, then by seq. Each row group has min/max statistics for session, seq, n, sender and the times, and
    a page index, so that readers can skip rows.
 5. Memory use is limited to the pages of messages being received, two row groups, and one partition's seq ranges.
-6. Before new messages are exported, deletions and edits are applied to the existing files (``editing``).
+6. Before new messages are exported, deletions and edits are applied to the existing files (``data_files``).
 7. An export of an earlier format is migrated before it is resumed (``formats``).
 8. If the system was set back to before the export, nothing is changed (``history_checks``). Each change of the manifest saves a
    new mark, after checking the mark from before the read. So a restore during an export is noticed too.
@@ -22,7 +22,7 @@
     restricted token sees none of these.
 12. Each run replaces the states of actors and handlers (``states``). A run with a restricted token leaves none.
 13. The last round of a move first closes the system (``closing``). Only the survey of that run lets an import open its target.
-14. After a whole run, the next one looks only at the sessions that have changed (``changes``). If a partition has none, its
+14. After a whole run, the next one looks only at the sessions that have changed (``selection``). If a partition has none, its
     seq ranges are not even read.
 """
 
@@ -66,12 +66,9 @@ from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import read_record
 from trilogue.cluster.running.locate import LocatedSystem, client_of
 from trilogue.cluster.terminal import Progress
-from trilogue.data_tools.export.changes import changed_in
 from trilogue.data_tools.export.closing import check_is_no_target, close_source, move_states, reopen_source
-from trilogue.data_tools.export.editing import Bodies, delete_rows, edit_file
-from trilogue.data_tools.export.file_writer import FileWriter
+from trilogue.data_tools.export.data_files import Bodies, FileWriter, delete_rows, edit_file
 from trilogue.data_tools.export.formats import migrate, read_manifest, read_ranges, write_ranges
-from trilogue.data_tools.export.grants import packed_files
 from trilogue.data_tools.export.history_checks import SET_BACK, HistoryChecks
 from trilogue.data_tools.export.large_calls import with_large_arguments
 from trilogue.data_tools.export.manifest import (
@@ -92,9 +89,9 @@ from trilogue.data_tools.export.manifest import (
     rows_of,
     without_deleted,
 )
-from trilogue.data_tools.export.selection import ExportSelection, Selector
+from trilogue.data_tools.export.selection import ExportSelection, Selector, changed_in
 from trilogue.data_tools.export.states import StateExport
-from trilogue.data_tools.export.survey import Surveyed, begin_round, take_survey
+from trilogue.data_tools.export.survey import Surveyed, begin_round, packed_files, take_survey
 from trilogue.data_tools.export.target import MARKER, ExportTarget
 from trilogue.data_tools.external_files.destinations import check_destination
 from trilogue.data_tools.external_files.file_trees import UNFINISHED

@@ -14,9 +14,8 @@ import pyarrow as pa
 
 from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.cluster.terminal import Progress
-from trilogue.data_tools.export.columns import FILE_SCHEMA, file_rows, parquet_writer
 from trilogue.data_tools.export.manifest import MANIFEST, RANGES, DataFile, ExportManifest, is_ours, messages_in
-from trilogue.data_tools.export.target import ExportTarget
+from trilogue.data_tools.export.target import FILE_SCHEMA, ExportTarget, file_rows, parquet_writer
 
 EARLIER_FOLDER: Final = "_trilogue"
 """Only exports of an earlier format have this folder."""

@@ -113,9 +113,9 @@ class Round:
         began_us: The export has every message that was stored before this log time.
         restore: The id of the system's last restore, if it had one.
         closing: In the last round, the system's `MoveState.closing`.
-        key_files: They hold the idempotency keys (``keys``).
+        key_files: They hold the idempotency keys (``survey``).
         keys_listed_us: The `began_us` of the run that has written those files.
-        marks: For each partition, a `Mark` from before the run has read it (``changes``).
+        marks: For each partition, a `Mark` from before the run has read it (``selection``).
     """
 
     began_us: int

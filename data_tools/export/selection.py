@@ -3,6 +3,10 @@
 1. The texts of `--session` select sessions as everywhere (``reading.selection``).
 2. Sessions that only the export still has count as matches, so that a run can apply their deletion.
 3. One partition's seq ranges are listed before any is read, so that the progress is known. They are held as an Arrow table.
+
+Finds the sessions that have changed since an export's last whole run, so that the next run costs nothing for the others.
+
+That run has saved a mark for each partition before it read anything. The stores name the sessions in the later frames.
 """
 
 import asyncio
@@ -11,17 +15,64 @@ from typing import Final, NamedTuple
 
 import pyarrow as pa
 
-from trilogue.actors.protocol.errors import UsageError
+from trilogue import wire
+from trilogue.actors.protocol.errors import InvalidRange, UsageError
+from trilogue.actors.protocol.format.marks import Mark
 from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.name_filter import NameFilter
 from trilogue.client.parts import ClientParts
-from trilogue.client.reading.bulk import SessionBounds
+from trilogue.client.reading.bulk import BulkReader, PartitionStores, SessionBounds
 from trilogue.client.reading.listing import sessions_in
 from trilogue.client.reading.selection import select
 from trilogue.client.reading.tables import Tables
-from trilogue.data_tools.export.manifest import RANGES, Exported, ExportScope, ranges_table, rows_of
+from trilogue.data_tools.export.manifest import RANGES, Exported, ExportManifest, ExportScope, ranges_table, rows_of
+
+CHANGED_SESSIONS_MAX: Final = 20_000
+CHANGED_PAGES_MAX: Final = 40
+"""Beyond these limits for a partition, listing all its sessions adds little to the time for its changes."""
+
+
+async def changed_in(
+    tables: BulkReader, layout: Layout, manifest: ExportManifest, partition: int
+) -> list[SessionBounds] | None:
+    """Return the partition's changed sessions, in name order, or None if any session may have changed.
+
+    It needs an unrestricted token. A session without messages has the `last_seq` 0.
+    """
+    survey = manifest.survey
+    if survey is None or survey.round is None or not survey.scope.is_everything or len(survey.round.marks) != layout.partitions:
+        return None
+    mark, log = Mark(*survey.round.marks[partition]), layout.logs[partition]
+    stores = tables.stores_of(log)
+    try:
+        await tables.marks_of(log).find(None, mark)
+        names = await _names_after(stores, mark.frame)
+    except InvalidRange:
+        return None
+    if names is None:
+        return None
+    found: list[SessionBounds] = []
+    while rest := names[len(found) :]:
+        bounds = await stores.get(wire.Bounds(rest))
+        found += (SessionBounds(name, *seqs) for name, seqs in zip(rest, bounds, strict=False))
+    return found
+
+
+async def _names_after(stores: PartitionStores, frame: int) -> list[str] | None:
+    names: set[str] = set()
+    for _ in range(CHANGED_PAGES_MAX):
+        if (page := await stores.get(wire.ChangedSessions(frame))) is None:
+            break
+        some, frame = page
+        names.update(some)
+        if len(names) > CHANGED_SESSIONS_MAX:
+            break
+        if frame >= await stores.committed():
+            return sorted(names)
+    return None
+
 
 BATCH_SESSIONS: Final = 8192
 

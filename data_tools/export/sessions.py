@@ -5,7 +5,7 @@
 2. The description is read after the rows, so a row may be older. An edit therefore has a checksum of its body. It has no body,
    so that an erasure leaves none behind in a file that a run with a restricted token cannot replace.
 3. The files are notes (``manifest``) with a compressed `SessionPage`. A session's edits may continue in later files.
-4. If the changed sessions are known (``changes``), only they are read again. The files stay if their content would.
+4. If the changed sessions are known (``selection``), only they are read again. The files stay if their content would.
 """
 
 import asyncio
@@ -29,9 +29,9 @@ from trilogue.actors.protocol.provenance import form_of
 from trilogue.client.direct.mutation_requests import creator_id
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import PartitionStores, SessionBounds
-from trilogue.data_tools.export.changes import changed_in
 from trilogue.data_tools.export.formats import DAMAGED
 from trilogue.data_tools.export.manifest import ExportManifest
+from trilogue.data_tools.export.selection import changed_in
 from trilogue.data_tools.export.target import ExportTarget
 
 ERASED_CRC: Final = -1

@@ -1,23 +1,285 @@
-"""The last step of an export's run: it reads the grants and keys, describes the sessions, and counts what is left behind."""
+"""The last step of an export's run: it reads the grants and keys, describes the sessions, and counts what is left behind.
+
+The grants of an export. They are a state and not a history, so each run replaces them. Rules:
+
+1. The export has each member's current grants to the sessions that any of its runs has selected (`ExportScope`).
+2. Neither a revoked session nor a forgotten member stays in the export.
+3. A member's *version* is the last seq of its grants session, so versions from different exports of a system are comparable.
+4. The grants are in notes (``manifest``, rule 4), as compressed msgpack arrays of `GrantsOfMember`.
+
+The idempotency keys of an export. Only valid ones are kept, so a run replaces them, unless they are recent and
+no session has changed.
+
+The files are notes (``manifest``) with a compressed array of `ExportedKey`.
+
+Counts what a system has besides the messages, the states and the grants of an export.
+
+An internal session that ``stored_kinds`` does not describe is counted as "other", so a later release's kinds are reported too.
+"""
 
 import asyncio
+import zlib
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
+from itertools import count, islice
 from operator import itemgetter
 from typing import Final, NamedTuple
 
+import msgpack
+import pyarrow as pa
+from pydantic import TypeAdapter
+
 from trilogue import wire
-from trilogue.actors.protocol.ids import CATALOGUE
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.format.grants import GRANTS, Grant, GrantTable, check_grantable, grants_session
+from trilogue.actors.protocol.format.handler_sessions import described_by
+from trilogue.actors.protocol.format.stored_kinds import GRANT_KIND, Moving, Reach, prefixes_in, stored_kind_of
+from trilogue.actors.protocol.ids import CATALOGUE, POSITIONS, RESERVED, check_key
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.retention_policy import policy_in
+from trilogue.actors.protocol.sequencing.conditional_writes import WRITE_ID_PREFIX
 from trilogue.client.parts import ClientParts
+from trilogue.client.reading.bulk import SessionBounds
 from trilogue.data_tools.export.formats import DAMAGED
-from trilogue.data_tools.export.grants import GrantsOfMember, current_grants, read_grants
 from trilogue.data_tools.export.history_checks import HistoryChecks
-from trilogue.data_tools.export.keys import with_keys
-from trilogue.data_tools.export.left_behind import KINDS, count_internal
 from trilogue.data_tools.export.manifest import ExportManifest, ExportScope, Round, Survey
-from trilogue.data_tools.export.sessions import write_sessions_of
+from trilogue.data_tools.export.sessions import WrittenSessions, are_intact, write_sessions_of
 from trilogue.data_tools.export.target import ExportTarget
+
+REQUESTS_AT_ONCE: Final = 64
+
+
+class GrantsOfMember(NamedTuple):
+    """One member's grants. The order of the fields is the stored format."""
+
+    member: str
+    version: int
+    levels: dict[str, Grant]
+    unselected: int = 0  # The number of its grants that are outside the export's scope.
+
+
+_SHAPE: Final = TypeAdapter(list[GrantsOfMember])
+
+
+async def concurrently[Item, Result](work: Callable[[Item], Awaitable[Result]], items: Iterable[Item]) -> list[Result]:
+    """Return the results of `work` in order. After an error, no call is left running."""
+    results: list[Result] = []
+    waiting = iter(items)
+    while some := [*islice(waiting, REQUESTS_AT_ONCE)]:
+        for result in await asyncio.gather(*map(work, some), return_exceptions=True):
+            if isinstance(result, BaseException):
+                raise result
+            results.append(result)
+    return results
+
+
+async def sessions_under(parts: ClientParts, layout: Layout, prefix: str) -> AsyncIterator[SessionBounds]:
+    """Yield the non-empty sessions of all partitions whose names begin with a prefix of internal sessions."""
+    for log in layout.logs:
+        listed = parts.tables.sessions(parts.tables.stores_of(log), above=prefix, reserved=True)
+        async for bounds in listed:
+            if not bounds.session.startswith(prefix):
+                break
+            if bounds.first_seq <= bounds.last_seq:
+                yield bounds
+        await listed.aclose()
+
+
+async def members_in(parts: ClientParts, layout: Layout) -> dict[str, int]:
+    """Return {member: last seq} for the grants sessions that have messages."""
+    listed = sessions_under(parts, layout, GRANTS)
+    return {one.session[len(GRANTS) : -1]: one.last_seq async for one in listed if one.session.endswith("~")}
+
+
+async def grants_of(parts: ClientParts, member: str, covers: Callable[[str], bool]) -> GrantsOfMember:
+    """Read the member's current grants to the sessions that `covers` accepts."""
+    table, _ = await parts.grants.read(grants_session(member), GrantTable())
+    levels = {session: level for session, level in sorted(table.levels.items()) if covers(session)}
+    return GrantsOfMember(member, table.upto, levels, len(table.levels) - len(levels))
+
+
+async def current_grants(
+    parts: ClientParts,
+    layout: Layout,
+    covers: Callable[[str], bool],
+    known: Mapping[str, GrantsOfMember],
+    *,
+    is_same_scope: bool,
+) -> list[GrantsOfMember]:
+    """Return the grants of the system's members. `known` has those from the previous run."""
+    heads = await members_in(parts, layout)
+
+    async def read(member: str) -> GrantsOfMember:
+        if is_same_scope and member in known and heads.get(member) == known[member].version:
+            return known[member]
+        return await grants_of(parts, member, covers)
+
+    return await concurrently(read, sorted(heads))
+
+
+def packed_files(members: Iterable[GrantsOfMember], grants_max: int) -> Iterator[bytes]:
+    """Yield the contents of the files that hold these grants. A file ends with the member that reaches `grants_max`."""
+    some: list[GrantsOfMember] = []
+    size = 0
+    for one in members:
+        some.append(one)
+        if (size := size + 1 + len(one.levels)) >= grants_max:
+            yield zlib.compress(msgpack.packb(some))
+            some = []
+            size = 0
+    if some:
+        yield zlib.compress(msgpack.packb(some))
+
+
+def read_grants(target: ExportTarget, path: str) -> list[GrantsOfMember]:
+    """Read one file. Raises `FileNotFoundError`, or `pyarrow.ArrowInvalid` if it is damaged."""
+    if (data := target.read(path)) is None:
+        raise FileNotFoundError("it is missing")
+    try:
+        members = _SHAPE.validate_python(msgpack.unpackb(zlib.decompress(data)))
+        for one in members:
+            grants_session(one.member)
+            for session in one.levels:
+                check_grantable(session)
+    except ValueError, zlib.error, msgpack.UnpackException, UsageError:
+        raise pa.ArrowInvalid("it has no valid grants") from None
+    return members
+
+
+FILE_KEYS: Final = 50_000
+"""A file ends with the page that reaches this number."""
+KEYS_REUSED_US_MAX: Final = 3_600_000_000
+"""An expired key may stay this much longer. It keeps its time, so it has expired in the target of a move too."""
+
+
+class ExportedKey(NamedTuple):
+    """The order of the fields is the stored format."""
+
+    session: str
+    key: str
+    seq: int
+    stored_at_us: int
+    digest: bytes  # Of the body, if the message is trimmed.
+
+
+_KEYS_SHAPE: Final = TypeAdapter(list[ExportedKey])
+
+
+async def with_keys(
+    parts: ClientParts,
+    layout: Layout,
+    covers: Callable[[str], bool],
+    target: ExportTarget,
+    manifest: ExportManifest,
+    begun: Round,
+    described: WrittenSessions,
+) -> Round:
+    """Return the round with its files of keys, which are written unless the earlier ones will do."""
+    earlier = manifest.survey.round if manifest.survey and described.is_unchanged else None
+    is_recent = earlier is not None and 0 <= begun.began_us - earlier.keys_listed_us < KEYS_REUSED_US_MAX
+    if earlier and is_recent and await asyncio.to_thread(are_intact, target, earlier.key_files):
+        return replace(begun, key_files=earlier.key_files, keys_listed_us=earlier.keys_listed_us)
+    numbers = count(len(described.paths))  # These files continue the numbers of the other notes of their kind.
+    paths = await write_keys_of(
+        parts, layout, covers, begun.began_us, target, lambda: manifest.new_note("sessions", next(numbers))
+    )
+    return replace(begun, key_files=paths, keys_listed_us=begun.began_us)
+
+
+async def write_keys_of(
+    parts: ClientParts,
+    layout: Layout,
+    covers: Callable[[str], bool],
+    now_us: int,
+    target: ExportTarget,
+    new_path: Callable[[], str],
+) -> tuple[str, ...]:
+    """Write the keys that are valid at the log time `now_us`, and return the files. The caller lists them in the manifest."""
+    paths: list[str] = []
+    keys: list[ExportedKey] = []
+
+    async def write() -> None:
+        paths.append(new_path())
+        await asyncio.to_thread(target.write, paths[-1], zlib.compress(msgpack.packb(keys)))
+        keys.clear()
+
+    for stores in map(parts.tables.stores_of, layout.logs):
+        after: tuple[str, str] | None = "", ""
+        while after is not None:
+            page, after = await stores.get(wire.Keys(*after, now_us))
+            keys += (one for one in map(ExportedKey._make, page) if _is_a_users(one) and covers(one.session))
+            if len(keys) >= FILE_KEYS:
+                await write()
+    if keys:
+        await write()
+    return (*paths,)
+
+
+def _is_a_users(key: ExportedKey) -> bool:
+    return not key.session.startswith(RESERVED) and not key.key.startswith(WRITE_ID_PREFIX)
+
+
+def read_keys(target: ExportTarget, path: str) -> list[ExportedKey]:
+    """Read one file. Raises `FileNotFoundError`, or `pyarrow.ArrowInvalid` if it is damaged."""
+    if (data := target.read(path)) is None:
+        raise FileNotFoundError("it is missing")
+    try:
+        keys = _KEYS_SHAPE.validate_python(msgpack.unpackb(zlib.decompress(data)))
+        for one in keys:
+            check_key(one.key)
+    except ValueError, zlib.error, msgpack.UnpackException, UsageError:
+        raise pa.ArrowInvalid("it has no valid keys") from None
+    return keys
+
+
+KINDS: Final = {
+    "states": "states of actors and handlers, with their schedules, signals, steps and latest results",
+    "state_parts": "logs of large states and of steps",
+    "timers": "lists of timers and scheduled calls",
+    "results": "archives of results",
+    "call_events": "actors' call events",
+    "failed_calls": "records of failed calls",
+    "large_values": "large values, except as arguments of exported calls",
+    "bookkeeping": "records of workers and classes",
+    "other": "other internal sessions",
+    "grants": "grants",
+    "read_positions": "members' read positions",
+    "content_types": "creators of sessions with many senders",
+    "closed": "sessions' closed states",  # Only read.
+    "retention_rules": "retention rules and limits",
+}
+"""The keys are part of the reports."""
+_OF_ONE_SESSION: Final = prefixes_in(Reach.SESSION)
+
+
+def kind_of(session: str) -> str:
+    """Return the key in `KINDS` of an internal session."""
+    kind = stored_kind_of(session)
+    return "other" if kind is None or kind is GRANT_KIND else kind.left_behind
+
+
+async def count_internal(parts: ClientParts, layout: Layout, covers: Callable[[str], bool]) -> Counter[str]:
+    """Count the internal sessions that do not move, by kind. Those of a session that `covers` rejects are not counted."""
+    counts = Counter[str]()
+    async for session, _, _ in sessions_under(parts, layout, RESERVED):
+        if session.startswith(GRANTS) and session.endswith("~"):
+            continue
+        if (kind := stored_kind_of(session)) is not None and kind.moving is not Moving.LEFT and kind is not GRANT_KIND:
+            continue
+        owner = described_by(session)
+        # A long name is replaced by a digest, which does not lead to its session.
+        if not session.startswith(_OF_ONE_SESSION) or owner.startswith("$") or covers(owner):
+            counts[kind_of(session)] += 1
+    async for session, _, _ in sessions_under(parts, layout, POSITIONS):
+        counts["read_positions"] += not covers(session)
+    return counts
+
+
+def left_behind_lines(counts: Mapping[str, int], verb: str) -> list[str]:
+    """Describe the counts. A kind from a later release is shown by its key."""
+    return [f"  not {verb}: {KINDS.get(kind, kind)} ({count:,})" for kind, count in counts.items()]
+
 
 CLOCK_SPREAD_US_MAX: Final = 1_000_000
 """A round has all that was stored before it began, unless the partitions' clocks differ by more than this."""

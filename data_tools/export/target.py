@@ -2,56 +2,98 @@
 
 1. Only files whose names match the export's pattern are ever removed (`manifest.is_ours`).
 2. An export locks the directory while it writes, if the file system has locks. The lock is released when the process exits.
+
+The columns of an export's files, and how they are written.
+
+An export has the columns of `Client.table`, and then `text`: the body as a string, or a call as JSON. It is null for any other
+body. All files of an export have the same columns, because readers take the schema from any one of them.
 """
 
 import contextlib
-import errno
 from base64 import b64decode, b64encode
-from collections.abc import Iterator
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from pyarrow import fs
 
-from trilogue.actors.protocol.errors import DirectoryInUse
-from trilogue.actors.runtime.locks import lock_directory
 from trilogue.actors.runtime.private_files import create_folder, make_private
-from trilogue.data_tools.export.columns import FILE_SCHEMA
+from trilogue.client.calls.call_column import calls_of
+from trilogue.client.reading.tables import SCHEMA, with_headers_column
+from trilogue.cluster.files import locked
 from trilogue.data_tools.export.manifest import is_ours, is_read
 from trilogue.data_tools.external_files.file_trees import FileTree
+
+FILE_SCHEMA: Final = SCHEMA.append(pa.field("text", pa.string()))
+_NAMES: Final = ["session", "sender", "sender_id"]
+_NUMBERS: Final = ["seq", "n", "sent_at", "stored_at"]
+
+
+def file_rows(messages: pa.Table) -> pa.Table:
+    """Convert a table of messages, or the rows of a file of any release, to `FILE_SCHEMA`."""
+    messages = with_headers_column(messages)
+    texts = text_of(messages["body"])
+    if texts.null_count:
+        texts = pc.coalesce(texts, calls_of(messages))
+    return pa.table([*(messages[name] for name in SCHEMA.names), texts], schema=FILE_SCHEMA)
+
+
+def text_of(bodies: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Return these bodies as strings, or as nulls if they are not UTF-8."""
+    return pa.chunked_array([*map(_as_text, bodies.chunks)], pa.string())
+
+
+def _as_text(bodies: pa.Array) -> pa.Array:
+    try:
+        return bodies.cast(pa.string())  # This validates the bytes without copying them.
+    except pa.ArrowInvalid:
+        return pa.array([*map(_decoded, bodies.to_pylist())], pa.string())
+
+
+def _decoded(body: bytes | None) -> str | None:
+    try:
+        return body.decode() if body is not None else None
+    except UnicodeDecodeError:
+        return None
+
+
+def parquet_writer(stream: Any) -> Any:
+    """Return a Parquet writer that compresses with zstd, which every reader supports.
+
+    At level 1, zstd makes chat text a third smaller than snappy does. Compression takes at most half of the write time. Names
+    are dictionary-encoded; numbers and times are delta-encoded.
+    """
+    return pq.ParquetWriter(
+        stream,
+        FILE_SCHEMA,
+        compression="zstd",
+        compression_level=1,
+        use_dictionary=_NAMES,
+        column_encoding=dict.fromkeys(_NUMBERS, "DELTA_BINARY_PACKED"),
+        write_statistics=[*_NAMES, *_NUMBERS],
+        write_page_index=True,
+        sorting_columns=[pq.SortingColumn(FILE_SCHEMA.get_field_index(name)) for name in ("session", "seq")],
+    )
+
 
 NOTE: Final = b"trilogue"
 """The Parquet metadata key that holds the manifest or the seq ranges. The value is base64, since some readers require text."""
 MARKER: Final = "partition=*"
 """The folders that show whose export a directory holds (``file_owners``)."""
-NO_LOCKS = (errno.ENOLCK, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS)
-"""The errno values of a file system that does not support locks."""
 
 
 class ExportTarget(FileTree):
     """The destination of one export. All methods block, and raise `OSError` if the destination is unusable."""
 
-    @contextlib.contextmanager
-    def lock(self) -> Iterator[bool]:
-        """Lock the destination, and yield whether it supports locks. Raises `DirectoryInUse` while another export writes."""
-        lock = None
-        if self.is_local:
-            create_folder(self.root)
-            make_private(*(one for one in Path(self.root).iterdir() if one.match(MARKER) or is_ours(one.name)))
-            try:
-                lock = lock_directory(self.root)
-            except DirectoryInUse:
-                raise DirectoryInUse(f"another export writes to {self.name} now: wait for it to finish") from None
-            except OSError as error:
-                if error.errno not in NO_LOCKS:
-                    raise
-        try:
-            yield lock is not None
-        finally:
-            if lock is not None:
-                lock.release()
+    def lock(self) -> contextlib.AbstractContextManager[bool]:
+        """Lock the destination, and yield whether it has locks. Raises `DirectoryInUse` while another export writes."""
+        if not self.is_local:
+            return contextlib.nullcontext(False)
+        create_folder(self.root)
+        make_private(*(one for one in Path(self.root).iterdir() if one.match(MARKER) or is_ours(one.name)))
+        return locked(Path(self.root), f"another export writes to {self.name} now")
 
     def read(self, path: str) -> bytes | None:
         """Return the content of a metadata file, or None if it is missing. Raises `pyarrow.ArrowInvalid` if it is invalid."""

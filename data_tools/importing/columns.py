@@ -3,7 +3,7 @@
 1. Names match regardless of case and surrounding spaces; for example, "Sent At" matches `sent_at`.
 2. A name with dots is a column of that name, or else a path into a nested value, such as `author.name` or `parts.0`.
 3. A record may lack an optional field, or one with a default. But every column that the user names must occur somewhere.
-4. A column that is kept (``kept``) may hold another field as well.
+4. A column that is kept (``values``) may hold another field as well.
 5. A JSON wrapper or a folder may give the session and the sender too. `../NAME` is its column, and `./NAME` the record's own.
 6. The report names each column that holds no field, and each member that the paths into a nested value pass by.
 """
@@ -16,14 +16,13 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.data_tools.importing.findings import Ambiguous, InputFindings, short
-from trilogue.data_tools.importing.kept import MEMBER, has_members, kept_among
-from trilogue.data_tools.importing.values import is_null
+from trilogue.data_tools.importing.values import MEMBER, has_members, is_null, kept_among
 
 FIELDS: Final = ("session", "sender", "body", "body_base64", "headers", "seq", "sent_at", "sent_at_us", "sender_id", "edit")
 ORDER: Final = "order"
 """A field that is read only if the user names its column, because a column of this name usually means something else."""
 MESSAGES: Final = "messages"
-"""Names the array that holds the records of a JSON object (``wrappers``). It is also that array's usual name."""
+"""Names the array that holds the records of a JSON object (``json_records``). It is also that array's usual name."""
 TEXT: Final = "text"
 """The column with a body's text, in an export and in the output of `trilogue tail --json`."""
 TIMES: Final = ("sent_at_us", "sent_at")

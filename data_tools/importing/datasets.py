@@ -22,11 +22,10 @@ from trilogue.client.client import Client
 from trilogue.client.connection.discovery import DiscoveredSystem, find
 from trilogue.cluster.terminal import run
 from trilogue.data_tools.export.datasets import need_ray_data
-from trilogue.data_tools.importing.block_rows import NULLS, BlockRow, Fields, Kept, rows_of
-from trilogue.data_tools.importing.block_writer import Written, slices, write_rows
+from trilogue.data_tools.importing.block_writer import NULLS, BlockRow, Fields, Kept, Written, rows_of, slices, write_rows
 from trilogue.data_tools.importing.findings import short
-from trilogue.data_tools.importing.kept import kept_among
 from trilogue.data_tools.importing.requests import OUTAGE_S_MAX
+from trilogue.data_tools.importing.values import kept_among
 
 if TYPE_CHECKING:
     import ray.data

@@ -23,16 +23,14 @@ from trilogue.data_tools.export.manifest import ExportManifest
 from trilogue.data_tools.export.target import ExportTarget
 from trilogue.data_tools.external_files.urls import shown_url, without_secrets
 from trilogue.data_tools.importing.columns import ORDER, Columns
+from trilogue.data_tools.importing.csv_records import PANDAS
 from trilogue.data_tools.importing.descriptions import Descriptions
-from trilogue.data_tools.importing.dialects import PANDAS
-from trilogue.data_tools.importing.findings import InputFindings, Unreadable
-from trilogue.data_tools.importing.handled import warn_about_workers
-from trilogue.data_tools.importing.loading import Loader
-from trilogue.data_tools.importing.meter import Meter, share
+from trilogue.data_tools.importing.findings import InputFindings, Meter, Unreadable, share
+from trilogue.data_tools.importing.loading import Loader, warn_about_workers
 from trilogue.data_tools.importing.moving import MoveRound, note_move
-from trilogue.data_tools.importing.ordering import Ordering
 from trilogue.data_tools.importing.requests import patiently
 from trilogue.data_tools.importing.rows import RowParser
+from trilogue.data_tools.importing.sorting import Ordering
 from trilogue.data_tools.importing.sources import InputSource
 from trilogue.data_tools.importing.staging import StagedMessage, Staging
 from trilogue.data_tools.importing.times import TimeReader

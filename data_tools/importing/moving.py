@@ -6,9 +6,20 @@
    and then opens the system. It can be repeated until that is done, and changes nothing afterwards.
 3. A round is the last one if its run has closed the source, or if the user says that the source is stopped. See also
    ``old_exports``.
-4. A round passes over the files that an earlier one has copied whole (``copied_files``), unless it excludes sessions.
+4. A round passes over the files that an earlier one has copied whole (``copying``), unless it excludes sessions.
+
+Gives the target of a move the grants of an export (``export.survey``). It has no others, since it has been closed.
+
+Gives the sessions in the target of a move the deletions, trims, edits and properties that the export describes. Rules:
+
+1. Deletions precede the rows, because the rows after a deletion belong to the session's next life. Only a deletion of calls
+   whose keys still hold follows the rows, which have those keys.
+2. Only the last round skips the trimmed seqs at a session's end, and closes sessions. Until then, rows and keys may follow.
+3. Each replacement is made under a marker of its body, numbered by its original revision, so it is made once.
+4. If a row is older than its edit, the edit waits for the next round.
 """
 
+import asyncio
 import math
 from collections import Counter
 from collections.abc import Callable
@@ -17,32 +28,142 @@ from functools import partial
 from typing import Any, Final
 
 from trilogue import wire
-from trilogue.actors.protocol.errors import ImportConflict, InvalidImport, counted
+from trilogue.actors.protocol.errors import ImportConflict, InvalidImport, Unavailable, counted
 from trilogue.actors.protocol.format.handler_sessions import MOVE_STATE
 from trilogue.actors.protocol.format.move_states import NO_MOVE, MoveStage, MoveState
 from trilogue.actors.protocol.provenance import form_of
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, policy_in
+from trilogue.actors.protocol.sequencing.mutations import EPOCH_MAX, MutationOutcome, MutationResult, number_of
+from trilogue.actors.protocol.sequencing.placements import Origin, Placement, merged
 from trilogue.actors.runtime.tasks import for_each
 from trilogue.client.client import Client, parts_of
+from trilogue.client.direct.mutation_requests import creator_id
+from trilogue.client.parts import ClientParts
 from trilogue.cluster.running.changes import request_supervisor
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.running.setbacks import note_setback
 from trilogue.data_tools.export.closing import move_states, set_move
+from trilogue.data_tools.export.formats import DAMAGED
 from trilogue.data_tools.export.manifest import ExportManifest, Round
-from trilogue.data_tools.export.sessions import ExportedEdit, ExportedSession, crc_of_body
+from trilogue.data_tools.export.sessions import ERASED_CRC, ExportedEdit, ExportedSession, crc_of_body
+from trilogue.data_tools.export.survey import GrantsOfMember, concurrently, grants_of, read_grants
 from trilogue.data_tools.export.target import ExportTarget
-from trilogue.data_tools.importing.copied_files import Present, copied_in, present_of
-from trilogue.data_tools.importing.copying import BEGIN_AGAIN, Copier
+from trilogue.data_tools.importing import loading
+from trilogue.data_tools.importing.copying import BEGIN_AGAIN, Copier, Present, copied_in, present_of
 from trilogue.data_tools.importing.descriptions import Descriptions
-from trilogue.data_tools.importing.findings import InputFindings
-from trilogue.data_tools.importing.grants import GrantImport
-from trilogue.data_tools.importing.handled import WITHOUT_STATES
-from trilogue.data_tools.importing.loading import SESSIONS_AT_ONCE
-from trilogue.data_tools.importing.meter import Meter, share
+from trilogue.data_tools.importing.findings import InputFindings, Meter, share
+from trilogue.data_tools.importing.loading import SESSIONS_AT_ONCE, WITHOUT_STATES
 from trilogue.data_tools.importing.old_exports import identity_of, is_whole, warnings_about
 from trilogue.data_tools.importing.requests import Requests, patiently
-from trilogue.data_tools.importing.revising import Reviser
 from trilogue.data_tools.importing.states import StateImport
+
+
+class GrantImport:
+    """Imports the grants of one export: await `check`, and then `give`. `is_wanted` is false for an excluded session."""
+
+    def __init__(
+        self, parts: ClientParts, target: ExportTarget, manifest: ExportManifest, is_wanted: Callable[[str], bool]
+    ) -> None:
+        self._parts = parts
+        self._target = target
+        self._paths = manifest.grant_files
+        self._is_wanted = is_wanted
+        self.count = self.left_out = 0
+
+    async def check(self) -> None:
+        """Count the grants. Raises `InvalidImport` if a file is unreadable."""
+        for path in self._paths:
+            wanted = [self._is_wanted(session) for member in await self._read(path) for session in member.levels]
+            self.count += sum(wanted)
+            self.left_out += wanted.count(False)
+
+    async def give(self, on_step: Callable[[], object]) -> None:
+        """Give the grants that are missing. Raises `Unavailable`."""
+
+        async def give_to(exported: GrantsOfMember) -> None:
+            here = await grants_of(self._parts, exported.member, self._is_wanted)
+            if missing := {one: level for one, level in exported.levels.items() - here.levels.items() if self._is_wanted(one)}:
+                await self._parts.grants.change(exported.member, missing)
+            on_step()
+
+        for path in self._paths:
+            await concurrently(lambda one: patiently(partial(give_to, one)), await self._read(path))
+
+    async def _read(self, path: str) -> list[GrantsOfMember]:
+        try:
+            return await asyncio.to_thread(read_grants, self._target, path)
+        except DAMAGED as error:
+            raise InvalidImport(f"{self._target.name}: {path} has the grants, but {error}: export again") from None
+
+
+_OUTDATED_ROW: Final = "these sessions were edited during the export, which lacks the new bodies"
+
+
+class Reviser:
+    """Revises the described sessions of one round. `edited` counts the changed messages that were present before."""
+
+    def __init__(
+        self, requests: Requests, copier: Copier, descriptions: Descriptions, findings: InputFindings, *, is_last: bool
+    ) -> None:
+        self._requests = requests
+        self._copier = copier
+        self._descriptions = descriptions
+        self._findings = findings
+        self._is_last = is_last
+        self.edited = 0
+        self.has_waiting_edits = False
+
+    async def delete(self, described: ExportedSession) -> None:
+        """Repeat the session's deletion, because the rows after it belong to the session's next life."""
+        if described.properties.was_deleted and not self._copier.has_deleted_calls(described):
+            origin = Origin(described.properties._replace(closed=False), [])
+            await self._place(described.name, await self._requests.look(described.name), described.properties.after, origin)
+
+    async def revise(self, described: ExportedSession) -> None:
+        """Make all other changes, after the rows are stored."""
+        name, properties = described.name, described.properties
+        creators = [creator_id(described.creator, properties.life)] if described.creator else []
+        here = await self._requests.look(name)
+        if described.first_seq > 1 and await self._requests.first_seq(name) < (
+            before := min(described.first_seq, here.head + 1)
+        ):
+            await self._requests.trim(name, before)
+        upto = described.first_seq - 1 if self._is_last else 0
+        here = await self._place(name, here, upto, Origin(properties._replace(closed=False), creators))
+        await self._edit(described, here.head)
+        if self._is_last and properties.closed:
+            await self._place(name, await self._requests.look(name), 0, Origin(properties, []))
+
+    async def _place(self, session: str, here: MutationResult, upto: int, origin: Origin) -> MutationResult:
+        """Merge the origin into the session, and skip its seqs up to `upto`."""
+        head = max(here.head, upto)
+        if head == here.head and merged(here.properties, origin.properties, head) == here.properties and not origin.markers:
+            return here
+        marker = loading.revised(head, origin)
+        result = await self._requests.place(Placement(session, marker, here.head, head + 1, [], origin))
+        if result.outcome != MutationOutcome.DONE:
+            raise Unavailable(f"another import has changed session {session!r} meanwhile")
+        return result
+
+    async def _edit(self, described: ExportedSession, head: int) -> None:
+        name = described.name
+        for edit in [*self._descriptions.edits(name)]:
+            if not described.properties.after < edit.seq <= head:
+                continue
+            if edit.body_crc == ERASED_CRC:
+                await self._requests.erase(name, edit.seq)
+            elif edit.seq < described.first_seq:
+                continue
+            elif (body := self._copier.body(name, edit.seq)) is not None and crc_of_body(body) == edit.body_crc:
+                marker, n = loading.edited(edit.seq, edit.body_crc), number_of(min(edit.revision, EPOCH_MAX), 0)
+                await self._requests.replace(name, edit.seq, body, edit.form, marker, n)
+            else:
+                self.has_waiting_edits = True
+                if self._is_last:
+                    self._findings.warn(_OUTDATED_ROW, session=name)
+                continue
+            self.edited += described.first_seq <= edit.seq <= self._copier.done(name)
+
 
 _OR_MESSAGES: Final = "To add only the export's messages to a live system, pass --messages-only"
 

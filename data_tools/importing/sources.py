@@ -1,30 +1,173 @@
-"""Opens the input of an import, recognizes its format by its content, and yields its records. The input is never changed."""
+"""Opens the input of an import, recognizes its format by its content, and yields its records. The input is never changed.
 
+Decompresses an input file. A file may have several streams, and all of its bytes must belong to one, or be padding.
+
+Lists the data files of a folder, as Spark, Hive, Ray Data, DuckDB and pyarrow write it.
+"""
+
+import bz2
 import codecs
+import gzip
 import io
+import lzma
 import os
 import re
-from collections.abc import Iterator
-from typing import Any, Final
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from itertools import chain
+from typing import Any, Final, NamedTuple
+from urllib.parse import unquote
 
 import pyarrow as pa
 from pyarrow import fs
 
 from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.limits import KIB
 from trilogue.data_tools.export.formats import read_manifest, read_ranges
 from trilogue.data_tools.export.manifest import ExportManifest, deletions_in, is_read
 from trilogue.data_tools.export.target import ExportTarget
-from trilogue.data_tools.external_files.object_stores import file_system_at
+from trilogue.data_tools.external_files.file_trees import file_system_at
 from trilogue.data_tools.external_files.urls import has_unescaped_secret
 from trilogue.data_tools.importing.arrow_records import PARQUET, arrow_records, typed_format
 from trilogue.data_tools.importing.columns import Columns
-from trilogue.data_tools.importing.compressed import SIGNATURE_BYTES, decompressed, is_compressed, naming_damage, with_signature
-from trilogue.data_tools.importing.csv_records import csv_records
-from trilogue.data_tools.importing.dialects import DIALECTS
-from trilogue.data_tools.importing.findings import InputFindings, Unreadable
-from trilogue.data_tools.importing.folders import parts_in
+from trilogue.data_tools.importing.csv_records import DIALECTS, csv_records
+from trilogue.data_tools.importing.findings import InputFindings, Unreadable, short
 from trilogue.data_tools.importing.json_records import START, json_records
 from trilogue.data_tools.importing.reading import Blocks, FileRecords, Reading, Text
+
+SIGNATURE_BYTES: Final = 64
+PIECE_BYTES: Final = 128 * KIB
+_SKIPPABLE_FRAME: Final = rb"[\x50-\x5f]\x2a\x4d\x18"  # Both zstd and LZ4 may begin with it.
+_FORMATS: Final[dict[bytes, Callable[[Any], Any]]] = {
+    rb"\x1f\x8b": gzip.open,
+    rb"BZh[1-9](1AY&SY|\x17rE8P)": lambda file: _PieceFile(_streams(file, bz2.BZ2Decompressor)),
+    rb"\xfd7zXZ": lambda file: _PieceFile(_streams(file, partial(lzma.LZMADecompressor, lzma.FORMAT_XZ))),
+    rb"\x28\xb5\x2f\xfd": lambda file: pa.CompressedInputStream(file, "zstd"),
+    rb"\x04\x22\x4d\x18": lambda file: pa.CompressedInputStream(file, "lz4"),
+}
+"""By the signature that each format prescribes, because a pipe has no name."""
+
+
+class _PieceFile(io.RawIOBase):
+    """The file that consists of these pieces."""
+
+    def __init__(self, pieces: Iterator[bytes]) -> None:
+        self._pieces = filter(None, pieces)
+        self._rest = memoryview(b"")
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        piece = self._rest or memoryview(next(self._pieces, b""))
+        count = min(len(buffer), len(piece))
+        buffer[:count], self._rest = piece[:count], piece[count:]
+        return count
+
+
+def is_compressed(start: bytes) -> bool:
+    """Return whether a file that starts with these bytes is compressed."""
+    return any(re.match(signature, start) for signature in (_SKIPPABLE_FRAME, *_FORMATS))
+
+
+def decompressed(file: io.BufferedReader[Any]) -> io.BufferedReader[Any]:
+    """Return the content of a compressed file. Both are as `with_signature` returns them. Use it within `naming_damage`."""
+    while re.match(_SKIPPABLE_FRAME, file.peek()):
+        left_bytes = int.from_bytes(_exactly(file, 8)[4:], "little")
+        while left_bytes:
+            left_bytes -= len(_exactly(file, min(left_bytes, PIECE_BYTES)))
+        file = with_signature(file)
+    for signature, decompress in _FORMATS.items():
+        if re.match(signature, file.peek()):
+            return with_signature(io.BufferedReader(decompress(file)))
+    raise EOFError("no frame follows the skippable one")
+
+
+@contextmanager
+def naming_damage(where: str) -> Iterator[None]:
+    """Turn the errors of a decompressor into `Unreadable`."""
+    try:
+        yield
+    except (EOFError, OSError, zlib.error, lzma.LZMAError, pa.ArrowException) as error:
+        if getattr(error, "errno", None):
+            raise
+        raise Unreadable(where, f"its compressed data is incomplete or damaged ({error})") from None
+
+
+def with_signature(file: io.BufferedReader[Any]) -> io.BufferedReader[Any]:
+    """Return the file such that `peek` shows its signature. That reads only once, and so may get a single byte of a pipe."""
+    if len(file.peek()) >= SIGNATURE_BYTES:
+        return file
+    return io.BufferedReader(_PieceFile(chain([file.read(SIGNATURE_BYTES)], iter(file.read1, b""))))
+
+
+def _exactly(file: io.BufferedReader[Any], size_bytes: int) -> bytes:
+    if len(data := file.read(size_bytes)) < size_bytes:
+        raise EOFError("it ends within a frame")
+    return data
+
+
+def _streams(file: io.BufferedReader[Any], new_decompressor: Callable[[], Any]) -> Iterator[bytes]:
+    """`bz2.open` and `lzma.open` take padding, and damage at the start of a later stream, for the end of the file."""
+    data = b""
+    while data or (data := file.read1()):
+        if data := data.lstrip(b"\0"):
+            decompressor = new_decompressor()
+            yield decompressor.decompress(data, PIECE_BYTES)
+            while not decompressor.eof:
+                data = (file.read1() or _exactly(file, 1)) if decompressor.needs_input else b""
+                yield decompressor.decompress(data, PIECE_BYTES)
+            data = decompressor.unused_data
+
+
+_NULL: Final = "__HIVE_DEFAULT_PARTITION__"
+_TABLE_METADATA: Final = re.compile(r"(^|/)(_delta_log/|\.hoodie/|metadata/[^/]*\.metadata\.json$)")
+_BOOKKEEPING: Final = re.compile(r"(^|/)(_SUCCESS|_(common_)?metadata|_(started|committed)_[0-9]+|\..*\.crc)$|_\$folder\$$")
+
+
+class FolderFile(NamedTuple):
+    """A data file. `partition` has the columns that folders named `COLUMN=VALUE` give to its rows."""
+
+    path: str
+    partition: dict[str, str | None]
+
+
+def parts_in(system: Any, root: str, findings: InputFindings) -> list[FolderFile]:
+    """Return the data files below `root`, sorted by name, with `part-2` before `part-10`. Raises `Unreadable` or `OSError`."""
+    parts = []
+    for info in _entries(system, root):
+        path = info.path.removeprefix(root).lstrip("/")
+        *folders, _ = names = path.split("/")
+        if info.type == fs.FileType.Directory or _BOOKKEEPING.search(path):
+            continue
+        if _TABLE_METADATA.search(path):
+            cause = "this is a Delta, Hudi or Iceberg table, whose files include deleted rows: write its rows to a new folder"
+            raise Unreadable(path, cause)
+        if "_temporary" in folders:
+            raise Unreadable(path, "the job that writes this folder has not finished: wait for it, or remove _temporary")
+        if any(name.startswith(".") or (name.startswith("_") and "=" not in name) for name in names):
+            findings.note(f"the hidden file {short(path)} is not imported")
+        elif info.type != fs.FileType.File:
+            raise Unreadable(path, "it is a link without a target, or no regular file: restore or remove it")
+        else:
+            pairs = (folder.split("=", 1) for folder in folders if "=" in folder)
+            parts.append(FolderFile(path, {unquote(name): None if value == _NULL else unquote(value) for name, value in pairs}))
+    return sorted(parts, key=lambda part: (_numbers_by_value(part.path), part.path))
+
+
+def _entries(system: Any, root: str) -> list[fs.FileInfo]:
+    if not isinstance(system, fs.LocalFileSystem):
+        return [*system.get_file_info(fs.FileSelector(root, recursive=True))]
+    # pyarrow's listing omits a link whose target is missing.
+    found = system.get_file_info([entry.path for entry in os.scandir(root)])
+    return [one for info in found for one in (_entries(system, info.path) if info.type == fs.FileType.Directory else [info])]
+
+
+def _numbers_by_value(path: str) -> list[str | int]:
+    return [int(text) if index % 2 else text for index, text in enumerate(re.split("([0-9]+)", path))]
+
 
 _UNSUPPORTED: Final = {
     b"PK\x03\x04": "a ZIP archive or a spreadsheet: unpack it, or save it as CSV",

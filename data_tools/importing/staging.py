@@ -3,16 +3,23 @@
 The input is read only once, so it may be a pipe, and later changes to it do no harm. SQLite removes the temporary file even
 after a crash. Rules:
 
-1. A session's rows are sorted (``ordering``). Rows without seqs then get the seqs 1, 2, 3, …
+1. A session's rows are sorted (``sorting``). Rows without seqs then get the seqs 1, 2, 3, …
 2. A missing seq between two rows gets a *filler*, which is imported as an erased message.
 3. A message's *fingerprint* is a hash of that message and all earlier ones in its session. Two inputs therefore have the same
    fingerprint at a seq only if they have the same messages up to that seq. It hashes a value's former text (``old_json``).
 4. A session's messages are stored as *pages*, which are packed lists of a bounded size.
+
+Finds a time for the messages that have none. Rules:
+
+1. A filler, or a row without a time, gets the time of the previous message of its session. At the start of a session, it gets
+   the first time that follows. A time in the future is not passed on.
+2. Only in a session without any time do the messages get the time of the import.
+3. An assumed time is neither hashed nor compared, because it is no part of the input.
 """
 
 import hashlib
 import sqlite3
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from heapq import nsmallest
 from itertools import chain
@@ -23,10 +30,34 @@ import msgpack
 
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RELAYED
 from trilogue.actors.protocol.limits import KIB
-from trilogue.data_tools.importing.dating import Dating
 from trilogue.data_tools.importing.findings import InputFindings
-from trilogue.data_tools.importing.ordering import DirectionCheck, Ordering
-from trilogue.data_tools.importing.sorting import FILE, MEMORY_BYTES, NUMBER, RowSorter, SortedRows
+from trilogue.data_tools.importing.sorting import FILE, MEMORY_BYTES, NUMBER, DirectionCheck, Ordering, RowSorter, SortedRows
+
+UNDATED_ROWS: Final = "rows without a time got the time of the previous row of their session, or else of the next one"
+UNDATED_SESSIONS: Final = "no row of these sessions has a time in the past, so rows without one get the time of the import"
+
+
+class Dating:
+    """Dates one session of an input that has times. `times_us` yields the time of each of its messages, or None."""
+
+    def __init__(self, session: str, times_us: Iterable[int | None], now_us: int, findings: InputFindings) -> None:
+        self._now_us = now_us
+        self._findings = findings
+        self._known_us = next((one for one in times_us if one is not None and one <= now_us), None)
+        if self._known_us is None:
+            findings.warn(UNDATED_SESSIONS, session=session)
+
+    def completed(self, times_us: Sequence[int | None], are_rows: Sequence[bool]) -> list[int | None]:
+        """Return the times of the session's next messages. `are_rows` is false for a filler."""
+        completed = []
+        for time_us, is_row in zip(times_us, are_rows, strict=True):
+            if time_us is None and is_row and self._known_us is not None:
+                self._findings.warn(UNDATED_ROWS, 1)
+            elif time_us is not None and time_us <= self._now_us:
+                self._known_us = time_us
+            completed.append(self._known_us if time_us is None else time_us)
+        return completed
+
 
 FILLERS_PER_SESSION_MAX: Final = 100_000
 SESSIONS_PER_QUERY: Final = 1024
@@ -50,7 +81,7 @@ _TABLES: Final = """
 
 
 class SessionPlan(NamedTuple):
-    """What must be stored of a session (``planning``)."""
+    """What must be stored of a session (``copying``)."""
 
     done: int  # The input's messages after this seq are missing in the system.
     head: int = 0  # The session's last seq in the system.
@@ -87,7 +118,7 @@ class StagedMessage(NamedTuple):
     former_body: bytes | None = None  # as in `Row`
     former_headers: bytes | None = None
     outbox_id: str | None = None  # as in `Row`, and None for a filler
-    dated_us: int | None = None  # The send time to store (``dating``), or None for the time of the import.
+    dated_us: int | None = None  # The send time to store, or None for the time of the import.
     row: int | None = None  # The index of its row in the input (``sorting``).
 
 
@@ -160,7 +191,7 @@ class Staging:
             self._date(session, now_us)
 
     def _number(self, session: str, portions: SortedRows, on_step: Callable[[], object]) -> None:
-        # The import markers (``markers``) in existing logs depend on this hash, so it must never change.
+        # The import markers (``loading``) in existing logs depend on this hash, so it must never change.
         hashed = hashlib.blake2b(digest_size=FINGERPRINT_BYTES)
         update, digest, pack = hashed.update, hashed.digest, self._pack
         page: list[tuple[Any, ...]] = []

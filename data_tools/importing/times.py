@@ -14,7 +14,7 @@ import pyarrow as pa
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.limits import TIME_END_US
 from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND
-from trilogue.cluster.config.dates import UnclearTime, UnclearZone, in_zone, read_datetime, zone_named
+from trilogue.cluster.config.quantities import UnclearTime, UnclearZone, in_zone, read_datetime, zone_named
 from trilogue.data_tools.importing.findings import Ambiguous, InputFindings, short
 from trilogue.data_tools.importing.json_text import NanosecondTime
 
@@ -50,7 +50,7 @@ class Microseconds(int):
     """A time since 1970 whose unit is known, because it comes from a typed column."""
 
     exact: object = None
-    """The column's own value, if that column is also kept (``kept``)."""
+    """The column's own value, if that column is also kept (``values``)."""
     has_zone = True
 
 

@@ -70,8 +70,9 @@ from trilogue.client import (
 from trilogue.cluster import DeadLetter, launch
 from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import run
+from trilogue.data_tools.backups.places import open_place
 from trilogue.data_tools.backups.restore import restore_backup
-from trilogue.data_tools.backups.writing import open_place, write_backup
+from trilogue.data_tools.backups.writing import write_backup
 from unread import numbers_of
 
 pytestmark = [

@@ -12,11 +12,11 @@ from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
 from trilogue.client import SyncClient
 from trilogue.cluster import launch
-from trilogue.cluster.restoring.places import Directory
 from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import run
+from trilogue.data_tools.backups.places import Directory, open_place
 from trilogue.data_tools.backups.restore import restore_backup, verify_place
-from trilogue.data_tools.backups.writing import open_place, write_backup
+from trilogue.data_tools.backups.writing import write_backup
 
 pytestmark = pytest.mark.long
 

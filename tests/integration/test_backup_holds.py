@@ -12,9 +12,9 @@ from trilogue.actors.protocol.replication.cuts import HoldEnd
 from trilogue.cli import main as cli
 from trilogue.cluster import launch
 from trilogue.cluster.running.locate import LocatedSystem, locate
-from trilogue.data_tools.backups import cut as backup_cut
-from trilogue.data_tools.backups.cut import read_cut
-from trilogue.data_tools.backups.last_backup import note_backup
+from trilogue.data_tools.backups import copying as backup_cut
+from trilogue.data_tools.backups.copying import read_cut
+from trilogue.data_tools.backups.writing import note_backup
 
 
 def is_confirmed(system: BareSystem, writer: str) -> bool:

@@ -15,11 +15,11 @@ from local_system.waiting import eventually
 from s3_server import PREFIX
 from trilogue.client import DirectoryUnusable, HistoryTrimmed, InvalidSettings
 from trilogue.client.direct.write_requests import Writes
-from trilogue.cluster.restoring import first_start, unpacking
-from trilogue.cluster.restoring.places import Directory
+from trilogue.cluster import restoring
 from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import run
-from trilogue.data_tools.backups import writing
+from trilogue.data_tools.backups import unpacking, writing
+from trilogue.data_tools.backups.places import Directory, open_place
 
 pytestmark = pytest.mark.starts_first
 
@@ -109,7 +109,7 @@ def test_a_round_that_reads_a_compacted_frame_is_followed_by_another_for_all_par
             for session in sessions:
                 client.send(session, b"during the backup")
 
-        run(writing.write_backup(locate(None, "data"), writing.open_place("backup"), SimpleNamespace(advance=send_more)))
+        run(writing.write_backup(locate(None, "data"), open_place("backup"), SimpleNamespace(advance=send_more)))
     trilogue("restore", "backup", "--data", "restored")
     with started("restored") as client:
         assert all(client.heads(sessions).values())
@@ -343,7 +343,7 @@ def test_restored_data_starts_only_after_a_decision_on_what_retention_would_dele
     assert trilogue("restore", "backup", "--data", "young")["warnings"] == []
     with started("young"):
         pass
-    monkeypatch.setattr(first_start, "wall_us", lambda: time.time_ns() // 1000 + 2 * 86_400 * 10**6)
+    monkeypatch.setattr(restoring, "wall_us", lambda: time.time_ns() // 1000 + 2 * 86_400 * 10**6)
     [warning] = trilogue("restore", "backup", "--data", "new")["warnings"]
     assert "`--keep 'room=forever' --keep-for forever`" in warning
     for settings in ({}, retention, {"keep_for": "forever"}):

@@ -18,7 +18,7 @@ from failing_s3 import CUT, LOST_RESPONSE, FailingProxy, seaweedfs, url_of
 from local_system.ports import unused_port
 from local_system.waiting import eventually
 from trilogue.cli import main as cli
-from trilogue.data_tools.external_files import object_stores
+from trilogue.data_tools.external_files import file_trees
 
 trilogue, back_up = in_process.trilogue, in_process.back_up
 
@@ -54,7 +54,7 @@ def fail_each_kind_once(proxy, fault):
 
 
 def give_requests(monkeypatch, **bounds):
-    requests = object_stores.ObjectStoreRequests
+    requests = file_trees.ObjectStoreRequests
     monkeypatch.setattr(requests, "__init__", partialmethod(requests.__init__, **bounds))
 
 

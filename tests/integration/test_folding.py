@@ -29,8 +29,7 @@ from local_system.gateway import LocalGateway
 from local_system.waiting import eventually
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.client import DurableList, HistoryTrimmed, SyncClient
-from trilogue.cluster import App, Cluster, import_messages, launch
-from trilogue.cluster.in_process import deployment
+from trilogue.cluster import App, Cluster, import_messages, in_process, launch
 
 pytestmark = pytest.mark.starts_first
 
@@ -302,8 +301,8 @@ Start = Callable[..., Cluster]
 def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Start:
     """Return a function that launches a system with small journal files in this process."""
     for name in ("store_config", "session_config"):
-        config = getattr(deployment, name)
-        monkeypatch.setattr(deployment, name, lambda *given, config=config: replace(config(*given), limits=FOLDS_SOON))
+        config = getattr(in_process, name)
+        monkeypatch.setattr(in_process, name, lambda *given, config=config: replace(config(*given), limits=FOLDS_SOON))
 
     def start_now(data: str = "data", **options: int) -> Cluster:
         return launch(data=tmp_path / data, in_process=True, allow_tmpfs=True, timeout_s=PATIENCE_S, **options)

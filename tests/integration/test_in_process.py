@@ -144,7 +144,7 @@ def test_a_state_with_a_long_name_survives_a_new_writer_between_its_call_and_its
         return await copy_page(self)
 
     config = partial(SessionConfig, limits=tuned(division_frames_max=1))
-    monkeypatch.setattr("trilogue.cluster.control.actor_configs.SessionConfig", config)
+    monkeypatch.setattr("trilogue.cluster.control.state.SessionConfig", config)
     monkeypatch.setattr(Inheritance, "_copy_page", exit_after_the_call)
     if forgets_names:
         monkeypatch.setattr(Inheritance, "_note_own_names", lambda _: asyncio.sleep(0))

@@ -16,11 +16,11 @@ from trilogue.cli import main as cli
 from trilogue.client import DirectoryUnusable, NotAuthorized, SyncClient
 from trilogue.cluster import launch
 from trilogue.cluster.files import RayRun, RunFile, read_run_file, writable_user_run_file
-from trilogue.cluster.restoring.places import Directory
 from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import run
 from trilogue.data_tools.backups import copying, writing
-from trilogue.data_tools.backups.cut import read_cut
+from trilogue.data_tools.backups.copying import read_cut
+from trilogue.data_tools.backups.places import Directory
 from trilogue.data_tools.backups.writing import write_backup
 
 trilogue, back_up = in_process.trilogue, in_process.back_up

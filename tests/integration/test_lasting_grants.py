@@ -17,7 +17,7 @@ from members import begun, keyed_gateway, member
 from trilogue.actors.protocol.limits import tuned
 from trilogue.client import Client
 from trilogue.cluster import App, Context, launch
-from trilogue.cluster.restoring.places import Directory
+from trilogue.data_tools.backups.places import Directory
 from trilogue.data_tools.backups.restore import restore_backup
 from trilogue.testing import at_every_crash_point
 

@@ -12,7 +12,7 @@ from local_system.waiting import eventually
 from trilogue.cli import main as cli
 from trilogue.client import CallFailed, SyncClient
 from trilogue.cluster import App, Context, launch
-from trilogue.cluster.restoring.places import Directory
+from trilogue.data_tools.backups.places import Directory
 from trilogue.data_tools.backups.restore import restore_backup
 
 pytestmark = pytest.mark.part("programs")

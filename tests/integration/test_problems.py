@@ -37,7 +37,7 @@ from trilogue.cli import main as cli
 from trilogue.cli.operations import certs
 from trilogue.client import Rights, SyncClient, new_token
 from trilogue.cluster import App, RetryPolicy, launch
-from trilogue.cluster.health import doctor, failing_steps, groups, watch
+from trilogue.cluster.health import doctor, groups, kinds
 from trilogue.cluster.health.kinds import KINDS
 from trilogue.cluster.metrics.exporter import LeaderSampler, SystemCollector
 from trilogue.cluster.running import status
@@ -247,7 +247,7 @@ def test_a_group_that_cannot_be_read_keeps_its_problems(operator, system, shop, 
     app, order, client, _ = shop
     with app.start():
         client.actor(order, "1").place()
-    watched = watch.Watch(system, groups_every_s=0, set_up_in_s=DEADLINE_S)
+    watched = doctor.Watch(system, groups_every_s=0, set_up_in_s=DEADLINE_S)
 
     def found():
         return {one.kind.name for one in asyncio.run(watched.look()).problems}
@@ -335,7 +335,7 @@ def look_later(monkeypatch, seconds):
 @causes("step_failing")
 def test_a_step_that_keeps_failing(operator, shop, monkeypatch):
     app, _, client, _ = shop
-    look_later(monkeypatch, failing_steps.PERSISTENT_S)
+    look_later(monkeypatch, kinds.PERSISTENT_S)
 
     @app.on("mail/*")
     async def deliver(event, ctx):

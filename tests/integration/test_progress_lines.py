@@ -10,7 +10,7 @@ from trilogue.bench.output.report import Progress
 from trilogue.cli import console, main
 from trilogue.cli.commands.output import long_work, step_progress
 from trilogue.cli.operations import doctor
-from trilogue.cluster.settings_warnings import SettingsWarning, warn
+from trilogue.cluster.terminal import SettingsWarning, warn
 
 
 def print_lines_every(monkeypatch, interval_s):

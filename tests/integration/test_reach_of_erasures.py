@@ -17,11 +17,11 @@ import pytest
 from local_system.waiting import eventually
 from trilogue import SyncClient, launch
 from trilogue.client import UsageError
-from trilogue.cluster.restoring.manifest import manifests_in
-from trilogue.cluster.restoring.places import Directory, read_manifest
 from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import run
 from trilogue.cluster.verify.stopped_system import verify_down
+from trilogue.data_tools.backups.manifest import manifests_in, read_manifest
+from trilogue.data_tools.backups.places import Directory
 from trilogue.data_tools.backups.restore import restore_backup
 from trilogue.data_tools.backups.writing import write_backup
 from trilogue.data_tools.export.exporting import ExportSelection, export

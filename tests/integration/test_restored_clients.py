@@ -24,7 +24,7 @@ from trilogue.client import Client, InvalidRange, ProofOfLoss, SyncClient, Unsen
 from trilogue.cluster import App, launch
 from trilogue.cluster.gateway import Gateway
 from trilogue.cluster.on_ray import launcher
-from trilogue.cluster.restoring.places import Directory
+from trilogue.data_tools.backups.places import Directory
 from trilogue.data_tools.backups.restore import restore_backup
 
 pytestmark = pytest.mark.guarantee("G17")

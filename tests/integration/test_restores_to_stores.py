@@ -8,7 +8,7 @@ from backed_up import in_process
 from backed_up.in_process import bodies_of, fill, started
 from local_system.ports import unused_port
 from trilogue.client import DirectoryInUse, TrilogueError
-from trilogue.cluster.in_process import startup
+from trilogue.cluster import in_process as startup
 
 trilogue, back_up = in_process.trilogue, in_process.back_up
 

@@ -21,9 +21,9 @@ import pytest
 
 from trilogue import App, Context, RetryPolicy, SyncClient, TrilogueError, launch, retried
 from trilogue.cluster import import_messages
-from trilogue.cluster.restoring.places import Directory
 from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import run
+from trilogue.data_tools.backups.places import Directory
 from trilogue.data_tools.backups.restore import restore_backup
 from trilogue.data_tools.backups.writing import write_backup
 from trilogue.data_tools.export.exporting import ExportSelection, export

@@ -26,7 +26,7 @@ CHANGES = (
     ("cluster/files.py", "    later: Mapping[str, Any] =", f"{FIELD}    later: Mapping[str, Any] ="),
     ("actors/store/actor.py", '"version": VERSION,', SHOWN),
     ("actors/session/actor.py", '"version": VERSION,', SHOWN),
-    ("cluster/control/actor_configs.py", "        url=server,\n", "        url=server,\n        phase='new',\n"),
+    ("cluster/control/state.py", "        url=server,\n", "        url=server,\n        phase='new',\n"),
     # A new message from a SessionActor to a client.
     ("wire/to_clients.py", "class Changed(", "class Phase(Message, tag=18):\n    phase: str\n\n\nclass Changed("),
     (

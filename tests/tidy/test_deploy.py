@@ -22,7 +22,7 @@ from packaging.specifiers import SpecifierSet
 from trilogue import App
 from trilogue.actors.release import RELEASE
 from trilogue.cli.main import app
-from trilogue.cluster.config.lasting_nodes import scaling_in
+from trilogue.cluster.autoscaling import scaling_in
 
 ROOT = Path(__file__).resolve().parents[2]
 DEPLOY = ROOT / "deploy"

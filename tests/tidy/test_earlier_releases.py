@@ -35,7 +35,7 @@ DECODERS = (
     "durable/workers/rules/old_imports.py",
 )
 """Each knows the old forms of one kind of stored data."""
-ROLLING_UPGRADE = ("actors/release.py", "cluster/health/kinds.py", "cluster/health/upgrades.py")
+ROLLING_UPGRADE = ("actors/release.py", "cluster/health/kinds.py", "cluster/health/problems.py")
 """The number of this release, and the problems of an unfinished upgrade."""
 
 

@@ -22,7 +22,6 @@ EXCEPTIONS = {
     "actors/migrations/outbox.py": ("sqlite3.connect",),  # The file exists.
     "actors/net/tls.py": ("open(os.memfd_create",),
     "cli/operations/app_deployer.py": ("Path(name_file).write_bytes",),  # `tempfile` has created it.
-    "data_tools/backups/remote_place.py": ("self._system.open_output_stream",),  # An object store has no modes.
     "data_tools/external_files/file_trees.py": ("self.system.", "pa.OSFile"),  # A local file has been created for Arrow.
     "cluster/files.py": ("os.open(temporary, flags, 420)", "open(descriptor"),  # `is_public`
     "cluster/metrics/dashboard.py": ("directory.mkdir",),  # Grafana reads it.

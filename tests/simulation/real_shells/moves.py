@@ -19,8 +19,7 @@ from trilogue.actors.protocol.replication.moves import ReplicaMove
 from trilogue.actors.protocol.storage.store_state import WriteJoin
 from trilogue.actors.store.compactor import Compactor
 from trilogue.actors.store.contents import StoreContents
-from trilogue.cluster.control.balance import Move
-from trilogue.cluster.control.balance_schedule import BalanceSchedule, Leftover, Orders
+from trilogue.cluster.control.balance import BalanceSchedule, Leftover, Move, Orders
 
 EVEN_S = 20
 SEEDS_MAX = 20

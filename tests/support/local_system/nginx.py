@@ -10,7 +10,7 @@ from pathlib import Path
 from local_system.waiting import eventually
 from redis_server import missing
 from trilogue.bench.harness.redis_process import find_server
-from trilogue.cluster.config.ports import choose_ports
+from trilogue.cluster.config.addresses import choose_ports
 
 START_DEADLINE_S = 60
 # These lines only keep nginx in the foreground and its files in one directory.

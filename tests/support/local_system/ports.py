@@ -6,7 +6,7 @@ from contextlib import suppress
 from itertools import cycle, islice
 from random import Random
 
-from trilogue.cluster.config.ports import is_free
+from trilogue.cluster.config.addresses import is_free
 
 PORTS = range(32_000, 32_768)
 """Above the actors' ports, and below the ephemeral ones, so neither another system nor a connection takes one meanwhile."""

@@ -8,8 +8,8 @@ from typing import Annotated
 import typer
 
 from trilogue.cli import main as cli
-from trilogue.cli.commands.declaring import Commands
-from trilogue.cli.commands.overview import OTHERS, SECTIONS, SectionedGroup
+from trilogue.cli.commands.options import Commands
+from trilogue.cli.main import OTHERS, SECTIONS, SectionedGroup
 
 
 def test_an_option_without_a_name_is_named_after_its_parameter():

@@ -8,8 +8,7 @@ from importlib.metadata import entry_points
 import pytest
 import typer
 
-from trilogue.cli.commands.overview import OWN_COMMANDS
-from trilogue.cli.main import app
+from trilogue.cli.main import OWN_COMMANDS, app
 
 PROGRAM = "import sys; from trilogue.cli.main import run; run(sys.argv[1:]); print(*sys.modules, file=sys.stderr)"
 PLUGIN = """

@@ -8,7 +8,7 @@ import pytest
 
 from trilogue.actors.protocol.errors import LaunchError, UsageError
 from trilogue.cli.operations import remembered_apps
-from trilogue.cluster.settings_warnings import SettingsWarning
+from trilogue.cluster.terminal import SettingsWarning
 
 
 class Machine:

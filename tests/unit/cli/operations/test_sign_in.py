@@ -10,8 +10,7 @@ from urllib.request import url2pathname
 
 import pytest
 
-from trilogue.cli.operations.gateway_launcher import parse_gateway_options
-from trilogue.cli.operations.sign_in import sign_in_lines
+from trilogue.cli.operations.gateway_launcher import parse_gateway_options, sign_in_lines
 from trilogue.client import UsageError
 
 LINK = re.compile(r"http://127\.0\.0\.1:4437/#token=eyJ")
@@ -37,7 +36,7 @@ def test_a_pipe_and_a_private_file_get_the_token(tmp_path):
 
 def test_the_log_of_a_container_gets_only_the_command_for_a_token(monkeypatch):
     reader, writer = os.pipe()
-    monkeypatch.setattr("trilogue.cli.operations.sign_in.FIRST_PROCESS_OUTPUT", f"/proc/self/fd/{writer}")
+    monkeypatch.setattr("trilogue.cli.operations.gateway_launcher.FIRST_PROCESS_OUTPUT", f"/proc/self/fd/{writer}")
     assert line_for(open(writer, "w")).endswith("/#token=$(trilogue tokens http)")  # noqa: SIM115
     os.close(reader)
 

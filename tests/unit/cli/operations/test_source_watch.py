@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from trilogue.cli.operations.source_watch import SourceWatch, stamp_of
+from trilogue.cli.operations.development_worker import SourceWatch, stamp_of
 
 
 def write(path: str, text: str = "x = 1") -> None:

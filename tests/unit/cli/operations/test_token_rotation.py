@@ -12,7 +12,7 @@ from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.cli import main as cli
 from trilogue.cli.commands import tokens as commands
-from trilogue.cli.operations import token_rotation
+from trilogue.cli.operations import tokens as token_rotation
 from trilogue.client import Unavailable
 from trilogue.cluster.files import ClusterRecord, fields_of
 from trilogue.cluster.running import changes

@@ -5,8 +5,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from trilogue.cluster.config.dates import read_moment
-from trilogue.cluster.config.quantities import parse_time
+from trilogue.cluster.config.quantities import parse_time, read_moment
 
 MOMENT = datetime(2030, 1, 31, 10, 30, tzinfo=UTC)
 

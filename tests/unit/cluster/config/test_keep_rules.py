@@ -13,10 +13,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trilogue.client import DirectoryUnusable, InvalidSettings, RetentionPolicy
-from trilogue.cluster.config.descriptions import describe_policy
 from trilogue.cluster.config.keep_rules import changed_rules, parse_rules
 from trilogue.cluster.config.settings import open_data, option_text, settings_of
 from trilogue.cluster.files import ClusterRecord, read_record, write_record
+from trilogue.cluster.running.status import describe_policy
 
 TYPED = ["tokens-*=1h", "chat-*=1y", "order-*=forever", "log-*=last:100", "it's-*= LAST 5 + 90m"]
 RULES = ("tokens-*", 3600, 0), ("chat-*", 365 * 86_400, 0), ("order-*", 0, 0), ("log-*", 0, 100), ("it's-*", 5400, 5)

@@ -6,7 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from trilogue.actors.protocol.errors import LaunchError
-from trilogue.cluster.config.lasting_nodes import (
+from trilogue.cluster import autoscaling
+from trilogue.cluster.autoscaling import (
     Scaling,
     avoidances,
     avoiding_options,
@@ -21,9 +22,8 @@ from trilogue.cluster.config.lasting_nodes import (
 from trilogue.cluster.config.placement import RayNode, plan
 from trilogue.cluster.config.settings import settings_of
 from trilogue.cluster.files import ClusterRecord, Places, fields_of
-from trilogue.cluster.health.kept_nodes import kept_nodes_in_words
-from trilogue.cluster.scaling import autoscaling
-from trilogue.cluster.settings_warnings import SettingsWarning
+from trilogue.cluster.health.doctor import kept_nodes_in_words
+from trilogue.cluster.terminal import SettingsWarning
 
 GROUP, ID = "ray.io/node-group", "ray.io/node-id"
 RECORD = ClusterRecord("c" * 32, 7, 1, 3, 4, "now", 4, 3, 1)

@@ -5,7 +5,7 @@ import socket
 import pytest
 
 from trilogue.actors.protocol.errors import InvalidSettings, LaunchError, UsageError
-from trilogue.cluster.config.descriptions import protection
+from trilogue.cluster.config.addresses import check_host, choose_ports, is_free, listening
 from trilogue.cluster.config.placement import (
     RayNode,
     check_on,
@@ -18,8 +18,8 @@ from trilogue.cluster.config.placement import (
     spread_over,
     undrained,
 )
-from trilogue.cluster.config.ports import check_host, choose_ports, is_free, listening
 from trilogue.cluster.files import ClusterRecord, Places, store_names
+from trilogue.cluster.running.status import protection
 
 RECORD = ClusterRecord("c" * 32, 7, 4, 3, 3, "now", 3, 3, 1)
 HERE = RayNode("n1", "10.0.0.1")

@@ -23,8 +23,7 @@ from trilogue.actors.protocol.errors import (
     TrilogueError,
     UsageError,
 )
-from trilogue.cluster.config.descriptions import describe_retention, protection
-from trilogue.cluster.config.lasting_nodes import Scaling
+from trilogue.cluster.autoscaling import Scaling
 from trilogue.cluster.config.partitions import partitions_for
 from trilogue.cluster.config.placement import RayNode, own_directory, plan
 from trilogue.cluster.config.quantities import KEEP_BYTES_MAX, KEEP_S_MAX, bytes_of, bytes_text, seconds_of, time_text
@@ -42,6 +41,7 @@ from trilogue.cluster.config.settings import (
 from trilogue.cluster.files import ClusterRecord, Places, actor_names, read_record, session_names, store_names, write_record
 from trilogue.cluster.on_ray import startup as starting
 from trilogue.cluster.on_ray.startup import check_free, sized_for_cluster
+from trilogue.cluster.running.status import describe_retention, protection
 
 HERE = RayNode("n1", "127.0.0.1")
 REDIS = "redis://10.0.0.5:6379/2"

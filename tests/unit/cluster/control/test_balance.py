@@ -10,8 +10,7 @@ from sizes import sizes
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster.config.placement import session_actor_to_rebalance, writers_to_move
 from trilogue.cluster.control.assignment import ActorDisconnectedEvent, ActorReportedEvent, Assignment
-from trilogue.cluster.control.balance import Move, Site, plan_moves
-from trilogue.cluster.control.balance_schedule import BalanceSchedule, LogReport, Orders, StoreReport, WriterPace
+from trilogue.cluster.control.balance import BalanceSchedule, LogReport, Move, Orders, Site, StoreReport, WriterPace, plan_moves
 
 
 def spread(counts: Any) -> int:

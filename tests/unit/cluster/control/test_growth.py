@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.cluster.control.growth import Growth
+from trilogue.cluster.control.reconfiguration import Growth
 from trilogue.cluster.files import ClusterRecord, Places, store_name
 
 JOINED_MS, GONE_MS = DEFAULT_LIMITS.machine_joined_ms, DEFAULT_LIMITS.machine_gone_ms

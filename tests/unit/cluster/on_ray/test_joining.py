@@ -7,12 +7,12 @@ import pytest
 
 from trilogue.actors.protocol.errors import LaunchError, SettingsDiffer, Unavailable
 from trilogue.cli.operations.up_down import check_same, up
-from trilogue.cluster.config import hosts
+from trilogue.cluster.config import addresses
 from trilogue.cluster.config.settings import settings_of
 from trilogue.cluster.files import RayRun, RunFile
 from trilogue.cluster.on_ray import head
 from trilogue.cluster.on_ray.node import without_head_options
-from trilogue.cluster.on_ray.start_failures import BAD_OPTION, MAY_PASS, REFUSED, failure_of
+from trilogue.cluster.on_ray.ray_start import BAD_OPTION, MAY_PASS, REFUSED, failure_of
 from trilogue.cluster.running.local_nodes import only_node_of
 from trilogue.cluster.running.locate import locate
 
@@ -22,15 +22,15 @@ MISMATCH = "Version mismatch: cluster:\n Ray: 2.61.0\n Python: 3.12.1\nprocess:\
 
 @pytest.fixture
 def debian(monkeypatch):
-    monkeypatch.setattr(hosts, "resolved", lambda host: NAMES.get(host, [host]))
-    monkeypatch.setattr(hosts, "outward_address", lambda: "10.0.0.1")
-    monkeypatch.setattr(hosts, "is_own_host", lambda host: host in ("own", "10.0.0.1"))
+    monkeypatch.setattr(addresses, "resolved", lambda host: NAMES.get(host, [host]))
+    monkeypatch.setattr(addresses, "outward_address", lambda: "10.0.0.1")
+    monkeypatch.setattr(addresses, "is_own_host", lambda host: host in ("own", "10.0.0.1"))
 
 
 def test_a_name_never_becomes_a_loopback_address(debian, monkeypatch):
-    assert [*map(hosts.network_address, (*NAMES, "127.0.0.1"))] == ["10.0.0.1", "10.0.0.7", "10.0.0.2", "", "127.0.0.1"]
-    monkeypatch.setattr(hosts, "outward_address", lambda: "127.0.0.1")
-    assert hosts.network_address("own") == ""
+    assert [*map(addresses.network_address, (*NAMES, "127.0.0.1"))] == ["10.0.0.1", "10.0.0.7", "10.0.0.2", "", "127.0.0.1"]
+    monkeypatch.setattr(addresses, "outward_address", lambda: "127.0.0.1")
+    assert addresses.network_address("own") == ""
 
 
 @pytest.mark.parametrize(("started", "same"), [("10.0.0.1", "own"), ("own", "10.0.0.1"), ("10.0.0.2", "other")])
@@ -43,10 +43,10 @@ def test_up_takes_a_name_and_an_address_for_the_same_head(debian, tmp_path, star
 
 
 def test_a_node_on_loopback_is_refused_only_beside_nodes_on_the_network():
-    hosts.check_node_addresses(["127.0.0.1"], ["127.0.0.1", "127.0.0.2"])
-    hosts.check_node_addresses(["10.0.0.2"], ["127.0.1.1", "10.0.0.2"])
+    addresses.check_node_addresses(["127.0.0.1"], ["127.0.0.1", "127.0.0.2"])
+    addresses.check_node_addresses(["10.0.0.2"], ["127.0.1.1", "10.0.0.2"])
     with pytest.raises(LaunchError, match=r"joined as 127\.0\.1\.1"):
-        hosts.check_node_addresses(["127.0.1.1"], ["127.0.1.1", "10.0.0.2"])
+        addresses.check_node_addresses(["127.0.1.1"], ["127.0.1.1", "10.0.0.2"])
 
 
 def test_other_nodes_leave_out_the_options_of_a_head():

@@ -2,10 +2,10 @@
 
 import pytest
 
+from trilogue.cluster.config.addresses import listening
 from trilogue.cluster.config.placement import RayNode, plan, spot_warning
-from trilogue.cluster.config.ports import listening
 from trilogue.cluster.files import ClusterRecord
-from trilogue.cluster.on_ray.room import count_fitting, wanted_by, with_released
+from trilogue.cluster.on_ray.workers import count_fitting, wanted_by, with_released
 
 RECORD = ClusterRecord("c", 7, 1, 3, 4, "now", 4, 3, 1)
 SPOT = frozenset({"ray.io/market-type=spot"})

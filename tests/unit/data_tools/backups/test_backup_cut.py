@@ -16,8 +16,8 @@ from trilogue.actors.protocol.replication.partition_record import decode_record,
 from trilogue.actors.replication.register_client import RegisterClient
 from trilogue.cluster.files import ClusterRecord
 from trilogue.cluster.running.locate import ask, connection_to
-from trilogue.data_tools.backups import cut as backup_cut
-from trilogue.data_tools.backups.cut import Cut, read_cut
+from trilogue.data_tools.backups import copying as backup_cut
+from trilogue.data_tools.backups.copying import Cut, read_cut
 
 LAYOUT = Layout(PARTITIONS)
 ROOMS = [next(name for n in count() if LAYOUT.log_of(name := f"room-{n}") == log) for log in LAYOUT.logs]

@@ -2,8 +2,8 @@
 
 import pytest
 
-from trilogue.cluster.restoring.manifest import ChainEnd, Piece
-from trilogue.data_tools.backups.planning import merges, touched
+from trilogue.data_tools.backups.copying import merges, touched
+from trilogue.data_tools.backups.manifest import ChainEnd, Piece
 
 
 def piece(size, last=0):

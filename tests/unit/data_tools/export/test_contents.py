@@ -24,7 +24,8 @@ from trilogue.client import Rights
 from trilogue.client.calls.call_column import calls_of
 from trilogue.cluster import App, Context, import_messages
 from trilogue.cluster.running.locate import LocatedSystem
-from trilogue.data_tools.export import columns, exporting
+from trilogue.data_tools.export import exporting
+from trilogue.data_tools.export import target as columns
 from trilogue.data_tools.export.comparison import compare
 from trilogue.data_tools.export.exporting import ExportSelection, export
 from trilogue.data_tools.export.formats import read_manifest, read_ranges

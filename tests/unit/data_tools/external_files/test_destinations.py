@@ -6,7 +6,7 @@ import pytest
 
 from trilogue.actors.protocol.errors import DirectoryUnusable, UsageError
 from trilogue.cli import main as cli
-from trilogue.data_tools.backups.writing import open_place
+from trilogue.data_tools.backups.places import open_place
 from trilogue.data_tools.export.target import ExportTarget
 from trilogue.data_tools.external_files import destinations
 

@@ -12,8 +12,7 @@ import pytest
 from in_process_system import TOKEN, System, in_system
 from trilogue.actors.protocol.limits import tuned
 from trilogue.client import Client, Limits, Unavailable, Unsent, UsageError
-from trilogue.data_tools.importing.block_rows import BlockRow, Fields, Kept, rows_of
-from trilogue.data_tools.importing.block_writer import Written, write_rows
+from trilogue.data_tools.importing.block_writer import BlockRow, Fields, Kept, Written, rows_of, write_rows
 
 pytestmark = pytest.mark.real_clock
 

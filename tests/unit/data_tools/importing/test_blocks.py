@@ -15,8 +15,8 @@ from trilogue.client import InvalidImport
 from trilogue.cluster import import_messages
 from trilogue.data_tools.importing import staging
 from trilogue.data_tools.importing.findings import InputFindings
-from trilogue.data_tools.importing.ordering import Ordering
 from trilogue.data_tools.importing.rows import Row
+from trilogue.data_tools.importing.sorting import Ordering
 from trilogue.data_tools.importing.times import LocalMicroseconds, Microseconds, TimeReader
 from trilogue.testing import TestSystem
 

@@ -17,7 +17,7 @@ from trilogue.client import InvalidImport, Prefix, Rights, new_token
 from trilogue.client.client import Client, parts_of
 from trilogue.cluster import App, Context
 from trilogue.data_tools.export.comparison import compare
-from trilogue.data_tools.export.left_behind import KINDS, kind_of
+from trilogue.data_tools.export.survey import KINDS, kind_of
 from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.real_clock

@@ -5,7 +5,7 @@ import textwrap
 import pytest
 
 from deployed import Shop
-from trilogue.cli.commands.check_text import check_in_words
+from trilogue.cli.commands.handlers_text import check_in_words
 from trilogue.testing import at_every_crash_point
 
 pytestmark = [pytest.mark.guarantee("G12"), pytest.mark.real_clock]

@@ -14,7 +14,7 @@ from trilogue.actors.protocol.format.grants import PartialGrant, change_bodies
 from trilogue.actors.protocol.format.records import RUN
 from trilogue.client import Prefix, UsageError
 from trilogue.client.client import parts_of
-from trilogue.data_tools.backups.later_removals import StoredGrants
+from trilogue.data_tools.backups.repeating import StoredGrants
 from unread import numbers_of
 
 app = App("partial")

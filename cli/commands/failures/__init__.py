@@ -1,1 +1,0 @@
-"""The options and the output of the commands that list, resume and discard failed calls."""

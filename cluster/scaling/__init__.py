@@ -1,1 +1,0 @@
-"""Adapts to Ray's autoscaler, and to nodes that are added or drained."""

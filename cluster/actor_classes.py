@@ -1,11 +1,8 @@
-"""The classes that Ray runs as actors, and the address book that it passes to them.
-
-Each Ray class wraps one of trilogue's own actor classes.
+"""The classes that Ray runs as actors, each around one of trilogue's own, and the address book that it passes to them.
 
 Ray exports a class by name and keeps its constructor arguments for restarts. An actor therefore runs the code installed on its
-node. That code may be one version older or newer than the code that created the actor. So the names and arguments of these
-classes and methods must not change (see ``trilogue.cluster``). Add new settings as fields of the dataclass arguments
-(``config.by_name``).
+node, which may be one version older or newer than the code that created it. So the names and arguments of these classes and
+methods must not change (see ``trilogue.cluster``). Add new settings as fields of the dataclass arguments (``config.by_name``).
 
 Every actor process imports this module at each start, so each class imports its implementation lazily.
 """

@@ -1,30 +1,23 @@
-"""Keeps trilogue off the nodes that Ray's autoscaler would release, because any actor keeps its node alive. Pure. Rules:
+"""Keeps trilogue off the nodes that Ray's autoscaler would release, because any actor keeps its node alive.
 
-1. A node is *releasable* if the autoscaler may remove it when it is idle. The head, a node that was started by hand, and the
-   nodes of a group of fixed size are not.
-2. A releasable node is *lasting* all the same if it matches `--on`, or if its machine has stores. The system's own actors run
-   only on lasting nodes (``placement``).
-3. Ray itself chooses the node when it restarts a Supervisor or a worker. These actors therefore get label selectors in the
-   order of preference. A worker's last one matches any node, so it still runs if no lasting node has room for it.
-4. A first selector never asks for node ids. Ray would end the actor permanently once no node could hold it, despite the others.
-5. The autoscaler sees only the first selector, and compares it with the labels in its configuration. A node gets its id and its
-   group's label only when it starts. The first selector of a worker that may need a new node therefore names what to *avoid*.
+A node is *releasable* if the autoscaler may remove it when it is idle. The head, a node that was started by hand, and the nodes
+of a group of fixed size are not. A releasable node is *lasting* all the same if it matches `--on`, or if its machine has
+stores. The system's own actors run only on lasting nodes (``placement``).
 
-Finds out what an autoscaler may do to the connected Ray. Ray has no public call for that.
+**Selectors.** Ray itself chooses the node when it restarts a Supervisor or a worker, so these get label selectors in the order
+of preference: for example the fixed group, and then, for a worker, any node. The autoscaler sees only the first selector, and
+compares it with the labels in its configuration, but a node gets its id and its group's label only when it starts. The first
+selector of a worker that may need a new node therefore names what to *avoid*.
 
-Each node of an autoscaled cluster has a group's name, but KubeRay also names the groups of a fixed cluster. So the head's
-*monitor* decides, which is the process that contains the autoscaler:
+**Finding the autoscaler.** Ray has no public call for that, and KubeRay also names the groups of a fixed cluster. So the head's
+*monitor* decides, which is the process that contains the autoscaler. One without a configuration only reports. One that runs
+beside the head, as KubeRay's does, shows only in Ray's tables, without the groups' sizes. Our own Ray has none; any other Ray
+without one may still grow, because that answer only prolongs a wait. If the head does not tell, nodes count as releasable until
+it does: a system spreads later, but never moves back.
 
-1. A monitor without a configuration only reports, as on a fixed KubeRay cluster. Otherwise its file has the groups' sizes.
-2. A monitor may run beside the head, as KubeRay's autoscaler does. It then shows only in Ray's tables, without the sizes.
-3. Our own Ray has no monitor. Any other Ray without one may still grow, because that answer only prolongs a wait.
-4. If the head does not tell, nodes count as releasable until it does. A system spreads later, but never moves back.
-
-Decides when a worker on Ray should restart on another node: if Ray drains its node, or to spread its group.
-
-Ray spreads actors only when it starts them, so restarts can leave a whole group on one machine. The group's last worker then
-exits, and Ray restarts it on the next node in turn, until that is on another machine. No worker moves for that reason to a
-node that the autoscaler may release.
+**Moving workers.** A worker restarts elsewhere if Ray drains its node. Ray spreads actors only when it starts them, so restarts
+can also leave a whole group on one machine. The group's last worker then exits, until Ray has restarted it on another machine
+that the autoscaler will not release.
 """
 
 import asyncio
@@ -101,7 +94,7 @@ def head_groups(nodes: Iterable[RayNode]) -> frozenset[str]:
 
 
 def marked(nodes: Sequence[RayNode], scaling: Scaling) -> list[RayNode]:
-    """Return the nodes with `is_releasable` set (rule 1)."""
+    """Return the nodes with `is_releasable` set."""
     if not scaling.releases:
         return [*nodes]
     # Version 1 of the autoscaler names no groups, so its nodes look like those that were started by hand.
@@ -122,7 +115,7 @@ def _lasting(record: ClusterRecord | None, nodes: Sequence[RayNode], scaling: Sc
 
 
 def preferences(record: ClusterRecord | None, nodes: Sequence[RayNode], scaling: Scaling) -> list[Selector]:
-    """Return the selectors of the lasting nodes, best first (rule 3). `record` is None if the system runs on another Ray.
+    """Return the selectors of the lasting nodes, best first. `record` is None if the system runs on another Ray.
 
     Groups and labels are better than ids, because they also match the nodes that join or restart later.
     """
@@ -142,7 +135,7 @@ def preferences(record: ClusterRecord | None, nodes: Sequence[RayNode], scaling:
 
 
 def avoidances(record: ClusterRecord | None, nodes: Sequence[RayNode], scaling: Scaling) -> Selector:
-    """Return the values that each label should not have (rule 5). They exclude each of these nodes that is not lasting."""
+    """Return the values that each label should not have. They exclude each of these nodes that is not lasting."""
     lasting = _lasting(record, nodes, scaling)
     without_lasting = {*scaling.elastic_groups, *map(group_of, nodes)} - {*scaling.fixed_groups, *map(group_of, lasting)}
     groups = sorted(filter(_LABEL_VALUE.fullmatch, without_lasting - scaling.labelled_groups))
@@ -151,12 +144,10 @@ def avoidances(record: ClusterRecord | None, nodes: Sequence[RayNode], scaling: 
 
 
 def is_avoided_by(avoided: Selector, node: RayNode) -> bool:
-    """Return whether the node has one of the `avoided` values."""
     return matches_any(({label: values} for label, values in avoided.items()), node)
 
 
 def matches_any(selectors: Iterable[Selector], node: RayNode) -> bool:
-    """Return whether one of the selectors matches the node."""
     has = node.has | {f"{ID_LABEL}={node.node_id}"}
     return any(all(any(f"{key}={value}" in has for value in values) for key, values in one.items()) for one in selectors)
 
@@ -165,12 +156,13 @@ def ray_options(selectors: Sequence[Selector], *, or_any: bool = True) -> dict[s
     """Return the options with which Ray tries the selectors in turn, and with `or_any` finally any node."""
     if not selectors:
         return {}
-    before = [_NO_NODE] if ID_LABEL in selectors[0] else []  # Rule 4.
+    # If the first selector asks for node ids, Ray ends the actor permanently once none can hold it, despite the others.
+    before = [_NO_NODE] if ID_LABEL in selectors[0] else []
     return _in_turn(*before, *(_spelled("in", one) for one in selectors), *([{}] if or_any else []))
 
 
 def avoiding_options(avoided: Selector) -> dict[str, Any]:
-    """Return the options with which Ray tries the nodes that are not `avoided`, then any node, and then a new one (rule 5)."""
+    """Return the options with which Ray tries the nodes that are not `avoided`, then any node, and then a new one."""
     return _in_turn(_spelled("!in", avoided), {}) if avoided else {}
 
 

@@ -1,13 +1,13 @@
-"""Keeps a command that runs as root from leaving files that another user, such as a service's, cannot continue with. Rules:
+"""Keeps a command that runs as root from leaving files that another user, such as a service's, cannot continue with.
 
-1. A directory that is in use belongs to the owner of its *marker*, a file that trilogue has written there. So root can always
-   continue what it has begun.
-2. Any other path belongs to its owner, or to that of its nearest existing parent, if that user has an account. A container's
-   volume often belongs to a user of the host, whose id may happen to have an account in the image. So in a container, the user
-   must also have a process. Otherwise root only gets a warning.
-3. Root is refused in another user's directory, unless the file system gives its files away, as NFS does with `root_squash`.
-   Changing the owner afterwards would not cover a killed command, or the processes that a command leaves running.
-4. A single file is given to its user before it appears.
+Root is refused in another user's directory, unless the file system gives its files away, as NFS does with `root_squash`.
+Changing the owner afterwards would not cover a killed command, or the processes that it leaves running. A single file is given
+to its user before it appears.
+
+A directory that is in use belongs to the owner of its *marker*, a file that trilogue has written there, so root can always
+continue what it has begun. Any other path belongs to its owner, or to that of its nearest existing parent, if that user has an
+account. A container's volume often belongs to a user of the host, whose id may happen to have an account in the image. So in a
+container, the user must also have a process, and otherwise root only gets a warning.
 """
 
 import contextlib
@@ -78,7 +78,7 @@ def _is_present(uid: int) -> bool:
 
 
 def _warn_of_owner(path: Path) -> None:
-    """Give the warning of rule 2, once for each directory."""
+    """Warn once for each directory whose owner has an account, but no process."""
     with contextlib.suppress(OSError):
         uid = (nearest := _nearest(path)).stat().st_uid
         if uid != ROOT_UID and (user := _account(uid)) and not _is_present(uid) and (nearest, uid) not in _warned:

@@ -89,6 +89,9 @@ _NO_LOCKS: Final = errno.ENOLCK, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, 
 
 # ---------------------------------------------------------------------- cluster record
 SETBACK_JITTER_US: Final = 100_000
+_LEFT_OUT_IF_EMPTY: Final = (
+    "divisions", "is_adding_copies", "backed_up_ms", "restore_id", "ray_moves", "drill_id", "encrypts", *Setbacks._fields
+)  # fmt: skip
 
 
 class Places(NamedTuple):
@@ -266,7 +269,6 @@ class Desired:
 
     @property
     def places(self) -> Places:
-        """The stores' machines and the actors' ports."""
         assert self.record.places is not None
         return self.record.places
 
@@ -341,11 +343,9 @@ def fields_of(record: ClusterRecord) -> dict[str, Any]:
     If there are retention rules, `keep_s` and `keep_bytes` move into the field `keep_rules`.
     """
     fields = record._asdict()
-    for name in ("divisions", "is_adding_copies", "backed_up_ms", "restore_id", "ray_moves", "drill_id", *Setbacks._fields):
+    for name in _LEFT_OUT_IF_EMPTY:
         if not fields[name]:
             del fields[name]
-    if not record.encrypts:
-        del fields["encrypts"]
     if rules := fields.pop("keep_rules"):
         kept = {"rules": [*map(list, rules)], "keep_s": record.keep_s, "keep_bytes": record.keep_bytes}
         fields |= {"keep_s": 0, "keep_bytes": 0, "keep_rules": kept}
@@ -473,7 +473,7 @@ class RunFile:
         """Write the run file to `path`, readable only by this user."""
         read_by_clients = {"addresses": self.addresses, "ray_address": self.ray.address}
         make_directory(path.parent)
-        _write_json(path, {"format": RUN_FORMAT, **asdict(self), **read_by_clients})
+        write_whole(path, (json.dumps({"format": RUN_FORMAT, **asdict(self), **read_by_clients}, indent=1) + "\n").encode())
 
     def token(self) -> str:
         """Read the system's token. Raises `NotAuthorized` if the token file is missing."""
@@ -601,10 +601,6 @@ def locked(directory: Path, in_use: str = "") -> Iterator[bool]:
             if error.errno not in _NO_LOCKS:
                 raise DirectoryUnusable(f"cannot lock {directory}: {error.strerror}") from None
         yield is_locked
-
-
-def _write_json(path: Path, fields: dict[str, Any]) -> None:
-    write_whole(path, (json.dumps(fields, indent=1) + "\n").encode())
 
 
 def _read_json(path: Path, newest: int) -> tuple[int, dict[str, Any]] | None:

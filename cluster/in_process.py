@@ -1,13 +1,9 @@
-"""A thread that stands in for an actor's process. Rules:
+"""A system in this process, for `launch(in_process=True)` and `trilogue dev`.
 
-1. An actor that must exit sends nothing more: all its connections are dropped before any other callback runs.
-2. Its files are closed and its directory is unlocked before its successor starts.
-
-Keeps the events of actors that run in this process in the event log, and out of the program's own logging.
-
-Does for a system in one process what Ray does for others: it creates, restarts and locates the actors.
-
-Starts and stops a system in this process. Its files are the same as on Ray, so either can open what the other wrote.
+Each actor runs in a thread that stands in for its process, and `ThreadDeployment` does what Ray does elsewhere: it creates,
+restarts and locates them. If an actor must exit, all its connections are dropped before any other callback runs, so it sends
+nothing more. Its files are closed and its directory is unlocked before its successor starts. The actors' events go to the event
+log, and stay out of the program's own logging.
 """
 
 import asyncio
@@ -24,7 +20,6 @@ from pathlib import Path
 from typing import Any, Final, NoReturn, Protocol
 from weakref import WeakSet
 
-from trilogue.actors.config import NOBODY
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import DataError, InvalidSettings, LaunchError, SettingsDiffer, Unavailable
 from trilogue.actors.runtime.event_log import Event, EventLog
@@ -37,15 +32,14 @@ from trilogue.client.connection.discovery import run_file
 from trilogue.cluster import files
 from trilogue.cluster.config.addresses import choose_ports, listening, outward_address
 from trilogue.cluster.config.placement import own_directory
-from trilogue.cluster.config.settings import ANY_HOST, LOOPBACK, Settings, open_data, redis_credentials
+from trilogue.cluster.config.settings import ANY_HOST, LOOPBACK, Settings, open_data
 from trilogue.cluster.control.state import session_config, store_config
 from trilogue.cluster.control.supervisor import Supervisor
 from trilogue.cluster.files import SUPERVISOR, ClusterRecord, Desired, Places, RayRun, RunFile, store_names
 from trilogue.cluster.machines import System, keep, stores_in
 from trilogue.cluster.restoring import copy_restored_store, remove_restored_store
-from trilogue.cluster.running.outside_stores import check_new_servers, note_home
-from trilogue.cluster.running.setbacks import noting_copy, witness
-from trilogue.cluster.status_types import SupervisorStatus
+from trilogue.cluster.running.outside_stores import check_new_servers
+from trilogue.cluster.starting import credentials_for, record_start, wait_for_partitions
 
 logger = logging.getLogger(__name__)
 
@@ -333,23 +327,21 @@ def start(settings: Settings, program: RayRun, timeout_s: float, stack: contextl
         actors = {name: _address_of(thread, deadline) for name, thread in threads.items()}
     known = replace(known, actors=actors, processes=dict.fromkeys(actors, os.getpid()))
     known.write(files.data_run_file(data))
-    _wait_for_partitions(threads[SUPERVISOR], deadline)
+    supervisor = threads[SUPERVISOR]
+    problem, lost = wait_for_partitions(lambda: supervisor.submit(supervisor.actor.status()).result(), deadline, LOOK_S, bool)
+    if problem:
+        raise LaunchError(problem + ("; stores have lost their data, and `trilogue up` says how to continue" if lost else ""))
     return desired, known
 
 
 def _desired(settings: Settings) -> Desired:
     record, token = open_data(settings, 1)
     host, first = listening(settings.listen, 1)
-    credentials = redis_credentials() if any(map(record.server_of, store_names(record))) else NOBODY
+    credentials = credentials_for(record)
     check_new_servers(record, settings.data)
     if is_from_backup := record.is_from_backup:
         copy_restored_store(str(settings.data), record, credentials, settings.allow_tmpfs)
-    before = record.places.ports if record.places is not None else {}
-    record = noting_copy(record, settings.data).started_at(Places(hosts_of(record), before))
-    record = record._replace(places=Places(hosts_of(record), choose_ports(files.actor_names(record), host, first, before)))
-    files.write_record(settings.data, record)
-    witness(settings.data)
-    note_home(record, settings.data)
+    record = record_start(settings, record, hosts_of(record), host, first)
     if is_from_backup:
         remove_restored_store(str(settings.data), record)
     run_files = tuple(str(path) for path in (files.data_run_file(settings.data), run_file()) if path is not None)
@@ -364,18 +356,3 @@ def _address_of(thread: ActorThread, deadline: float) -> str:
         raise LaunchError(f"not started in time: {thread.name}; give it more time with timeout_s") from None
     except CancelledError:
         raise LaunchError(f"{thread.name} has exited while it was starting: {thread.exit_reason}") from None
-
-
-def _wait_for_partitions(supervisor: ActorThread, deadline: float) -> None:
-    while True:
-        status: SupervisorStatus = supervisor.submit(supervisor.actor.status()).result()
-        waiting = {number: one["state"] for number, one in status["partitions"].items() if one["state"] != "open"}
-        if not waiting:
-            return
-        if time.monotonic() > deadline or status["register"]["lost"]:
-            number, state = next(iter(waiting.items()))
-            advice = (
-                "; stores have lost their data, and `trilogue up` says how to continue" if status["register"]["lost"] else ""
-            )
-            raise LaunchError(f"partition {number} does not open: {state}{advice}")
-        time.sleep(LOOK_S)

@@ -1,13 +1,14 @@
 """Reads and writes the data directory on each machine of a Ray cluster, through a short Ray task per machine.
 
-1. A store runs where its directory is. Finding one store on two machines is an error, unless they share its disk.
-2. Each machine with stores also has a copy of the ClusterRecord, the token and the run file. Commands therefore work on any of
-   these machines, and losing one machine loses none of these files.
-3. Silence is not absence. What a start or a move decides from the machines' answers, it asks with `on_all`, which waits for
-   living nodes. `on_each` is for callers that repeat their question, or can do without an answer.
-4. Nothing is written into a directory that belongs to another system (``directory_owners``).
-5. The names and arguments of the task functions must not change, because another machine may have another release installed
-   (``trilogue.cluster``).
+Each machine with stores has a copy of the ClusterRecord, the token and the run file. Commands therefore work on any of them,
+and losing one loses none of these files. A store runs where its directory is. Finding it on two machines is an error, unless
+they share its disk. Nothing is written into a directory that belongs to another system (``directory_owners``).
+
+Silence is not absence: a machine that is slow to answer may have the newest record. So a start or a move asks with `on_all`,
+which waits for living nodes. `on_each` is for callers that repeat their question, or can do without an answer.
+
+The names and arguments of the task functions must not change, because another machine may have another release installed
+(``trilogue.cluster``).
 """
 
 import contextlib
@@ -141,7 +142,6 @@ def host_of_unstarted(handle: Any) -> str:
 
 
 def this_host() -> str:
-    """Return this machine's address according to Ray."""
     import ray
 
     node_address: Any = ray.util.get_node_ip_address

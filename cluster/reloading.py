@@ -1,11 +1,11 @@
-"""What IPython does to an app: a cell that runs again redefines its names, and `%autoreload` runs its modules again.
+"""Keeps one version of an app's code running among the workers that this process has started, also in IPython.
 
-Keeps one version of an app's code running among the workers that this process has started. Rules:
+A worker keeps the definitions that its app had when it started. A new worker thread stops the threads with other code. Those
+with the same code stay, because a program may want several.
 
-1. A worker keeps the definitions that its app had when it started.
-2. A new worker thread stops the threads with other code. Those with the same code stay, because a program may want several.
-3. In a notebook, any cell may have changed what the code uses. So a start stops all workers of earlier cells, also on Ray.
-4. After a cell has redefined something that running workers use, a warning names it.
+In a notebook, a cell that runs again redefines its names, and `%autoreload` runs modules again. Any cell may have changed what
+the code uses, so a start stops all workers of earlier cells, also on Ray. If a cell redefines `Account` while workers use it, a
+warning names it.
 """
 
 import logging

@@ -1,12 +1,11 @@
-"""Terminal support for all commands: output streams, signal handling, and command lines for the user to paste.
+"""Terminal support for all commands: output streams, signals, warnings, and command lines for the user to paste.
 
-1. A command keeps working if an output stream is closed, cannot encode a character, or has lost its reader.
-2. The first stop signal starts the cleanup. Further signals are ignored for `second_signal_ms`, because the `timeout` program
-   sends two, and people press Ctrl-C twice. After that time, a signal exits the process at once, in case the cleanup hangs.
+A command keeps working if an output stream is closed, cannot encode a character, or has lost its reader.
+
+The first stop signal starts the cleanup. Further signals are ignored for `second_signal_ms`, because the `timeout` program
+sends two, and people press Ctrl-C twice. After that time, a signal exits the process at once, in case the cleanup hangs.
 
 This module imports little, so that `trilogue send` starts quickly.
-
-Warnings about settings that are accepted, but are probably a mistake.
 """
 
 import asyncio

@@ -465,7 +465,7 @@ def _ask(stores: PartitionStores, windows: list[Window]) -> asyncio.Task[Records
     return asyncio.ensure_future(stores.ask(read, wire.Records([window.piece for window in windows])))
 
 
-async def each(spans: Iterable[SeqRange]) -> AsyncIterator[SeqRange]:
+async def each[Item](spans: Iterable[Item]) -> AsyncIterator[Item]:
     """Wrap an iterable of seq ranges as the async iterator that `BulkReader.runs` takes."""
     for span in spans:
         yield span

@@ -1,7 +1,7 @@
-"""Chooses the address and port that each actor listens on. If a port that the user requested is unavailable, startup fails.
-Automatically chosen ports are reused across restarts where possible, so that known addresses stay valid.
+"""Chooses the address and port that each actor listens on, and resolves and compares the names of machines.
 
-Resolves and compares the names of machines. Debian and Ubuntu resolve a machine's own name to 127.0.1.1.
+Ports that were chosen automatically are reused across restarts where possible, so that known addresses stay valid. Names need
+care, because Debian and Ubuntu resolve a machine's own name to 127.0.1.1.
 """
 
 import contextlib
@@ -47,7 +47,6 @@ def check_host(host: str) -> None:
 
 
 def is_own_host(host: str) -> bool:
-    """Return whether `host` is an address of this machine."""
     try:
         check_host(host.strip("[]"))
     except LaunchError:
@@ -83,7 +82,6 @@ def free_port(candidates: Iterable[int], host: str = "127.0.0.1") -> int:
 
 
 def is_free(host: str, port: int) -> bool:
-    """Return whether a socket can currently listen on `host:port`."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

@@ -1,9 +1,11 @@
-"""Parses, applies and formats the retention rules of `--keep PATTERN=WHAT`. Rules:
+"""Parses, applies and formats the retention rules of `--keep PATTERN=WHAT`.
 
-1. WHAT is a duration, `forever`, `last:N`, a duration and `last:N` joined by `+`, or `none`, which removes the rule.
-2. A rule that can never apply is refused, because its author expects it to protect or delete something.
-3. A rule that is not named stays, and keeps its sessions, except those for which a new rule has a narrower pattern.
-4. So overlapping rules keep their order, unless both are named. An order that this does not decide is refused.
+WHAT is a duration, `forever`, `last:N`, a duration and `last:N` joined by `+`, or `none`, which removes the rule. A rule that
+can never apply is refused, because its author expects it to protect or delete something.
+
+A rule that is not named stays, and keeps its sessions, except those for which a new rule has a narrower pattern. Beside
+`log-*`, a new `log-eu-*` goes first, and a new `*` last. A new `*-eu` with another duration is refused, unless `log-*` is named
+too, because the order would be a guess.
 """
 
 import re

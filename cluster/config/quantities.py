@@ -1,12 +1,10 @@
-"""Parses durations, times and sizes as people type them, and formats them in the same notation.
+"""Parses durations, sizes and times as people type them, for options and for imported rows, and formats them.
 
-Retention deletes messages permanently. So an ambiguous value (`6M`, `1,5h`, `3 months`) is refused with an explanation, and
-so is a number without a unit.
+Retention deletes messages permanently. So an ambiguous value (`6M`, `1,5h`, `3 months`) is refused with an explanation, and so
+are a number without a unit, and a time that has several meanings.
 
-Reads dates and times of day, for options and for imported rows. A spelling that has several meanings is refused.
-
-The patterns here account for every character, because the libraries guess. `fromisoformat` reads `20240131113000Z` as 13:00,
-and skips the PM after a long fraction. `dateutil` inverts `GMT+1`, and fills in what is missing.
+The patterns for times account for every character, because the libraries guess. `fromisoformat` reads `20240131113000Z` as
+13:00, and skips the PM after a long fraction. `dateutil` inverts `GMT+1`, and fills in what is missing.
 """
 
 import math

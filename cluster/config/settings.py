@@ -1,16 +1,11 @@
-"""Validates the user's settings and applies them to the ClusterRecord.
+"""Validates the user's settings and applies them to the ClusterRecord. An error names the option, and says what to pass.
 
 Five numbers are easily confused. `copies`: how many stores hold each message. `stores`: the total number of stores; those
-beyond `copies` are spares. `min_copies`: the fewest copies that a partition needs to continue. It matters when stores are
-missing and no spare is left. `spare_sessions`: idle SessionActors that wait to take over. `partitions`: each is served by one
-SessionActor.
+beyond `copies` are spares. `min_copies`: the fewest copies that a partition needs to continue, when stores are missing and no
+spare is left. `spare_sessions`: idle SessionActors that wait to take over. `partitions`: each is served by one SessionActor.
 
-1. The partition count of existing data never changes. Stores can be added, but never removed or moved.
-2. Changed settings are returned, not written. The system may still be running with the old settings. So ``startup`` first
-   checks that a start is possible, and only then writes the new settings.
-3. An error names the option, and explains in one line what to pass.
-4. Data with one copy can get more, and then gets the defaults of new data for the settings that are not given. It never goes
-   back to one copy.
+Changed settings are returned, not written, because the system may still be running with the old ones. A start writes them once
+it has checked that it is possible.
 """
 
 import ipaddress
@@ -280,13 +275,8 @@ def open_data(settings: Settings, nodes: int | None = None) -> tuple[ClusterReco
     if record.is_from_backup and not record.unmigrated and not (settings.data / "token").exists():
         record = record._replace(drill_id=secrets.token_hex(8))
         write_record(settings.data, record)
-    record = _apply(settings, record, 1 if nodes is None else nodes)
+    record = applied(settings, record, 1 if nodes is None else nodes)
     return record, _token(settings.data)
-
-
-def applied(settings: Settings, record: ClusterRecord) -> ClusterRecord:
-    """Return the record with the settings applied on one machine. Raises `InvalidSettings` or `SettingsDiffer`."""
-    return _apply(settings, record, 1)
 
 
 def system_name(settings: Settings) -> str:
@@ -318,7 +308,7 @@ def _create(settings: Settings) -> ClusterRecord:
         name=system_name(settings),
         encrypts=settings.tls != "",
     )
-    _apply(settings, record, 1)
+    applied(settings, record)
     write_record(settings.data, record)
     return record
 
@@ -338,7 +328,8 @@ def _token(data: Path) -> str:
     return token
 
 
-def _apply(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterRecord:
+def applied(settings: Settings, record: ClusterRecord, nodes: int = 1) -> ClusterRecord:
+    """Return the record with the settings applied on so many Ray nodes. Raises `InvalidSettings` or `SettingsDiffer`."""
     if settings.name not in (None, record.name):
         raise SettingsDiffer(
             f"{settings.data} was created with --name {record.name!r}, not {settings.name}: another name is not supported; "
@@ -353,7 +344,7 @@ def _apply(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterReco
             f"{LEAST_COPIES} or more, or use another --data"
         )
     if settings.urls is not None and record.places is None:
-        # Either the first start failed before creating any store, or the one restored store will move (``first_start``).
+        # Either the first start failed before creating any store, or the one restored store will move (``restoring``).
         record = record._replace(stores=0, first_stores=0, urls=())
     urls = _apply_urls(settings, record)
     machines = record.places.machines if record.places is not None else nodes
@@ -396,12 +387,11 @@ def rules_after(settings: Settings, record: ClusterRecord) -> tuple[RetentionRul
 
 
 def leaves_one_copy(settings: Settings, record: ClusterRecord) -> bool:
-    """Return whether the settings give more copies to data that has one."""
     return record.copies == 1 < (settings.copies or 1)
 
 
 def _with_defaults_for(copies: int, record: ClusterRecord, machines: int) -> ClusterRecord:
-    """Replace the settings that were chosen for one copy (rule 4)."""
+    """Replace the settings that were chosen for one copy by the defaults of new data."""
     return record._replace(
         is_adding_copies=True,
         min_copies=copies,
@@ -425,7 +415,7 @@ def changed(record: ClusterRecord, requested: Mapping[Any, Any]) -> ClusterRecor
     lists = "on", "removed_rules"
     if not all(name in CHANGEABLE and type(value) is (tuple if name in lists else int) for name, value in requested.items()):
         raise UsageError(f"only {', '.join(CHANGEABLE)} of a running system can be changed")
-    return _apply(Settings(Path("the data"), keep_rules=rules, **requested), record, 1)
+    return applied(Settings(Path("the data"), keep_rules=rules, **requested), record)
 
 
 def stores_for(copies: int, nodes: int) -> int:

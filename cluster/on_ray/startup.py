@@ -1,9 +1,10 @@
 """Starts and stops a system on the Ray that this process is connected to, and cleans up after a system that died.
 
-1. The settings, the data directory, the addresses and the Redis servers are checked before any actor is created.
-2. A system is alive if one of its actors responds. This check first waits briefly for restarting or exiting processes.
-3. A failed start stops the actors that it created. There is one exception: `up` leaves them running if `trilogue rescue` needs
-   them. Only processes that were started for the system are stopped, and data is never removed.
+The settings, the data directory, the addresses and the Redis servers are checked before any actor is created. A system is alive
+if one of its actors responds, after a brief wait for restarting or exiting processes.
+
+A failed start stops the actors that it created, unless `trilogue rescue` needs them after `up`. Only processes that were
+started for the system are stopped, and data is never removed.
 """
 
 import contextlib
@@ -60,8 +61,8 @@ from trilogue.cluster.on_ray.head import AUTO, alive, boot_mark, end_head, keep_
 from trilogue.cluster.ray_support.node_tasks import wait_until_installed
 from trilogue.cluster.restoring import FOLDER, check_no_backup
 from trilogue.cluster.running.locate import LocatedSystem, first_responding_address, stop_workers, wait_for
-from trilogue.cluster.running.outside_stores import check_new_servers, former_directory, note_home, refuse_copy, retire
-from trilogue.cluster.running.setbacks import noting_copy, witness
+from trilogue.cluster.running.outside_stores import check_new_servers, former_directory, refuse_copy, retire
+from trilogue.cluster.starting import credentials_for, record_start, wait_for_partitions
 from trilogue.cluster.status_types import STILL_STARTING, RegisterStatus, SupervisorStatus
 from trilogue.cluster.terminal import Progress, SettingsWarning, one_line, run, shell_command_line, warn, write_lines
 
@@ -380,22 +381,16 @@ def _desired(settings: Settings, run_files: tuple[str, ...], started_by: str) ->
     record, _ = open_data(settings)
     check_node_addresses((node.host for node in homes_for(record, nodes)), (node.host for node in nodes))
     record, token = open_data(settings, len(homes_for(record, nodes)))
-    on_servers = any(map(record.server_of, store_names(record)))
-    credentials = redis_credentials() if on_servers else NOBODY
+    credentials = credentials_for(record)
     with placing_restored_store(record, settings, credentials, nodes):
         hosts = plan(record, nodes, here, find_stores(record, settings.data, nodes))
         check_on(record, hosts, nodes)
         _warn_of_shared_fates(record, settings.data, hosts, nodes)
         warn_of_autoscaler(settings, record, hosts, nodes)
         host, first = listening(settings.listen, len({here.host, *hosts.values()}), here.host)
-        before = record.places.ports if record.places is not None else {}
-        record = noting_copy(record, settings.data).started_at(files.Places(hosts, before))
-        record = record._replace(places=files.Places(hosts, choose_ports(files.actor_names(record), host, first, before)))
         if record.tls:
-            on_all(others(record, nodes), check_tls, record)
-        files.write_record(settings.data, record)
-        witness(settings.data)
-        note_home(record, settings.data)
+            on_all(others(record._replace(places=files.Places(hosts, {})), nodes), check_tls, record)
+        record = record_start(settings, record, hosts, host, first)
         keep_on_all(others(record, nodes), settings.data, System(record, token))
     return Desired(record, str(settings.data), token, host, run_files, started_by, settings.allow_tmpfs, credentials)
 
@@ -453,31 +448,19 @@ def _report_unopened(stores: dict[str, Any]) -> list[str]:
 
 
 def _wait_for_partitions(desired: Desired, supervisor: Any, deadline: float, progress: Progress, unopened: list[str]) -> None:
-    """Wait until every partition accepts messages.
-
-    On timeout, raise a `LaunchError` that describes one waiting partition, and the first store waiting for Redis (`unopened`).
-    """
-    waiting = {0: "the Supervisor does not respond; see the logs"}
+    """On timeout, the `LaunchError` also names the first store that waits for Redis (`unopened`)."""
     silence_counts_s = time.monotonic() + DEFAULT_LIMITS.register_gone_ms / 1000
 
-    def poll() -> bool:
-        nonlocal waiting
-        results = call_actor(supervisor, "status")
-        if results is None:
-            return False
-        status: SupervisorStatus = results[0]
-        partitions, register = status["partitions"], status["register"]
-        waiting = {int(number): str(one["state"]) for number, one in partitions.items() if one["state"] != "open"}
-        progress(f"{len(partitions) - len(waiting)} of {len(partitions)} partitions are open")
+    def is_certain(register: RegisterStatus) -> bool:
         # The stores have just started, and the Supervisor may have counted their silence from its own start.
-        is_certain = SILENT not in register["gone"].values() or time.monotonic() >= silence_counts_s
-        if waiting and register["lost"] and is_certain:
-            raise _needs_rescue(desired.data, register)
-        return not waiting
+        return SILENT not in register["gone"].values() or time.monotonic() >= silence_counts_s
 
-    if not wait_for(poll, int(1000 * (deadline - time.monotonic()))):
-        number, state = next(iter(waiting.items()))
-        raise LaunchError("; ".join([f"partition {number} does not open: {state}", *unopened[:1]]))
+    def status() -> SupervisorStatus | None:
+        return results[0] if (results := call_actor(supervisor, "status")) else None
+
+    problem, lost = wait_for_partitions(status, deadline, DEFAULT_LIMITS.wait_look_ms / 1000, is_certain, progress)
+    if problem:
+        raise _needs_rescue(desired.data, lost) if lost else LaunchError("; ".join([problem, *unopened[:1]]))
 
 
 def _needs_rescue(data: str, register: RegisterStatus) -> NeedsRescue:

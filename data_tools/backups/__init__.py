@@ -1,8 +1,7 @@
-"""Writes, checks and restores backups. ``cluster.restoring`` defines their files, and ``remote_place`` reaches object stores.
+"""Writes, checks and restores backups.
 
-``writing`` makes one run. ``writing`` decides whether the system may continue the place, and ``copying`` copies the logs in
-rounds, each up to a ``copying``. ``copying`` reads a log from its stores, and ``copying`` selects the pieces to copy again.
-``destination`` adds the new state, ``destination`` selects the earlier ones that stay, and ``writing`` tells the system.
-
-``checking`` verifies a backup. ``restore`` reads one state, and ``repeating`` repeats the erasures that later states know.
+A backup's *place* (``places``) holds *states* of one system, which users know as snapshots. ``manifest`` defines their files.
+``writing`` makes one run: ``copying`` reads the logs, and ``destination`` adds the new state and removes expired ones.
+``checking`` verifies a place. ``restore`` chooses a state, ``repeating`` applies the erasures that later states know, and
+``unpacking`` builds the data directory.
 """

@@ -1,31 +1,15 @@
-"""Copies the logs of a running system into pieces, or adds what is new to those of the previous state. Rules:
+"""Copies the logs of a running system into pieces, or adds what is new to those of the previous state.
 
-1. The logs are copied in *rounds*, each up to a fresh cut. Each frame must continue the CRC chain.
-2. A compacted frame may lack what a frame after the cut has superseded or restated, such as an actor's state. So a round that
-   has read one, in any log, is followed by another round.
-3. The previous state is continued only if the system still has its last frames. Otherwise the system was set back, and the
-   backup has messages that exist nowhere else.
-4. The logs that a division creates are copied from their start.
-5. New frames come first. Earlier pieces are then replaced as far as the place has room, and the others are marked as stale.
-   A stale piece is still correct: it only holds more than the store does.
+The logs are copied in *rounds*, each up to a fresh *cut* (``protocol.replication.cuts``). Each frame must continue the CRC
+chain. A compacted frame may lack what a frame after the cut has superseded, such as an actor's state, so a round that has read
+one, in any log, is followed by another round. The logs that a division creates are copied from their start.
 
-Reads the ends up to which a backup copies the logs, by the rules of ``protocol.replication.cuts``.
+The previous state is continued only if the system still has its last frames. Otherwise the system was set back, and the backup
+has messages that exist nowhere else.
 
-An attempt holds no writer until all of them respond, so a failover does not pause the other partitions. A lease
-that proves too short is doubled for the next attempt.
-
-Reads one log's committed frames for a backup. Rules:
-
-1. It stays with one store, if possible that of the previous backup, because stores compact their frames differently. If that
-   store fails, it continues with another one.
-2. A store first removes the bodies that were erased before the cut. If it takes too long, the backup is doubtful.
-
-Decides the size of a backup's pieces, and which of the previous pieces a run copies again. Pure. Rules:
-
-1. A piece is a fixed share of the backup, within bounds. So an erasure rewrites little, and a large backup has few files.
-2. A piece is copied again if its store has rewritten any of its frames. The backup thus holds nothing that the store has freed.
-3. Small neighbours are merged if that at least doubles the largest of them, so each byte is rewritten only a few times. A run
-   spends a small share of the backup's size on that, beginning with the merges that remove a file most cheaply.
+Suppose that a message was erased since the last run. The store first removes its body, and reports that it has rewritten that
+frame. The piece with the frame is copied again, so the backup holds nothing that the store has freed. New frames come first,
+though. If the place has no room, the piece is marked as *stale*: it is still correct, and only holds more than the store does.
 """
 
 import asyncio
@@ -70,7 +54,6 @@ class Cut(NamedTuple):
 
     @property
     def layout(self) -> Layout:
-        """The layout of the logs."""
         return self.record.layouts.serving
 
 
@@ -87,6 +70,8 @@ async def read_cut(system: LocatedSystem, wait_s: float = CUT_WAIT_S) -> Cut:
 
 
 class _CutReader:
+    """An attempt holds no writer until all of them respond, so a failover does not pause the other partitions."""
+
     def __init__(self, system: LocatedSystem) -> None:
         self._poller = StatusPoller(system)
         self._lease_ms = FIRST_LEASE_MS
@@ -164,7 +149,10 @@ class LogDivided(Exception):
 
 
 class LogSource:
-    """One log of a running system. The async methods raise `LogDivided`, or `Unavailable` if no store serves it for long."""
+    """One log's committed frames. The async methods raise `LogDivided`, or `Unavailable` if no store serves it for long.
+
+    It stays with one store, if possible that of the previous backup, because stores compact their frames differently.
+    """
 
     def __init__(self, system: LocatedSystem, cut: Cut, previous: LogCopy) -> None:
         self.log = previous.log
@@ -299,7 +287,7 @@ class Merge(NamedTuple):
 
 
 def piece_bytes(backup_bytes: int) -> int:
-    """Return the size at which a piece ends, in a backup of this size (rule 1)."""
+    """Return the size at which a piece ends: a share of the backup, so an erasure rewrites little, and files are few."""
     return min(max(backup_bytes // PIECE_SHARE, PIECE_BYTES_MIN), PIECE_BYTES_MAX)
 
 
@@ -312,7 +300,10 @@ def touched(pieces: Sequence[Piece], ranges: Sequence[Sequence[int]] | None) -> 
 
 
 def merges(logs: Mapping[int, Sequence[Piece]]) -> list[Merge]:
-    """Return the merges of one run (rule 3)."""
+    """Return the merges of one run, which spends a small share of the backup's size on those that remove a file most cheaply.
+
+    A merge at least doubles the largest of its pieces, so each byte is rewritten only a few times.
+    """
     total = sum(piece.size for pieces in logs.values() for piece in pieces)
     possible = [
         merge for log, pieces in logs.items() for merge in _possible(log, [one.size for one in pieces], piece_bytes(total))
@@ -350,7 +341,7 @@ SPARED_SHARE: Final = 4
 
 
 class LogCopier:
-    """Copies the logs of one layout, as an async context manager. `logs` then ends at `cut`. Methods raise `LogDivided`."""
+    """Copies the logs of one layout. `logs` then ends at `cut`. Methods raise `LogDivided`."""
 
     def __init__(
         self, system: LocatedSystem, cut: Cut, destination: Destination, previous: BackupManifest | None, bars: Bars
@@ -368,10 +359,7 @@ class LogCopier:
         self._bars = bars
         self._has_read_compacted = False
 
-    async def __aenter__(self) -> LogCopier:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
+    async def aclose(self) -> None:
         for source in self._sources.values():
             await source.close()
 
@@ -390,7 +378,7 @@ class LogCopier:
         return sorted({source.store for source in self._sources.values() if source.may_have_erased})
 
     async def compare(self) -> None:
-        """Find the pieces that the stores have changed. Raises `DirectoryInUse` if the system was set back (rule 3)."""
+        """Find the pieces that the stores have changed. Raises `DirectoryInUse` if the system was set back."""
         with contextlib.ExitStack() as stack:
             # Ask all stores at once, so that their waits for erasures overlap.
             asking = {log: asyncio.create_task(source.rewritten()) for log, source in self._sources.items()}

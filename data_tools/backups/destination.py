@@ -1,26 +1,22 @@
-"""Adds a state to a place, and removes what no kept state needs, without renames, appends or locks. Rules:
+"""Adds a state to a place, and removes what no kept state needs, without renames, appends or locks.
 
-1. A run first writes its *claim*, under a name that is higher than all that it sees. Only then does it read the newest
-   manifest.
-2. It adds pieces under its own name, and then its manifest. A run that is killed earlier has changed nothing that is in use.
-3. Then it lists the place. Unless a higher run has begun, it removes the files of all runs that its manifest does not list.
-   A run that begins after that listing builds on this manifest or on a later one (rule 1), so it needs none of those files.
-4. So concurrent runs leave the highest manifest whole. Where there is a lock, the second run is refused instead, and a run can
-   remove the files of interrupted runs and of expired states before it needs their space.
-5. Without a lock, an unfinished run leaves its pieces, and the next run uses those that have the right content. It takes only
-   those of runs above the newest manifest, because by rule 3 nobody is removing these.
-6. A run whose pieces do not fit continues without writing, so that its error can say how much space is missing.
+**Claims.** Run 7 first writes its *claim*, under a name that is higher than all that it sees. Only then does it read the newest
+manifest. It adds pieces under its own name, and then its manifest, so a kill before that changes nothing that is in use. Then
+it lists the place. Unless run 8 has begun, it removes the files of all runs that its manifest does not list. If run 8 begins
+later, it builds on manifest 7 or a later one, and needs none of those files. So concurrent runs leave the highest manifest
+whole.
 
-Decides which earlier states a place keeps. Pure. Rules:
+Where there is a lock, the second run is refused instead, and a run can remove leftovers and expired states before it needs
+their space. Without a lock, the next run uses the intact pieces of an unfinished one. It takes only those of runs above the
+newest manifest, because nobody is removing these.
 
-1. A state serves every moment until the next one, so it is kept for `keep_s` from then on. The newest one never expires.
-2. A period belongs to the place: a run that is not given one uses the last, and a new one applies to all states. A place
-   that has none keeps every state, because any of them may be the last copy of something. 0 applies to its own run only.
-3. A state can also be *held* until a fixed time (``writing``).
-4. The states that share a piece are consecutive. The newest manifest lists the piece with the last of them, so a run reads no
-   other manifest.
-5. Beyond `STATES_MAX`, the states that leave the smallest gaps go, so that the rest still cover the whole period.
-   None goes from a place that keeps every state.
+**Expiry.** A state serves every moment until the next one, so it is kept for `keep_s` from then on: with a period of a day,
+Monday's state goes a day after Tuesday's was made. The newest one never expires, and a state can also be *held* until a fixed
+time (``writing``). The period belongs to the place. A place without one keeps every state, because any of them may be the last
+copy of something. A period of 0 applies to its own run only.
+
+The states that share a piece are consecutive. The newest manifest lists the piece with the last of them, so a run reads no
+other manifest.
 """
 
 import contextlib
@@ -54,7 +50,6 @@ STATES_MAX: Final = 2_500
 
 
 def period_s(asked_s: int | None, previous: BackupManifest | None) -> int:
-    """Return for how long to keep states: as asked, or else as in the previous run."""
     if asked_s is not None:
         return asked_s
     return previous.keep_s if previous is not None and previous.keep_s else FOREVER_S
@@ -74,19 +69,21 @@ def as_earlier(path: str, manifest: BackupManifest, shared: Collection[str], hel
 
 
 def period_ends(states: Sequence[KeptState], keep_s: int, newest_ms: int) -> dict[str, int]:
-    """Return the Unix time in ms until which rule 1 keeps each state, by its manifest. A state of `newest_ms` follows them."""
+    """Return the Unix time in ms at which each state's period ends, by its manifest. A state of `newest_ms` follows them."""
     times = [*(state.made_ms for state in states), newest_ms]
     return {state.manifest: next_ms + 1000 * keep_s if keep_s else 0 for state, next_ms in zip(states, times[1:], strict=True)}
 
 
 def unexpired(states: Sequence[KeptState], keep_s: int, newest_ms: int, now_ms: int) -> list[KeptState]:
-    """Apply rules 1 and 3."""
     ends = period_ends(states, keep_s, newest_ms)
     return [state for state in states if now_ms < max(ends[state.manifest], state.held_until_ms)]
 
 
 def _thinned(states: Sequence[KeptState], now_ms: int, states_max: int) -> list[KeptState]:
-    """Apply rule 5. A state stays if it is the first to cover the period, or is held for longer than the next one."""
+    """Drop the states that leave the smallest gaps, so that the rest still cover the whole period.
+
+    A state stays if it is the first to cover the period, or is held for longer than the next one.
+    """
     left = list(states)
 
     def gap_ms(index: int) -> float:
@@ -156,7 +153,7 @@ class Destination:
         self.previous_path = names.newest_manifest(self.files)
         unfinished = [] if is_locked else sorted(path for path in self.files if run_of(path) > run_of(self.previous_path))
         self.leftovers = {end: path for path in unfinished if (end := names.piece_end(path)) is not None}
-        """The pieces of rule 5, by their log and last frame."""
+        """The pieces of unfinished runs, by their log and last frame."""
 
     def _check_ownership(self) -> None:
         name = self.place.name
@@ -188,7 +185,7 @@ class Destination:
         return previous
 
     def make_room(self, earlier: Sequence[KeptState]) -> None:
-        """Remove all but the newest state and `earlier`, if that is safe before the new manifest (rule 4)."""
+        """Remove all but the newest state and `earlier`, if that is safe before the new manifest."""
         if self._is_locked:
             pieces = {piece.path for piece in self.previous.pieces} if self.previous is not None else set()
             self._remove_all_but(self.files, {names.claim_path(self._run), self.previous_path} | pieces | files_of(earlier))
@@ -219,6 +216,7 @@ class Destination:
         return piece
 
     def _fits(self, content: bytes) -> bool:
+        """Once a piece does not fit, the run continues without writing, so that its error can say how much space is missing."""
         room_bytes = self.room_bytes()
         if room_bytes is not None and (self._unwritten_bytes or room_bytes < len(content)):
             self._unwritten_bytes += len(content)

@@ -124,7 +124,6 @@ class BackupManifest(NamedTuple):
 
     @property
     def size(self) -> int:
-        """The total size of the pieces, in bytes."""
         return sum(piece.size for piece in self.pieces)
 
 
@@ -164,7 +163,6 @@ def _frozen(value: Any) -> Any:
 
 
 def copies_of(manifest: BackupManifest) -> dict[str, bytes]:
-    """Return the content of each copy."""
     texts = {**manifest.files, RECORD: record_text(manifest.record, in_backup=True)}
     return {path: text.encode() for path, text in texts.items()}
 

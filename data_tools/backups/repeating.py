@@ -1,25 +1,22 @@
-"""Repeats later erasures, revocations and forgettings in the frames that a restore writes. Pure. Rules:
+"""Repeats later erasures, revocations and forgettings in the frames that a restore writes. Pure.
 
-1. An erased or forgotten body is removed before its frame is written, so the restored directory never has it.
-2. Further frames at the end of each log have the removals as ordinary records. Their epoch is that of a restore (``marks``), so
-   no reader takes them for the lost frames at those indexes.
-3. A member's grants are compared with the newest state that knows the member. No grant is added or raised.
-4. Deletions are only reported, because undoing one is what a restore is for.
-5. A forgetting leaves the same records as in a running system (``forgetting``), so that later restores recognize it. It cannot
-   be refused: work that the restored state has begun in that session ends without a compensation.
+Suppose that seq 5 was erased on Tuesday, and Monday's state is restored. `LaterRemovals` reads the erasure from Tuesday's
+state. `Repetition` removes the body before Monday's frame is written, so the restored directory never has it. Further frames at
+the end of the log have the erasure as an ordinary record. Their epoch is that of a restore (``marks``), so no reader takes them
+for the lost frames at those indexes.
 
-Collects what a later state of a system knows of erasures, revocations, deletions and forgettings (``repeating``). Pure.
-
-A later state may continue another history, after an earlier restore, in which the same seqs are other messages. So messages are
-identified by their times as well.
-
-`Client.forget` leaves a sender id in the session (``mutation_requests``). It also deletes each group's commits, and so does
-`ctx.forget` for its own group. Nothing else deletes all commits of a session (``forgetting``).
+- A later state may continue another history, in which seq 5 is another message. So times identify messages as well.
+- A member's grants are compared with the newest state that knows the member. No grant is added or raised.
+- Deletions are only reported, because undoing one is what a restore is for.
+- `Client.forget` leaves a sender id in the session. It also deletes each group's commits, as `ctx.forget` does for its own
+  group, and nothing else does. A repeated forgetting leaves the same records, so that later restores recognize it. It cannot be
+  refused: work that the restored state has begun in that session ends without a compensation.
 """
 
 import secrets
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.format.compacted_frame import compact_frame, header_of, items_of, last_stored
@@ -76,6 +73,7 @@ from trilogue.actors.protocol.sequencing.mutations import APPEND, DELETE, REPLAC
 from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.client.direct.mutation_requests import forgetter_id
 from trilogue.data_tools.backups.manifest import ChainEnd, LogCopy
+from trilogue.data_tools.portions import in_portions
 
 RUNS: Final = RUN, KEYED, GONE
 _OPERATOR: Final = sender_of(forgetter_id(0))
@@ -334,7 +332,9 @@ class Repetition:
     def last_frames(self, log: LogCopy) -> Iterator[tuple[ChainEnd, bytes]]:
         """Yield further frames with the later removals, each with the log's new end."""
         end = log.end._replace(epoch=max(max(log.writer_epoch, log.end.epoch) + EPOCH_STEP, SET_BACK_EPOCH))
-        for records in self._in_frames(log.log):
+        half_frame_bytes = DEFAULT_LIMITS.frame_bytes_target // 2
+        for groups in in_portions(self._records(log.log), lambda some: len(pack_records(some)), half_frame_bytes):
+            records = [*chain.from_iterable(groups)]
             frame, crc = encode_frame(
                 log_id=self._log_id,
                 partition=log.log,
@@ -347,17 +347,6 @@ class Repetition:
             )
             yield (end := end._replace(frame=end.frame + 1, crc=crc)), frame
         self._sessions, self._last_us = {}, 0
-
-    def _in_frames(self, log: int) -> Iterator[list[Any]]:
-        records: list[Any] = []
-        size_bytes = 0
-        for some in self._records(log):
-            records += some
-            if (size_bytes := size_bytes + len(pack_records(some))) >= DEFAULT_LIMITS.frame_bytes_target // 2:
-                yield records
-                records, size_bytes = [], 0
-        if records:
-            yield records
 
     def _records(self, log: int) -> Iterator[list[Any]]:
         """Yield the log's further records, in groups that must share a frame."""

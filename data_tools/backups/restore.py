@@ -1,12 +1,11 @@
 """`trilogue restore`: check a backup, and build a data directory from it. The backup is only read.
 
-Finds and reads the states of a system that are later than the one that is restored (``repeating``). Rules:
+To repeat later erasures (``repeating``), it reads the *later states*: those in the backup itself, in the data directory from
+which it was made, and in the places that the operator names. A log never loses an erasure, so the newest whole state of each
+copy of the system stands for its others. A state that cannot be read is passed over with a warning, because its damage may be
+the reason for the restore. A data directory is read without a lock, because its system may be running.
 
-1. They are in the backup itself, in the data directory from which it was made, and in the places that the operator names.
-2. A log never loses an erasure, so the newest whole state of each copy of the system (``writing``) stands for its others.
-3. A state that cannot be read is passed over with a warning, because its damage may be the reason for the restore.
-4. A data directory is read without a lock, because its system may be running.
-5. The token that was changed most often is the present one. A drill has a token of its own, which does not count.
+The token that was changed most often is the present one. A drill has a token of its own, which does not count.
 """
 
 import contextlib
@@ -81,8 +80,10 @@ class LaterStates:
         """Return what they know, the newest first. Raises `UsageError` if a named place has no later state."""
         found = [*self._in_backup(own)]
         for place in named:
-            is_data = isinstance(place, Directory) and not is_backup(place, place.files())
-            states = [*(self._in_directory(place.path) if is_data and isinstance(place, Directory) else self._in_backup(place))]
+            if isinstance(place, Directory) and not is_backup(place, place.files()):
+                states = [*self._in_directory(place.path)]
+            else:
+                states = [*self._in_backup(place)]
             if not states:
                 why = f" ({self.warnings[-1]})" if self.warnings else ""
                 raise UsageError(f"{place.name} has no later snapshot of this system{why}: nothing was restored")

@@ -1,25 +1,15 @@
-"""`trilogue backup`: add the state of a running system to a place. Rules:
+"""`trilogue backup`: add the state of a running system to a place.
 
-1. A run that meets the switch of a division begins again.
-2. A run that has no room to replace all stale pieces proceeds in *passes*. Each writes a whole state, and so frees the pieces
-   that it has replaced. If the place keeps them for earlier states, later runs replace the rest as space becomes free.
-3. A *doubtful* run stores its state, because the system may need that most, but fails and is not recorded as a backup. A state
-   that may be inconsistent displaces no other.
+A run that meets the switch of a division begins again. One that has no room to replace all stale pieces proceeds in *passes*:
+each writes a whole state, and so frees the pieces that it has replaced. If the place keeps them for earlier states, later runs
+replace the rest as space becomes free. A *doubtful* run stores its state, because the system may need that most, but fails,
+displaces no other state, and is not recorded as a backup.
 
-Decides whether a system may continue the place of another copy of itself, so that a drill never replaces a real backup.
-
-A restored system is a new *copy*, which its restore id identifies. It may be the original's successor or a drill. Rules:
-
-1. A copy is refused while the one that wrote the newest state still responds.
-2. A copy that was first started without the backup's token is a drill, and is always refused.
-3. Any other copy may continue the place if it has all the frames there (``copying``). Unless it has taken over the
-   other's *home*, its machine and data directory, the other's last state is held for `HOLD_S`.
-4. The copy from which the place was taken may take it back. It starts from nothing, and the newest state is held in turn.
-5. A copy that was set back to an earlier state, in the same home, does the same if the place keeps states.
-
-Tells a system that it has been backed up, for its status, its metrics and its console.
-
-The Supervisor stores the time in the `ClusterRecord`. It is told an age, so that only its own clock is involved.
+**Succession.** A restored system is a new *copy*, which its restore id identifies. It may be the original's successor, or a
+drill, which must never replace a real backup. So copy B may continue the place of copy A only if A no longer responds, B was
+first started with A's token, and B has all the frames there. Unless B has taken over A's *home*, its machine and data
+directory, A's last state is held for `HOLD_S`. A may take the place back: it starts from nothing, and B's last state is held in
+turn. A copy that was set back to an earlier state in the same home does the same, if the place keeps states.
 """
 
 import asyncio
@@ -65,7 +55,7 @@ def home_of(cut: Cut) -> str:
 
 
 async def succession_of(previous: BackupManifest | None, system: LocatedSystem, cut: Cut, place: str) -> Succession:
-    """Apply the rules to the newest state of the place with this name. Raises `DirectoryInUse`."""
+    """Decide how this system follows the newest state of the place with this name. Raises `DirectoryInUse`."""
     if previous is None:
         return Succession()
     other, own = previous.record, cut.record
@@ -99,7 +89,10 @@ _NOT_NOTED: Final = "the backup is complete, but `trilogue status` will not show
 
 
 async def note_backup(system: LocatedSystem, cut: Cut) -> str:
-    """Record that a complete backup reaches up to `cut`. Return "", or a warning if the system could not record that."""
+    """Record that a complete backup reaches up to `cut`. Return "", or a warning if the system could not record that.
+
+    The Supervisor is told an age, so that only its own clock is involved.
+    """
     supervisor = leading(cut.status["actors"])
     if supervisor is None:
         return f"{_NOT_NOTED}: no Supervisor responds"
@@ -214,7 +207,8 @@ class _BackupRun:
         keep_s = period_s(self._keep_s, previous)
         # This cut is later than the previous manifest, even if a concurrent run has just written that.
         cut = await read_cut(self._system)
-        async with LogCopier(self._system, cut, destination, previous if succession.shares_pieces else None, self._bars) as one:
+        one = LogCopier(self._system, cut, destination, previous if succession.shares_pieces else None, self._bars)
+        async with contextlib.aclosing(one):
             await one.compare()
             destination.make_room(_earlier_states(destination, succession, cut, keep_s, self._states_max))
             await one.copy(keeps_replaced=keep_s > 0, only=only)

@@ -1,19 +1,16 @@
-"""`trilogue verify --export`: compares an export with the stores.
+"""`trilogue verify --export`: compares every message of an export with the stores, column by column.
 
-Every message of every file in the manifest is compared with the stores, column by column.
+Anything that would mislead a reader of the export is a problem: a missing, damaged or unlisted file, a wrong, missing or
+duplicated row, and a message or a grant that the system has deleted, revoked or taken back since. A damaged file never aborts
+the comparison. The files with states and descriptions must be intact, but their contents are not compared.
 
-1. Anything that would mislead a reader of the export is a problem. A file may be missing, damaged or absent from the manifest.
-   Rows may be wrong, missing or duplicated. An exported message may be absent from the stores although it was never trimmed.
-   The export may have messages that were deleted since, or that a restore has taken back.
-2. Messages trimmed after the export or during the comparison are not a problem. To recognize them, each session's range of
-   stored seqs is fetched again after a difference is found. Messages that are newer than the export, or were trimmed between
-   two runs, are only counted in the notes. After an unfinished run, no missing message counts as newer.
-3. Column names and types are checked before the values. Equivalent Arrow types are accepted, such as plain strings instead of
-   dictionary-encoded ones, because other software may write them. A damaged file is reported, and never aborts the comparison.
-4. Memory holds one page from the stores, a few row groups, and the seq ranges of one partition.
-5. A file that several partitions share is read once for each of them. A division makes the comparison start again.
-6. A grant that was revoked or lowered since the export is a problem. Newer grants are only counted.
-7. The files with states and with descriptions of sessions must be intact. Their contents are not compared.
+Trimmed messages are no problem. A trim may happen during the comparison, so a session's stored seqs are fetched again after a
+difference. Messages and grants that are newer than the export are only counted, and after an unfinished run no missing message
+counts as newer. Equivalent Arrow types are accepted, such as plain strings for dictionaries, because other software may write
+them.
+
+Memory holds one page from the stores, a few row groups, and the seq ranges of one partition. A file that several partitions
+share is read once for each of them.
 """
 
 import asyncio
@@ -81,7 +78,7 @@ async def compare(system: LocatedSystem, where: str, bars: Bars) -> dict[str, An
 
         async def compared_in(layout: Layout) -> _Comparison:
             current = manifest.continued_in(parts.tables.cluster, layout, target.name)
-            comparison = _Comparison(target, current, parts.tables, HistoryChecks(parts, parts.tables, target, layout), bars)
+            comparison = _Comparison(target, current, parts.tables, HistoryChecks(parts, target, layout), bars)
             for partition in range(layout.partitions):
                 await comparison.partition(partition)
             await _compare_grants(parts, layout, target, manifest, comparison.findings)
@@ -105,7 +102,6 @@ async def compare(system: LocatedSystem, where: str, bars: Bars) -> dict[str, An
 
 
 def _check_notes(target: ExportTarget, manifest: ExportManifest, findings: Findings) -> None:
-    """Apply rule 7."""
     notes = (manifest.state_files, read_part, "has states"), (manifest.session_files, read_session_page, "describes sessions")
     for paths, read, what in notes:
         for path in paths:
@@ -119,7 +115,6 @@ def _check_notes(target: ExportTarget, manifest: ExportManifest, findings: Findi
 async def _compare_grants(
     parts: ClientParts, layout: Layout, target: ExportTarget, manifest: ExportManifest, findings: Findings
 ) -> None:
-    """Apply rule 6."""
     exported: dict[str, GrantsOfMember] = {}
     for path in manifest.grant_files:
         try:
@@ -196,7 +191,7 @@ class _Comparison:
         return self._tables.stores_of(self._checks.layout.logs[self._partition])
 
     def _own[Rows: (pa.Table, pa.RecordBatch)](self, file: DataFile, rows: Rows) -> Rows:
-        """Return those of a file's rows or seq ranges that belong to the current partition (rule 5)."""
+        """Return those of a file's rows or seq ranges that belong to the current partition."""
         return rows_in(rows, self._partition, self._manifest.partitions) if file.partitions else rows
 
     def _report_unreadable(self, kind: str, path: str, text: str) -> None:
@@ -408,10 +403,6 @@ def _within(rows: pa.Table, bounds: dict[str, Bounds]) -> pa.Table:
     if not bounds or not rows.num_rows:
         return rows
     codes = rows["session"].combine_chunks()
-    if isinstance(codes, pa.ChunkedArray):
-        codes = codes.unify_dictionaries().combine_chunks()
-    if isinstance(codes, pa.ChunkedArray):
-        codes = pa.concat_arrays(codes.chunks)
     names = codes.dictionary.to_pylist()
     lowest = np.array([bounds[name].first_seq if name in bounds else 0 for name in names] or [0])
     highest = np.array([bounds[name].last_seq if name in bounds else 2**62 for name in names] or [0])
@@ -459,6 +450,4 @@ def _plain(kind: Any) -> Any:
 
 def _plain_array(column: Any) -> Any:
     whole = column.combine_chunks()
-    if isinstance(whole, pa.ChunkedArray):
-        whole = pa.concat_arrays(whole.chunks) if whole.num_chunks else pa.array([], whole.type)
     return whole.dictionary_decode() if pa.types.is_dictionary(whole.type) else whole

@@ -1,13 +1,11 @@
-"""Writes one data file of an export, in row groups of bounded size.
+"""Writes an export's data files, and applies edits and deletions to those of earlier runs.
 
-Applies edits and deletions to the data files of earlier exports. Rules:
+Rows are sorted by session, then by seq. Each row group has statistics and a page index, so that readers can skip rows.
 
-1. A file is rewritten under the same name. An erased body becomes null, and its headers become empty. The rows of deleted
-   messages are removed, so the file reads like a new export.
-2. Only the edited bodies are fetched from the stores. The rest is copied from the old file, because the stores may have trimmed
-   those messages since.
-3. Rows are found by their own session and seq, so an interrupted change can be applied again.
-4. A missing file is skipped, because users may delete data files after loading them elsewhere.
+An edited file is rewritten under the same name, and then reads like a new export: an erased body is null, its headers are
+empty, and deleted rows are gone. Only the edited bodies come from the stores, which may have trimmed the other messages since.
+Rows are found by their own session and seq, so an interrupted change can be applied again. A missing file is skipped, because
+users may delete data files after loading them elsewhere.
 """
 
 import asyncio
@@ -43,11 +41,14 @@ class FileWriter:
         self._parquet: Any = None
         self.ranges = Ranges()
         self._first_session = self._last_session = ""
+        self._writing: asyncio.Task[None] | None = None
+        self.rows = self.body_bytes = 0
+        self._begin_row_group()
+
+    def _begin_row_group(self) -> None:
         self._columns = RowCollector()
         self._part: list[RowChunk] = []
         self._part_rows = self._part_bytes = 0
-        self._writing: asyncio.Task[None] | None = None
-        self.rows = self.body_bytes = 0
 
     def take(self, runs: list[Run]) -> None:
         self._first_session = self._first_session or runs[0].session
@@ -80,10 +81,7 @@ class FileWriter:
         columns = self._columns
         part = self._part
         rows = self._part_rows
-        self._columns = RowCollector()
-        self._part = []
-        self._part_rows = 0
-        self._part_bytes = 0
+        self._begin_row_group()
 
         def write() -> None:
             if self._parquet is None:

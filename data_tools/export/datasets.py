@@ -1,18 +1,12 @@
-"""`read_sessions`: session histories as a Ray dataset, read in parallel on the stores' nodes.
+"""`read_sessions`: session histories as a Ray dataset, read in parallel on the stores' nodes. Only ``datasource`` imports Ray.
 
-1. Each partition is read by a single task, so a session's messages arrive once and in order. If possible, the task runs on a
-   node that has a store of the partition. The tasks are balanced over those nodes.
-2. The dataset has all messages that were acked before the dataset's creation, and no later messages.
-3. The dataset's `cursor` is the log position at which the dataset ends. If the caller passes an earlier cursor as `after`, the
-   tasks read the frames between the two cursors. Otherwise the tasks read seq ranges that come from a listing of the sessions.
-   The listing may include later messages, so the ranges are truncated at the dataset's cursor.
-4. One client does all the planning. During a failover, two clients could reach different writers, and the listing would then
-   not match the cursor.
-5. Internal sessions are included only if they are named. A position in the log does not count their messages, so their seq
-   ranges are always looked up in a store's index. Their trimmed messages are skipped, because the system trims them itself.
-6. If the partitions are divided during the planning, it starts again.
+Each partition is read by a single task, so a session's messages arrive once and in order. The dataset ends at its `cursor`, a
+position in the logs. With an earlier cursor as `after`, the tasks read the frames between the two. Otherwise they read seq
+ranges from a listing of the sessions, which may include later messages, and is therefore cut back to the cursor. One client
+does all the planning: during a failover, two could reach different writers, and the listing would not match the cursor.
 
-This module does not import Ray; ``datasource`` does.
+A position in the log does not count the messages of internal sessions, so their seq ranges are looked up in a store's index.
+Their trimmed messages are skipped, because the system trims them itself.
 """
 
 import asyncio
@@ -168,7 +162,7 @@ async def _plan_in(
 
 
 async def _internal_heads(client: Client, log: int, sessions: Iterable[str], frame: int) -> dict[str, int]:
-    """Return the last seq that each internal one of these sessions has in the frames up to `frame` (rule 5)."""
+    """Return the last seq that each internal one of these sessions has in the frames up to `frame`."""
     tables = parts_of(client).tables
     if not (names := [name for name in sessions if name.startswith(HIDDEN)]):
         return {}
@@ -195,7 +189,7 @@ def _by_partition(sessions: SelectedSessions | None, partitions: int) -> dict[in
 
 
 async def _cut_back(client: Client, log: int, part: Part, end: LogPosition) -> Part:
-    """Remove the messages after the position `end` from a read task's seq ranges (rule 3)."""
+    """Remove the messages after the position `end` from a read task's seq ranges."""
     source = source_of(client, log)
     heads = await _internal_heads(client, log, (name for name, _, _ in rows_of(part.ranges)), end.frame)
     later = {name: head + 1 for name, head in heads.items()}

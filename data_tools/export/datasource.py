@@ -31,24 +31,28 @@ class SessionsDatasource(Datasource):
 
     has_dataset = False
 
-    def __init__(self, parts: list[AnyPart], columns: list[str]) -> None:
+    def __init__(self, parts: list[AnyPart], columns: list[str], refusal: str = "") -> None:
+        """A `refusal` is raised as `UsageError`: in the program when Ray plans an execution, or else in the task."""
         super().__init__()  # type: ignore[no-untyped-call]
-        self._parts, self._columns = parts, columns
+        self._parts, self._columns, self._refusal = parts, columns, refusal
 
     def get_name(self) -> str:
-        """Return the name that Ray shows in its progress output."""
         return "Sessions"
 
     def estimate_inmemory_data_size(self) -> int | None:
         """Return None, because the size is unknown until everything has been read."""
         # Ray asks when it creates the dataset, which works under ray://, and again when it plans an execution.
         if self.has_dataset:
+            if self._refusal:
+                _refuse(self._refusal)
             refuse_ray_client("execute the dataset of read_sessions")
         return None
 
     def get_read_tasks(self, parallelism: int, *_: Any, **__: Any) -> list[ReadTask]:
         """Return one task per partition. `parallelism` is ignored, because a session stays in order only within one task."""
         unknown = partial(BlockMetadata, num_rows=None, size_bytes=None, exec_stats=None, input_files=None)
+        if self._refusal:
+            return [ReadTask(partial(_refuse, self._refusal), unknown())]
         if not self._parts:
             nothing = WITH_CALLS.empty_table().select(self._columns)
             return [ReadTask(lambda: [nothing], unknown(num_rows=0), schema=nothing.schema)]
@@ -69,30 +73,13 @@ def dataset(assigned: list[tuple[str, list[AnyPart]]], columns: list[str]) -> ra
     return datasets[0].union(*datasets[1:]) if len(datasets) > 1 else datasets[0]
 
 
-class _RefusedDatasource(SessionsDatasource):
-    """A source that raises `UsageError` in the program when Ray plans its execution, or else in its task."""
-
-    def __init__(self, reason: str) -> None:
-        super().__init__([], [])
-        self._reason = reason
-
-    def estimate_inmemory_data_size(self) -> int | None:
-        if self.has_dataset:
-            _refuse(self._reason)
-        return None
-
-    def get_read_tasks(self, parallelism: int, *_: Any, **__: Any) -> list[ReadTask]:
-        unknown = BlockMetadata(num_rows=None, size_bytes=None, exec_stats=None, input_files=None)
-        return [ReadTask(partial(_refuse, self._reason), unknown)]
-
-
 def _refuse(reason: str) -> NoReturn:
     raise UsageError(reason)
 
 
 def refused_dataset(reason: str) -> ray.data.Dataset:
     """Return a dataset whose execution raises `UsageError`."""
-    source = _RefusedDatasource(reason)
+    source = SessionsDatasource([], [], reason)
     refused: ray.data.Dataset = ray.data.read_datasource(source, override_num_blocks=1)
     source.has_dataset = True
     return refused

@@ -1,29 +1,17 @@
 """`trilogue export`: writes the new messages of the chosen sessions as Parquet files to a directory or an object store.
 
-1. A file belongs to the export once the manifest lists it. The manifest is rewritten after each file. If an export is
-   interrupted, the next export removes the unlisted files and resumes after the listed ones.
-2. Only one export process writes to a destination at a time. If the destination has locks, a second process is refused.
-   Without locks, the newest process wins:
-   - Each process writes a random id into the manifest and into its file names. It stops if the manifest has another id.
-   - A new process waits before it removes unlisted files, because the previous process may be about to list one. It checks the
-     manifest's id again before each removal.
-   - After listing a file, a process checks that the file still exists. If the file is gone, the process removes the entry.
-3. Trimmed messages are skipped: a seq range begins with the first message that the session still has.
-4. Rows are sorted by session, then by seq. Each row group has min/max statistics for session, seq, n, sender and the times, and
-   a page index, so that readers can skip rows.
-5. Memory use is limited to the pages of messages being received, two row groups, and one partition's seq ranges.
-6. Before new messages are exported, deletions and edits are applied to the existing files (``data_files``).
-7. An export of an earlier format is migrated before it is resumed (``formats``).
-8. If the system was set back to before the export, nothing is changed (``history_checks``). Each change of the manifest saves a
-   new mark, after checking the mark from before the read. So a restore during an export is noticed too.
-9. If a partition is unavailable, its export starts again after the last finished file, for a bounded time.
-10. If the partitions are divided meanwhile, the whole export starts again after its finished files (``manifest``).
-11. A run ends by replacing the grants, the description of the sessions, and the counts of what is left behind (``survey``). A
-    restricted token sees none of these.
-12. Each run replaces the states of actors and handlers (``states``). A run with a restricted token leaves none.
-13. The last round of a move first closes the system (``closing``). Only the survey of that run lets an import open its target.
-14. After a whole run, the next one looks only at the sessions that have changed (``selection``). If a partition has none, its
-    seq ranges are not even read.
+A file belongs to the export once the manifest lists it, and the manifest is rewritten after each file. After an interruption,
+the next run removes the unlisted files, and resumes after the listed ones. A run first migrates an earlier format
+(``formats``), and applies deletions and edits to the existing files (``data_files``). Memory holds the pages that are being
+received, two row groups, and one partition's seq ranges.
+
+**One writer.** If the destination has locks, a second process is refused. Otherwise the newest one wins. Each writes a random
+id into the manifest and into its file names, and stops if the manifest has another id. Suppose that B starts while A is about
+to list a file. B waits before it removes unlisted files, and checks the id before each removal. A checks after listing the file
+that it still exists, and otherwise removes the entry.
+
+**Restores.** If the system was set back to before the export, nothing is changed (``history_checks``). Each change of the
+manifest saves a new mark, after checking the mark from before the read. So a restore during an export is noticed too.
 """
 
 import asyncio
@@ -91,10 +79,11 @@ from trilogue.data_tools.export.manifest import (
 )
 from trilogue.data_tools.export.selection import ExportSelection, Selector, changed_in
 from trilogue.data_tools.export.states import StateExport
-from trilogue.data_tools.export.survey import Surveyed, begin_round, packed_files, take_survey
+from trilogue.data_tools.export.survey import Surveyed, begin_round, take_survey
 from trilogue.data_tools.export.target import MARKER, ExportTarget
 from trilogue.data_tools.external_files.destinations import check_destination
 from trilogue.data_tools.external_files.file_trees import UNFINISHED
+from trilogue.data_tools.portions import in_portions
 
 OUTAGE_RETRIES_S: Final = 80.0
 """How long an unavailable partition is retried. Each attempt itself waits half a minute, so two minutes pass in total."""
@@ -132,12 +121,12 @@ async def export(
             raise UsageError(f"there is no partition {chosen.partition}: the partitions are 0 to {layout.partitions - 1}")
         warnings = _check_directory(target, tables.cluster, system.data)
         earlier, _ = await asyncio.to_thread(_check, target, tables.cluster, layout)
-        selector = Selector(parts, tables, chosen, layout)
+        selector = Selector(parts, chosen, layout)
         await selector.resolve(partial(_exported_sessions, target, earlier))
         work = _ExportRun(target, progress, parts.links.limits)
 
         async def export_in(layout: Layout) -> None:
-            checks = HistoryChecks(parts, tables, target, layout)
+            checks = HistoryChecks(parts, target, layout)
             manifest, _ = await asyncio.to_thread(_check, target, tables.cluster, layout)
 
             async def checked_marks() -> dict[int, Mark]:
@@ -165,7 +154,7 @@ async def export(
                 await one.run(selector, partial(_report_share, on_fraction, done, len(marks)))
             if states is not None:
                 exported = await states.finish()
-                take = partial(take_survey, parts, checks, target, work.manifest, selector.scope, begun)
+                take = partial(take_survey, parts, layout, target, work.manifest, selector.scope, begun)
                 await asyncio.to_thread(work.save, await retry_until(_outage_deadline(), take), exported)
 
         with target.lock() as is_alone:
@@ -293,7 +282,6 @@ class _ExportRun:
         self._states: StateExport | None = None
 
     def report(self) -> dict[str, Any]:
-        """Return the counters for the `--json` report."""
         return {
             "ok": True,
             "to": self.target.name,
@@ -323,10 +311,10 @@ class _ExportRun:
 
     def save(self, surveyed: Surveyed, states: ExportedStates) -> None:
         """List the states, replace the export's survey, and remove the files of the earlier one."""
-        paths = []
-        for number, data in enumerate(packed_files(surveyed.members or (), self._limits.export_file_items_max)):
-            paths.append(self.manifest.new_note("grants", number))
-            self.target.write(paths[-1], data)
+        paths: list[str] = []
+        for some in in_portions(surveyed.members or (), lambda one: 1 + len(one.levels), self._limits.export_file_items_max):
+            paths.append(self.manifest.new_note("grants", len(paths)))
+            self.target.write_packed(paths[-1], some)
         earlier = *self.manifest.grant_files, *self.manifest.session_files, *self.manifest.key_files
         self._survey = replace(surveyed.survey, files=(*surveyed.survey.files, *paths))
         manifest = replace(self.manifest, survey=self._survey, states=states if states.groups else None)
@@ -357,7 +345,7 @@ class _ExportRun:
         self.target.write(MANIFEST, manifest.as_json())
 
     def list_files(self, manifest: ExportManifest, *paths: str) -> None:
-        """Write a manifest that lists the new files at `paths` (rule 2)."""
+        """Write a manifest that lists the new files at `paths`, unless another export has taken over."""
         before = self.manifest
         try:
             self.write_manifest(manifest)
@@ -371,7 +359,6 @@ class _ExportRun:
             raise
 
     async def publish(self, file: DataFile, mark: Mark) -> None:
-        """Add a new data file to the export."""
         manifest = self.manifest.with_file(file).marked(file.partition, mark)
         await asyncio.to_thread(self.list_files, manifest, file.path, file.ranges)
         self.messages += file.rows
@@ -477,7 +464,7 @@ class _PartitionExport:
         return ranges.filter(pc.is_in(ranges["session"], pa.array([one.session for one in only], pa.string())))
 
     async def _next_mark(self) -> Mark:
-        """Return a mark that vouches for everything that was read so far (rule 8)."""
+        """Return a mark that vouches for everything that was read so far."""
         try:
             self._mark = await self._tables.marks_of(self._log).at(None, self._mark)
         except InvalidRange:

@@ -1,10 +1,11 @@
-"""Finds out what has happened to the exported messages of a partition: a restore, or deletions. Rules:
+"""Finds out what has happened to the exported messages of a partition: a restore, or deletions.
 
-1. The manifest has a mark for each partition (``protocol.format.marks``), taken after the messages were read. If the log lacks
-   that mark, it was set back, and now gives exported seqs to other messages.
-2. If the manifest has no mark for a partition, the last exported message of each session is compared with the stores. If it is
-   the same, so are all before it. If it is trimmed, nothing readable can be skipped.
-3. If a data file for that comparison is gone, the frame at which the file was written is judged like a cursor without a mark.
+The manifest has a mark for each partition (``protocol.format.marks``), taken after the messages were read. If the log lacks
+that mark, it was set back, and now gives exported seqs to other messages.
+
+Without a mark, the last exported message of each session is compared with the stores. If it is the same, so are all before it.
+If it is trimmed, nothing readable can be skipped. If its data file is gone, the frame at which the file was written is judged
+like a cursor without a mark.
 """
 
 import asyncio
@@ -22,7 +23,6 @@ from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange, each
-from trilogue.client.reading.tables import Tables
 from trilogue.data_tools.export.formats import DAMAGED
 from trilogue.data_tools.export.manifest import DataFile, ExportManifest, rows_of
 from trilogue.data_tools.export.target import ExportTarget
@@ -43,10 +43,10 @@ class _LastRow(NamedTuple):
 class HistoryChecks:
     """Compares what an export has with one system. Sessions that the token may not read are left out."""
 
-    def __init__(self, parts: ClientParts, tables: Tables, target: ExportTarget, layout: Layout) -> None:
+    def __init__(self, parts: ClientParts, target: ExportTarget, layout: Layout) -> None:
         self.layout = layout
         self._parts = parts
-        self._tables = tables
+        self._tables = parts.tables
         self._target = target
 
     def readable_sessions(self, ranges: pa.Table, partition: int) -> Iterator[list[str]]:
@@ -72,7 +72,7 @@ class HistoryChecks:
         return found.mark
 
     async def _still_has(self, file: DataFile, partition: int) -> bool:
-        """Return whether the stores continue the messages of a data file (rules 2 and 3). May raise `InvalidRange` instead."""
+        """Return whether the stores continue the messages of a data file. May raise `InvalidRange` instead."""
         try:
             last_rows = await asyncio.to_thread(self._last_rows, file)
         except (*DAMAGED, KeyError):

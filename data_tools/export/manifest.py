@@ -1,17 +1,14 @@
 """Pure descriptions of an export: its files, and the seq ranges in each file.
 
-1. The manifest, `partition=00000/_trilogue.parquet`, lists every file of the export. Any other file is a leftover of an
-   interrupted export.
-2. Each data file `part-….parquet` has a sidecar `_part-….parquet` with its ranges: (session, first_seq, last_seq) in row order,
-   as an Arrow file. This keeps the manifest small for any number of sessions.
-3. A later export adds the seqs that no file has. Rows are removed only if their session was deleted. The
-   data file then gets a sidecar with a new name, which also records the deletions (`deletions_in`).
-4. Some programs, such as Polars, read every file in a directory as data, regardless of its name. The manifest and the ranges
-   are therefore stored as *notes*. A note is a Parquet file with the message columns and no rows. Its content is in the Parquet
-   metadata (``target``).
-5. Ranges are read sorted by session name, and converted to Python objects in small batches.
-6. A division changes no file. A file that was written before it is *shared* by the partitions that descend from its own. Each
-   of them has its ancestor's mark, and applies the edits and deletions of its own sessions.
+The manifest, `partition=00000/_trilogue.parquet`, lists every file of the export. Any other is a leftover of an interrupted
+run. Each data file `part-….parquet` has a sidecar `_part-….parquet` with its ranges: (session, first_seq, last_seq) in row
+order, as an Arrow file. This keeps the manifest small for any number of sessions. Both are notes (``target``).
+
+A later run adds the seqs that no file has. Rows are removed only if their session was deleted. The data file then gets a
+sidecar with a new name, which also records the deletions.
+
+A division changes no file. If 2 partitions become 4, an earlier file is *shared* by the two that descend from its own. Each has
+its ancestor's mark, and applies the edits and deletions of its own sessions.
 """
 
 import json
@@ -87,7 +84,6 @@ class ExportScope:
     """(partition, number of partitions). The pair (0, 1) selects all sessions."""
 
     def including(self, other: ExportScope) -> ExportScope:
-        """Return the union of both scopes."""
         return ExportScope(*((*sorted({*ours, *theirs}),) for ours, theirs in zip(astuple(self), astuple(other), strict=True)))
 
     @property
@@ -188,7 +184,6 @@ class ExportManifest:
     """None until a run with an unrestricted token has ended, and for a system that has never had a group."""
 
     def as_json(self) -> bytes:
-        """Serialize the manifest. The inverse of `of_json`."""
         return json.dumps({"trilogue_export": FORMAT, **asdict(self)}, indent=1).encode()
 
     @classmethod
@@ -208,7 +203,7 @@ class ExportManifest:
         raise UsageError(f"{where} has a {path} that is no manifest: {why}; name another directory")
 
     def continued_in(self, cluster: str, layout: Layout, where: str) -> ExportManifest:
-        """Return the manifest for the system's current partitions (rule 6). Raises `WrongCluster` if it cannot fit them."""
+        """Return the manifest for the system's current partitions. Raises `WrongCluster` if it cannot fit them."""
         if self.cluster != cluster:
             raise WrongCluster(f"{where} is an export of the system {self.cluster}, not of {cluster}: name another one")
         if self.partitions == layout.partitions:
@@ -228,11 +223,9 @@ class ExportManifest:
         )
 
     def next_run(self, run_id: str) -> ExportManifest:
-        """Return the manifest with which the next execution of `trilogue export` starts."""
         return replace(self, run=self.run + 1, run_id=run_id, states=None, is_unfinished=True)
 
     def with_file(self, file: DataFile) -> ExportManifest:
-        """Return the manifest with `file` added."""
         return replace(self, files=(*self.files, file))
 
     def edited(self, partition: int, upto: int) -> ExportManifest:
@@ -262,22 +255,18 @@ class ExportManifest:
 
     @property
     def grant_files(self) -> tuple[str, ...]:
-        """The paths of the files that hold the grants."""
         return self.survey.files if self.survey is not None else ()
 
     @property
     def session_files(self) -> tuple[str, ...]:
-        """The paths of the files that describe the sessions."""
         return self.survey.session_files if self.survey is not None else ()
 
     @property
     def key_files(self) -> tuple[str, ...]:
-        """The paths of the files that hold the idempotency keys."""
         return self.survey.round.key_files if self.survey is not None and self.survey.round is not None else ()
 
     @property
     def state_files(self) -> tuple[str, ...]:
-        """The paths of the files that hold the states."""
         return (*self.states.index, *self.states.data) if self.states is not None else ()
 
     @property
@@ -326,7 +315,6 @@ class Ranges:
         self.sessions = 0  # number of distinct sessions
 
     def take(self, runs: Iterable[Run]) -> None:
-        """Add the runs' seqs, extending the last seq range if a run continues it."""
         sessions = self._sessions
         first_seqs = self._first_seqs
         last_seqs = self._last_seqs
@@ -348,7 +336,6 @@ class Ranges:
 
     @property
     def table(self) -> pa.Table:
-        """All seq ranges, as a table with the `RANGES` schema."""
         return pa.table([self._sessions, self._first_seqs, self._last_seqs], schema=RANGES)
 
 

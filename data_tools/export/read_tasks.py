@@ -1,16 +1,11 @@
 """A read task of `read_sessions`: it reads one partition's messages from a store, and cuts them into Ray Data blocks.
 
-The task's input names either seq ranges, or the frames that follow a cursor.
+A block ends after `part_rows_max` messages, or as soon as its bodies and headers reach `part_bytes`. A retried task therefore
+returns the same blocks, so Ray can keep those of the first attempt. For the same reason, a retried task fails if any of its
+messages is gone. A first attempt skips trimmed messages, unless it reads from a cursor without `skips_trimmed`.
 
-1. A block ends after `part_rows_max` messages, or as soon as its bodies and headers reach `part_bytes`. A retried task
-   therefore returns the same blocks, so Ray can safely keep blocks from the first attempt.
-2. Messages may be trimmed after the dataset's creation. A task that reads seq ranges skips them. A task that reads from a
-   cursor fails, unless `skips_trimmed` is set. A retried task fails if any of its messages is gone, because the new blocks
-   might not fit the blocks that Ray has kept.
-3. A task reads in an event loop on its own thread, so that connections stay open while Ray processes a block. Meanwhile one
-   finished block is buffered and the next is being read.
-4. If the partition has been divided, the task merges the messages of its descendants into the original order. If that happens
-   during the read, the task continues after its last message.
+If the partition has been divided, the task merges the messages of its descendants into the original order. If that happens
+during the read, the task continues after its last message.
 """
 
 import asyncio
@@ -152,7 +147,7 @@ async def _merged[Item](sources: list[AsyncGenerator[list[Item]]], key: Callable
 
 
 async def _entries(client: Client, part: SpanPart) -> AsyncIterator[list[Entry]]:
-    """Yield the entries of the task's span in the order of the log for which it was planned (rule 4)."""
+    """Yield the entries of the task's span in the order of the log for which it was planned."""
     span = part.span
 
     async def of_log(log: int, span: LogSpan) -> AsyncGenerator[list[Entry]]:
@@ -197,7 +192,7 @@ def source_of(client: Client, log: int, host: str | None = None) -> PatternSourc
 
 
 class Cutter:
-    """Splits messages into Ray Data blocks. The block boundaries do not depend on how the messages were batched (rule 1)."""
+    """Splits messages into Ray Data blocks. The block boundaries do not depend on how the messages were batched."""
 
     def __init__(self, limits: Limits) -> None:
         self._rows_max, self._bytes = limits.part_rows_max, limits.part_bytes
@@ -229,7 +224,7 @@ class Cutter:
 
 
 def _prefetched(source: Callable[[], AsyncGenerator[pa.Table]]) -> Iterator[pa.Table]:
-    """Run an async generator on its own thread, and yield its blocks. The generator stays one block ahead (rule 3)."""
+    """Yield the blocks of an async generator. It runs one block ahead on its own thread, which keeps its connections open."""
     ready: SimpleQueue[pa.Table | BaseException | None] = SimpleQueue()
     taken = asyncio.Semaphore(1)
     runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)

@@ -1,12 +1,11 @@
-"""Chooses the sessions and seq ranges that an export adds. Rules:
+"""Chooses the sessions and seq ranges that an export adds.
 
-1. The texts of `--session` select sessions as everywhere (``reading.selection``).
-2. Sessions that only the export still has count as matches, so that a run can apply their deletion.
-3. One partition's seq ranges are listed before any is read, so that the progress is known. They are held as an Arrow table.
+The texts of `--session` select sessions as everywhere (``reading.selection``). Sessions that only the export still has count as
+matches, so that a run can apply their deletion. A partition's seq ranges are listed before any is read, so that the progress is
+known.
 
-Finds the sessions that have changed since an export's last whole run, so that the next run costs nothing for the others.
-
-That run has saved a mark for each partition before it read anything. The stores name the sessions in the later frames.
+A whole run saves a mark for each partition before it reads anything. The next run asks the stores for the sessions in the later
+frames, and so costs nothing for the others.
 """
 
 import asyncio
@@ -26,7 +25,6 @@ from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import BulkReader, PartitionStores, SessionBounds
 from trilogue.client.reading.listing import sessions_in
 from trilogue.client.reading.selection import select
-from trilogue.client.reading.tables import Tables
 from trilogue.data_tools.export.manifest import RANGES, Exported, ExportManifest, ExportScope, ranges_table, rows_of
 
 CHANGED_SESSIONS_MAX: Final = 20_000
@@ -87,10 +85,10 @@ class ExportSelection(NamedTuple):
 class Selector:
     """Applies an `ExportSelection` to a system. Await `resolve` first."""
 
-    def __init__(self, parts: ClientParts, tables: Tables, chosen: ExportSelection, layout: Layout) -> None:
+    def __init__(self, parts: ClientParts, chosen: ExportSelection, layout: Layout) -> None:
         self._links = parts.links
         self._history = parts.history
-        self._tables = tables
+        self._tables = parts.tables
         self._chosen = chosen
         self._first_layout = layout  # `chosen.partition` is one of its partitions.
         self._names = set[str]()
@@ -108,7 +106,6 @@ class Selector:
 
     @property
     def scope(self) -> ExportScope:
-        """The selected sessions."""
         if self._chosen.sessions:
             return ExportScope((*self._names,), (*self._patterns,))
         partition = self._chosen.partition

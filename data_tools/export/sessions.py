@@ -1,11 +1,11 @@
-"""What an export records about its sessions besides their rows. It is a state, so a run replaces it. Rules:
+"""What an export records about its sessions besides their rows. It is no history, so a run replaces it.
 
-1. A session in the export's scope is *described* if it has lost messages or has properties, even if it has no rows. Any other
-   session is exactly its rows.
-2. The description is read after the rows, so a row may be older. An edit therefore has a checksum of its body. It has no body,
-   so that an erasure leaves none behind in a file that a run with a restricted token cannot replace.
-3. The files are notes (``manifest``) with a compressed `SessionPage`. A session's edits may continue in later files.
-4. If the changed sessions are known (``selection``), only they are read again. The files stay if their content would.
+A session in the export's scope is *described* if it has lost messages or has properties, even if it has no rows. Any other
+session is exactly its rows. The files are notes with a compressed `SessionPage`, and a session's edits may continue in later
+files. If the changed sessions are known (``selection``), only they are read again.
+
+The description is read after the rows, so a row may be older. An edit therefore has a checksum of its body. It has no body, so
+that an erasure leaves none behind in a file that a run with a restricted token cannot replace.
 """
 
 import asyncio
@@ -15,12 +15,10 @@ from contextlib import aclosing
 from itertools import batched
 from typing import Final, NamedTuple
 
-import msgpack
-import pyarrow as pa
 from pydantic import TypeAdapter
 
 from trilogue import wire
-from trilogue.actors.protocol.errors import ProtocolError, UsageError
+from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.format.records import NO_PROPERTIES, Properties
 from trilogue.actors.protocol.ids import RESERVED, check_writable, sender_of
@@ -28,7 +26,7 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.provenance import form_of
 from trilogue.client.direct.mutation_requests import creator_id
 from trilogue.client.parts import ClientParts
-from trilogue.client.reading.bulk import PartitionStores, SessionBounds
+from trilogue.client.reading.bulk import PartitionStores, SessionBounds, each
 from trilogue.data_tools.export.formats import DAMAGED
 from trilogue.data_tools.export.manifest import ExportManifest
 from trilogue.data_tools.export.selection import changed_in
@@ -96,7 +94,7 @@ async def write_sessions_of(
         before = [one async for one in _earlier(target, manifest, names.__contains__)] if names else []
         if {*before} == {*now}:
             return WrittenSessions(manifest.session_files, manifest.survey.left_behind.get("content_types", 0), not names)
-        return await _write(parts, target, manifest, _earlier(target, manifest, lambda name: name not in names), _each(now))
+        return await _write(parts, target, manifest, _earlier(target, manifest, lambda name: name not in names), each(now))
     return await _write(
         parts, target, manifest, *(_described(parts, parts.tables.stores_of(log), covers) for log in layout.logs)
     )
@@ -111,7 +109,7 @@ async def _write(
 
     async def write() -> None:
         paths.append(manifest.new_note("sessions", len(paths)))
-        await asyncio.to_thread(target.write, paths[-1], zlib.compress(msgpack.packb(page)))
+        await asyncio.to_thread(target.write_packed, paths[-1], page)
         page.sessions.clear()
         page.edits.clear()
 
@@ -138,23 +136,13 @@ def are_intact(target: ExportTarget, paths: Iterable[str]) -> bool:
 
 
 def read_session_page(target: ExportTarget, path: str) -> SessionPage:
-    """Read one file. Raises `FileNotFoundError`, or `pyarrow.ArrowInvalid` if it is damaged."""
-    if (data := target.read(path)) is None:
-        raise FileNotFoundError("it is missing")
-    try:
-        page = _SHAPE.validate_python(msgpack.unpackb(zlib.decompress(data)))
+    with target.unpacked(path, "description") as content:
+        page = _SHAPE.validate_python(content)
         for one in page.sessions:
             check_writable(one.name)
             if not 0 <= one.properties.after < one.first_seq <= one.last_seq + 1:
                 raise ValueError(one.name)
-    except ValueError, zlib.error, msgpack.UnpackException, UsageError:
-        raise pa.ArrowInvalid("it has no valid description") from None
     return page
-
-
-async def _each(items: list[Described]) -> AsyncIterator[Described]:
-    for item in items:
-        yield item
 
 
 async def _earlier(

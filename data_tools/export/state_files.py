@@ -1,8 +1,8 @@
-"""The stored form of an export's states. Rules:
+"""The stored form of an export's states.
 
-1. Each handled session has a `StateEntry` in the *index*. If it has a commit, it also has a `StateRecord` in the *data*.
-2. Both are streams of msgpack arrays. A stream is cut into compressed notes (``manifest``, rule 4) at any byte.
-3. Nothing in them depends on the number of partitions. Later versions may append fields.
+Each handled session has a `StateEntry` in the *index*. If it has a commit, it also has a `StateRecord` in the *data*. Both are
+streams of msgpack arrays, which are cut into compressed notes at any byte. Nothing in them depends on the number of partitions.
+Later versions may append fields.
 """
 
 import zlib
@@ -76,7 +76,6 @@ class StreamWriter:
         self._paths: list[str] = []
 
     def add(self, packed: Iterable[bytes]) -> None:
-        """Append packed items."""
         for one in packed:
             self._waiting += one
             while len(self._waiting) >= self._file_bytes:

@@ -1,17 +1,12 @@
-"""The states of an export's actors and handlers (``state_files``). They are no history, so each run replaces them. Rules:
+"""Exports the states of actors and handlers (``state_files``). They are no history, so each run replaces them.
 
-1. The commits are read before the messages. So the export has every message that a state has handled, or has sent earlier.
-2. They are listed again afterwards. A session is *busy* if its commit has changed or its sends were stored meanwhile, or if it
-   has work that a connected worker is about to do. The messages may then include effects of calls that its state lacks.
-3. A handled session without a commit gets an entry too. It says where the group would begin.
-4. A run begins by removing the earlier states, so that none outlives a `forget`, or stands beside newer messages.
+A run first removes the earlier states, so that none outlives a `forget`, or stands beside newer messages. It reads the commits
+before the messages, so the export has every message that a state has handled, or has sent earlier. A record has what the newest
+commit refers to, and nothing that is superseded or deleted. A handled session without a commit gets an entry that says where
+the group would begin.
 
-Reads the `StateRecord`s of one group in one partition. Rules:
-
-1. A record has what the newest commit refers to, and nothing that is superseded or deleted.
-2. The commit's *sends* are written after it, so it alone does not say which are stored. Those that are leave the record,
-   because the export's messages have them. The seqs of the awaited ones are noted instead.
-3. A send's seq is found as a worker finds it: by repeating the send, which stores nothing.
+The commits are listed again afterwards. A session is *busy* if its commit has changed or its sends were stored meanwhile, or if
+it has work that a connected worker is about to do. The messages may then include effects of calls that its state lacks.
 """
 
 import asyncio
@@ -115,7 +110,11 @@ async def last_numbers(access: PartitionAccess, wanted: Collection[Numbered]) ->
 async def without_stored_sends(
     access: PartitionAccess, sender: str, commit: HandlerCommit, numbers: Mapping[Numbered, int]
 ) -> HandlerCommit:
-    """Apply rules 2 and 3. `numbers` has the `last_numbers` of the `outgoing` sends."""
+    """Remove the sends that are stored, because the export's messages have them. `numbers` has the `last_numbers` of all.
+
+    Sends are written after their commit, so it alone does not tell. The seq of an awaited one is noted instead. It is found as
+    a worker finds it: by repeating the send, which stores nothing.
+    """
     call_seqs, headers = [*commit.call_seqs], list[Sequence[Any]]()
     columns = {(target, identity, first_n): column for target, identity, first_n, column in commit.headers}
 
@@ -422,7 +421,6 @@ class StateExport:
         page: Sequence[SessionBounds],
         has_workers: bool,
     ) -> list[StateEntry]:
-        """Apply rules 2 and 3."""
         states = {one.session: self._read.get((names.group, one.session)) for one in page}
         states |= await _without_commits(access, names, checkpoint, [one for one in page if states[one.session] is None])
         heads = await access.heads(map(names.commits, states))

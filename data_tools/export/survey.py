@@ -1,37 +1,25 @@
 """The last step of an export's run: it reads the grants and keys, describes the sessions, and counts what is left behind.
 
-The grants of an export. They are a state and not a history, so each run replaces them. Rules:
+Grants and idempotency keys are no history, so a run replaces them. Both are notes of compressed msgpack arrays.
 
-1. The export has each member's current grants to the sessions that any of its runs has selected (`ExportScope`).
-2. Neither a revoked session nor a forgotten member stays in the export.
-3. A member's *version* is the last seq of its grants session, so versions from different exports of a system are comparable.
-4. The grants are in notes (``manifest``, rule 4), as compressed msgpack arrays of `GrantsOfMember`.
-
-The idempotency keys of an export. Only valid ones are kept, so a run replaces them, unless they are recent and
-no session has changed.
-
-The files are notes (``manifest``) with a compressed array of `ExportedKey`.
-
-Counts what a system has besides the messages, the states and the grants of an export.
-
-An internal session that ``stored_kinds`` does not describe is counted as "other", so a later release's kinds are reported too.
+- The export has each member's current grants to the sessions that any of its runs has selected (`ExportScope`). A member's
+  *version* is the last seq of its grants session, so versions from different exports of a system are comparable.
+- Only valid keys are kept. The earlier files stay if they are recent, and no session has changed.
+- An internal session that ``stored_kinds`` does not describe is counted as "other", so a later release's kinds are reported
+  too.
 """
 
 import asyncio
-import zlib
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
-from itertools import count, islice
+from itertools import batched
 from operator import itemgetter
 from typing import Final, NamedTuple
 
-import msgpack
-import pyarrow as pa
 from pydantic import TypeAdapter
 
 from trilogue import wire
-from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.format.grants import GRANTS, Grant, GrantTable, check_grantable, grants_session
 from trilogue.actors.protocol.format.handler_sessions import described_by
 from trilogue.actors.protocol.format.stored_kinds import GRANT_KIND, Moving, Reach, prefixes_in, stored_kind_of
@@ -42,7 +30,6 @@ from trilogue.actors.protocol.sequencing.conditional_writes import WRITE_ID_PREF
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SessionBounds
 from trilogue.data_tools.export.formats import DAMAGED
-from trilogue.data_tools.export.history_checks import HistoryChecks
 from trilogue.data_tools.export.manifest import ExportManifest, ExportScope, Round, Survey
 from trilogue.data_tools.export.sessions import WrittenSessions, are_intact, write_sessions_of
 from trilogue.data_tools.export.target import ExportTarget
@@ -65,8 +52,7 @@ _SHAPE: Final = TypeAdapter(list[GrantsOfMember])
 async def concurrently[Item, Result](work: Callable[[Item], Awaitable[Result]], items: Iterable[Item]) -> list[Result]:
     """Return the results of `work` in order. After an error, no call is left running."""
     results: list[Result] = []
-    waiting = iter(items)
-    while some := [*islice(waiting, REQUESTS_AT_ONCE)]:
+    for some in batched(items, REQUESTS_AT_ONCE, strict=False):
         for result in await asyncio.gather(*map(work, some), return_exceptions=True):
             if isinstance(result, BaseException):
                 raise result
@@ -118,32 +104,13 @@ async def current_grants(
     return await concurrently(read, sorted(heads))
 
 
-def packed_files(members: Iterable[GrantsOfMember], grants_max: int) -> Iterator[bytes]:
-    """Yield the contents of the files that hold these grants. A file ends with the member that reaches `grants_max`."""
-    some: list[GrantsOfMember] = []
-    size = 0
-    for one in members:
-        some.append(one)
-        if (size := size + 1 + len(one.levels)) >= grants_max:
-            yield zlib.compress(msgpack.packb(some))
-            some = []
-            size = 0
-    if some:
-        yield zlib.compress(msgpack.packb(some))
-
-
 def read_grants(target: ExportTarget, path: str) -> list[GrantsOfMember]:
-    """Read one file. Raises `FileNotFoundError`, or `pyarrow.ArrowInvalid` if it is damaged."""
-    if (data := target.read(path)) is None:
-        raise FileNotFoundError("it is missing")
-    try:
-        members = _SHAPE.validate_python(msgpack.unpackb(zlib.decompress(data)))
+    with target.unpacked(path, "grants") as content:
+        members = _SHAPE.validate_python(content)
         for one in members:
             grants_session(one.member)
             for session in one.levels:
                 check_grantable(session)
-    except ValueError, zlib.error, msgpack.UnpackException, UsageError:
-        raise pa.ArrowInvalid("it has no valid grants") from None
     return members
 
 
@@ -180,40 +147,24 @@ async def with_keys(
     is_recent = earlier is not None and 0 <= begun.began_us - earlier.keys_listed_us < KEYS_REUSED_US_MAX
     if earlier and is_recent and await asyncio.to_thread(are_intact, target, earlier.key_files):
         return replace(begun, key_files=earlier.key_files, keys_listed_us=earlier.keys_listed_us)
-    numbers = count(len(described.paths))  # These files continue the numbers of the other notes of their kind.
-    paths = await write_keys_of(
-        parts, layout, covers, begun.began_us, target, lambda: manifest.new_note("sessions", next(numbers))
-    )
-    return replace(begun, key_files=paths, keys_listed_us=begun.began_us)
-
-
-async def write_keys_of(
-    parts: ClientParts,
-    layout: Layout,
-    covers: Callable[[str], bool],
-    now_us: int,
-    target: ExportTarget,
-    new_path: Callable[[], str],
-) -> tuple[str, ...]:
-    """Write the keys that are valid at the log time `now_us`, and return the files. The caller lists them in the manifest."""
     paths: list[str] = []
     keys: list[ExportedKey] = []
 
     async def write() -> None:
-        paths.append(new_path())
-        await asyncio.to_thread(target.write, paths[-1], zlib.compress(msgpack.packb(keys)))
+        paths.append(manifest.new_note("sessions", len(described.paths) + len(paths)))  # They follow the descriptions.
+        await asyncio.to_thread(target.write_packed, paths[-1], keys)
         keys.clear()
 
     for stores in map(parts.tables.stores_of, layout.logs):
         after: tuple[str, str] | None = "", ""
         while after is not None:
-            page, after = await stores.get(wire.Keys(*after, now_us))
+            page, after = await stores.get(wire.Keys(*after, begun.began_us))
             keys += (one for one in map(ExportedKey._make, page) if _is_a_users(one) and covers(one.session))
             if len(keys) >= FILE_KEYS:
                 await write()
     if keys:
         await write()
-    return (*paths,)
+    return replace(begun, key_files=(*paths,), keys_listed_us=begun.began_us)
 
 
 def _is_a_users(key: ExportedKey) -> bool:
@@ -221,15 +172,10 @@ def _is_a_users(key: ExportedKey) -> bool:
 
 
 def read_keys(target: ExportTarget, path: str) -> list[ExportedKey]:
-    """Read one file. Raises `FileNotFoundError`, or `pyarrow.ArrowInvalid` if it is damaged."""
-    if (data := target.read(path)) is None:
-        raise FileNotFoundError("it is missing")
-    try:
-        keys = _KEYS_SHAPE.validate_python(msgpack.unpackb(zlib.decompress(data)))
+    with target.unpacked(path, "keys") as content:
+        keys = _KEYS_SHAPE.validate_python(content)
         for one in keys:
             check_key(one.key)
-    except ValueError, zlib.error, msgpack.UnpackException, UsageError:
-        raise pa.ArrowInvalid("it has no valid keys") from None
     return keys
 
 
@@ -304,7 +250,7 @@ async def begin_round(parts: ClientParts, layout: Layout, closing: str) -> Round
 
 async def take_survey(
     parts: ClientParts,
-    checks: HistoryChecks,
+    layout: Layout,
     target: ExportTarget,
     manifest: ExportManifest,
     selected: ExportScope,
@@ -324,12 +270,12 @@ async def take_survey(
             known |= {one.member: one for one in await asyncio.to_thread(read_grants, target, path)}
         except DAMAGED as error:
             warnings.append(f"{path} is unreadable ({error}), so the grants are exported again")
-    members = await current_grants(parts, checks.layout, covers, known, is_same_scope=scope == before.scope)
-    described = await write_sessions_of(parts, checks.layout, covers, target, manifest)
-    counts = await count_internal(parts, checks.layout, covers)
+    members = await current_grants(parts, layout, covers, known, is_same_scope=scope == before.scope)
+    described = await write_sessions_of(parts, layout, covers, target, manifest)
+    counts = await count_internal(parts, layout, covers)
     policy = await parts.links.status(policy_in)
     if begun is not None and (selected.is_everything or selected == scope):
-        begun = await with_keys(parts, checks.layout, covers, target, manifest, replace(begun, retention=policy), described)
+        begun = await with_keys(parts, layout, covers, target, manifest, replace(begun, retention=policy), described)
     else:
         begun = None
         counts["retention_rules"] = len(policy.rules) + bool(policy.keep_s) + bool(policy.keep_bytes)

@@ -1,24 +1,26 @@
-"""The destination of an export: a directory or an object store prefix (``file_trees``). Rules:
-
-1. Only files whose names match the export's pattern are ever removed (`manifest.is_ours`).
-2. An export locks the directory while it writes, if the file system has locks. The lock is released when the process exits.
-
-The columns of an export's files, and how they are written.
+"""The destination of an export, which is a directory or an object store prefix (``file_trees``), and the columns of its files.
 
 An export has the columns of `Client.table`, and then `text`: the body as a string, or a call as JSON. It is null for any other
 body. All files of an export have the same columns, because readers take the schema from any one of them.
+
+Some programs, such as Polars, read every file in a directory as data, regardless of its name. So all metadata is stored in
+*notes*: Parquet files with those columns and no rows, whose content is in the Parquet metadata.
 """
 
 import contextlib
+import zlib
 from base64 import b64decode, b64encode
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
+import msgpack
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from pyarrow import fs
 
+from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.runtime.private_files import create_folder, make_private
 from trilogue.client.calls.call_column import calls_of
 from trilogue.client.reading.tables import SCHEMA, with_headers_column
@@ -96,7 +98,7 @@ class ExportTarget(FileTree):
         return locked(Path(self.root), f"another export writes to {self.name} now")
 
     def read(self, path: str) -> bytes | None:
-        """Return the content of a metadata file, or None if it is missing. Raises `pyarrow.ArrowInvalid` if it is invalid."""
+        """Return the content of a note, or None if it is missing. Raises `pyarrow.ArrowInvalid` if it is invalid."""
         try:
             with self.open_input(path) as stream:
                 encoded = (pq.read_metadata(stream).metadata or {}).get(NOTE)
@@ -110,9 +112,22 @@ class ExportTarget(FileTree):
             raise pa.ArrowInvalid(f"{path} is damaged: {error}") from None
 
     def write(self, path: str, data: bytes) -> None:
-        """Write `data` as a metadata file (a Parquet file without rows), replacing any file at `path`."""
+        """Create or replace a note."""
         with self.writing(path) as stream, pq.ParquetWriter(stream, FILE_SCHEMA) as note:
             note.add_key_value_metadata({NOTE: b64encode(data)})
+
+    @contextlib.contextmanager
+    def unpacked(self, path: str, what: str) -> Iterator[Any]:
+        """Yield a note's compressed msgpack. Raises `FileNotFoundError`, or `pyarrow.ArrowInvalid` if the block refuses it."""
+        if (data := self.read(path)) is None:
+            raise FileNotFoundError("it is missing")
+        try:
+            yield msgpack.unpackb(zlib.decompress(data))
+        except ValueError, zlib.error, msgpack.UnpackException, UsageError:
+            raise pa.ArrowInvalid(f"it has no valid {what}") from None
+
+    def write_packed(self, path: str, content: object) -> None:
+        self.write(path, zlib.compress(msgpack.packb(content)))
 
     def has_folder(self, name: str) -> bool:
         if not self.is_local:

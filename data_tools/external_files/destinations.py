@@ -1,9 +1,9 @@
-"""Refuses a destination that would make a backup or an export useless, although writing to it would succeed. Rules:
+"""Refuses a destination that would make a backup or an export useless, although writing to it would succeed.
 
-1. A text that resembles a URL is no directory. `./` before it makes it one.
-2. A copy must survive the loss of the data directory and of the stores' directories, so it must lie outside them.
-3. A directory must not lie below a mount point of /etc/fstab that is not mounted, because it would be on another disk.
-4. A directory whose parent is missing is created with a warning, because that too suggests a disk that is not mounted.
+- A text that resembles a URL, such as `s3:/bucket`, is no directory. `./` before it makes it one.
+- A copy must survive the loss of the data directory and of the stores' directories, so it must lie outside them.
+- Below a mount point of /etc/fstab that is not mounted, it would be on another disk. A missing parent suggests the same, and
+  causes a warning.
 """
 
 import os
@@ -32,7 +32,7 @@ def resembles_url(text: str) -> bool:
 
 
 def local_path(where: str) -> Path | None:
-    """Return the absolute path that `where` names, or None for a URL. Raises `UsageError` for a mistyped URL (rule 1)."""
+    """Return the absolute path that `where` names, or None for a URL. Raises `UsageError` for a mistyped URL."""
     if _URL.match(where):
         return None
     if (found := _KNOWN_SCHEME.match(where) or _ANY_SCHEME.match(where)) or "://" in where:

@@ -1,21 +1,12 @@
-"""The files below a directory or an object store prefix (`s3://…`, `gs://…`), accessed through `pyarrow.fs`.
+"""The files below a directory or an object store prefix (`s3://…`, `gs://…`), for exports, remote backups and imports.
 
-Exports and backups write through this module. A file gets its final name only when it is complete. Rules:
+A file gets its final name only when it is complete. On a local disk, it is created without a name, synced, and then linked, so
+a killed process leaves nothing behind. Where that is impossible (object stores, some network file systems), it is written as
+`_writing-…` and then renamed. A URL may contain credentials, so all output uses `FileTree.name`, which hides them.
 
-1. On a local disk, a file is created without a name. It is written, synced, and then linked to its name. Other programs see
-   only complete files, and a killed process leaves nothing behind. Where that is impossible (object stores, some network file
-   systems), the file is written as `_writing-…` and then renamed.
-2. A URL may contain credentials, so all output uses `FileTree.name`, which hides them.
-3. An object store's files are read and written through a local copy, so that a failed transfer can be repeated
-  .
-
-Makes requests to an object store, and waits out its outages. Backups, exports and imports use it. Rules:
-
-1. A request that fails for a passing reason is repeated with back-off for `OUTAGE_S`, and standard error says so. A store that
-   has never responded is probably misnamed, so it gets only `FIRST_RESPONSE_S`.
-2. Arrow's calls cannot be interrupted. So each runs in a thread of its own, which a stop signal abandons.
-3. Arrow cannot abort a multipart upload. So a file below its part size of 10 MiB is sent to S3 in one request, which leaves
-   nothing behind if it fails.
+An object store's files pass through a local copy, so that a failed transfer can be repeated. A request that fails for a passing
+reason is repeated for `OUTAGE_S`, and standard error says so. A store that has never responded is probably misnamed, so it gets
+only `FIRST_RESPONSE_S`. Arrow's calls cannot be interrupted, so each runs in a thread of its own, which a stop signal abandons.
 """
 
 import asyncio
@@ -55,7 +46,8 @@ PAUSE_S_MAX: Final = 20.0
 SLOW_REQUEST_S: Final = 15.0
 STOP_POLL_S: Final = 0.1
 _S3_OPTIONS: Final = {"allow_delayed_open": True, "connect_timeout": 5.0, "request_timeout": 30.0}
-"""The first applies rule 3. On Linux, `request_timeout` limits the seconds without any progress, not the whole request."""
+"""Arrow cannot abort a multipart upload. With the first option, a file below 10 MiB takes one request, which leaves nothing
+behind if it fails. On Linux, `request_timeout` limits the seconds without any progress, not the whole request."""
 # Arrow raises plain `OSError`s, so only their text tells the reason.
 _NO_RESPONSE: Final = re.compile(r"AWS Error NETWORK_CONNECTION|curlCode: \d+")
 _BUSY: Final = re.compile(
@@ -288,7 +280,6 @@ class FileTree:
             raise
 
     def delete(self, path: str) -> None:
-        """Remove a file if it exists."""
         with contextlib.suppress(FileNotFoundError):
             self.request(lambda: self.system.delete_file(self._at(path)))
 

@@ -1,5 +1,6 @@
-"""`trilogue import`: loads an export, or a JSON Lines, Parquet or CSV file, into a running system.
+"""`trilogue import` and `write_sessions`: load an export, files or a Ray dataset into a running system.
 
-``staging`` groups the validated input by session, ``copying`` decides what is missing, and ``loading`` sends that as
-placements, which use only record kinds that all stores know.
+``job`` runs the steps. ``sources`` opens the input, and a reader for its format yields *records*. ``rows`` validates them,
+``staging`` groups the rows by session, and ``loading`` stores what is missing. The export of another system is a *move* instead
+(``moving``), which also keeps stored times, keys, grants and states.
 """

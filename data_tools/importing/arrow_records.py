@@ -1,10 +1,8 @@
-"""Reads the typed formats that pyarrow knows: Parquet, Arrow IPC (Feather) and ORC.
+"""Reads Parquet, Arrow IPC (Feather) and ORC files, and converts Arrow values to Python, also for `write_sessions`.
 
-Converts Arrow values to Python, for `trilogue import` and `write_sessions`. Rules:
-
-1. A type is converted in the same way at any depth. Encodings, such as dictionaries and runs, leave no trace.
-2. A small encoded array may stand for gigabytes. So values are converted one at a time, unless their decoded size is known.
-3. The result does not depend on pyarrow's version, or on whether pandas is installed.
+A type is converted in the same way at any depth, whatever pyarrow's version, and with or without pandas. Encodings, such as
+dictionaries and runs, leave no trace. A small encoded array may stand for gigabytes, so values are converted one at a time,
+unless their decoded size is known.
 """
 
 import errno

@@ -1,17 +1,12 @@
-"""A write task of `write_sessions`: it sends rows, each under its idempotency key. Rules:
+"""A write task of `write_sessions`: it converts a block of a Ray dataset into messages, and sends each under its key.
 
-1. A session's rows are stored in the given order, which the client keeps (G4).
-2. No row is given up while later ones are sent. An attempt therefore leaves a prefix of each session's rows, and a repeated or
-   concurrent attempt continues in the same order.
-3. A row whose key has another body is counted, and the rows after it are still sent.
+Ray gives all values of a block one type: beside `{"a": 1.5, "b": 2}`, the dict `{"a": 1}` becomes `{"a": 1.0, "b": None}`. A
+decimal may also get more places, and a time another zone. A body must not depend on its neighbours, so it is stored in a form
+that shows none of that (`_canonical`).
 
-This module does not import Ray.
-
-Converts the blocks of a Ray dataset into the messages of `write_sessions`. This module does not import Ray.
-
-Ray gives all values of a block one type. A dict thereby gets the members of its neighbours as nulls, and in their order. An
-integer may become a float, a decimal gets more places, and a time another zone. A body must not depend on that, so it is
-stored in a form that shows none of it (`_canonical`).
+The client keeps the order of a session's rows, and no row is given up while later ones are sent. An attempt therefore leaves a
+prefix of each session's rows, and a repeated or concurrent one continues in the same order. A row whose key has another body is
+counted, and the rows after it are still sent. This module does not import Ray.
 """
 
 import asyncio
@@ -42,6 +37,7 @@ from trilogue.data_tools.importing.values import (
     kept_headers,
     name_of,
 )
+from trilogue.data_tools.portions import in_portions
 
 KEEP, OMIT = NULLS = "keep", "omit"
 type Kept = tuple[tuple[str, str], ...]
@@ -228,17 +224,7 @@ async def write_rows(client: Client, rows: Iterable[BlockRow]) -> Written:
 
 
 def slices(rows: Iterable[BlockRow]) -> Iterator[list[BlockRow]]:
-    """Yield the rows in portions of a bounded size."""
-    portion: list[BlockRow] = []
-    size_bytes = 0
-    for row in rows:
-        portion.append(row)
-        size_bytes += len(row.body)
-        if len(portion) == SLICE_ROWS or size_bytes >= SLICE_BYTES:
-            yield portion
-            portion, size_bytes = [], 0
-    if portion:
-        yield portion
+    return in_portions(rows, lambda row: len(row.body), SLICE_BYTES, SLICE_ROWS)
 
 
 class _Sending:

@@ -1,11 +1,10 @@
-"""Finds the fields of a message in a *record*, which maps the input's column names to values. Rules:
+"""Finds the fields of a message in a *record*, which maps the input's column names to values.
 
-1. Names match regardless of case and surrounding spaces; for example, "Sent At" matches `sent_at`.
-2. A name with dots is a column of that name, or else a path into a nested value, such as `author.name` or `parts.0`.
-3. A record may lack an optional field, or one with a default. But every column that the user names must occur somewhere.
-4. A column that is kept (``values``) may hold another field as well.
-5. A JSON wrapper or a folder may give the session and the sender too. `../NAME` is its column, and `./NAME` the record's own.
-6. The report names each column that holds no field, and each member that the paths into a nested value pass by.
+- Names match regardless of case and surrounding spaces: "Sent At" matches `sent_at`.
+- A name with dots is a column of that name, or else a path into a nested value, such as `author.name` or `parts.0`.
+- A JSON wrapper or a folder may give the session and the sender too. `../NAME` is its column, and `./NAME` the record's own.
+- A record may lack an optional field, or one with a default. But every column that the user names must occur somewhere.
+- A column that is kept (``values``) may hold another field as well. The report names each column and member that holds none.
 """
 
 import shlex
@@ -33,7 +32,7 @@ _DERIVED: Final = {"n", "stored_at", "stored_at_us", "partition", "call"}
 
 
 class NestedKeys:
-    """Finds keys in the objects of one record, by rule 1. It normalizes each object's keys at most once."""
+    """Finds keys in the objects of one record, as columns are found. It normalizes each object's keys at most once."""
 
     def __init__(self) -> None:
         self._by_object: dict[int, dict[str, Any]] = {}
@@ -56,8 +55,6 @@ class _Use(NamedTuple):
 
 
 class FieldLocation(NamedTuple):
-    """The location of a field in a record."""
-
     column: str
     path: tuple[str, ...] = ()
 
@@ -159,7 +156,6 @@ class Columns:
         return {found[field].column for field in self.body_among(found)}
 
     def fields_in(self, names: tuple[str, ...]) -> frozenset[str]:
-        """Return the fields that these columns hold."""
         return frozenset(self._match(names))
 
     def named_array(self, keys: Iterable[str]) -> str | None:
@@ -323,7 +319,6 @@ class Columns:
 
 
 def value_at(record: Any, keys: Iterable[Any]) -> Any:
-    """Return the nested value to which the keys lead."""
     for key in keys:
         record = record[key]
     return record

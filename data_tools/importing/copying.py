@@ -1,20 +1,15 @@
-"""Copies the rows of an export into the target of a move, with their stored times and keys (``sequencing.copies``). Rules:
+"""Copies the rows of an export into the target of a move, with their stored times and keys (``sequencing.copies``).
 
-1. The target's last seqs say what it lacks. A data file is read only if it has such rows, or the body of a missing edit. Those
-   seqs are not even looked up for a file that an earlier round has copied whole. If that holds for all files, none is read.
-2. Stored times never decrease within a log, so each partition gets its rows in the order of those times. A round before the
-   last leaves out the rows that were stored while it was exported, because other partitions may have older ones to come.
-3. The rows wait in a temporary SQLite file, so that memory stays bounded.
+The target's last seqs say what it lacks. A data file is read only if it has such rows, or the body of a missing edit. Stored
+times never decrease within a log, so each partition gets its rows in the order of those times. A round before the last leaves
+out the rows that were stored while it was exported, because other partitions may have older ones to come.
 
-Which files of an export the target of a move has whole, so that a later round can pass over them. Pure.
-
-A file never gains content under its name. So the target records digests of names, which a copy of the export that was continued
-separately does not match.
+A later round does not even look up the seqs of a file that an earlier one has copied whole. A file never gains content under
+its name, so the target records digests of names, which a copy of the export that was continued separately does not match.
 """
 
 import asyncio
 import hashlib
-import sqlite3
 from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple
@@ -57,10 +52,10 @@ from trilogue.data_tools.export.large_calls import EXPORTED, split_exported
 from trilogue.data_tools.export.manifest import DataFile, ExportManifest, messages_in, per_row, rows_of
 from trilogue.data_tools.export.sessions import ExportedSession
 from trilogue.data_tools.export.survey import read_keys
-from trilogue.data_tools.export.target import ExportTarget
 from trilogue.data_tools.importing import old_exports
-from trilogue.data_tools.importing.descriptions import Descriptions
+from trilogue.data_tools.importing.descriptions import Descriptions, ImportedExport
 from trilogue.data_tools.importing.requests import Requests, patiently
+from trilogue.data_tools.importing.temporary_database import TemporaryDatabase
 
 _DIGEST_BYTES: Final = 7
 
@@ -96,7 +91,6 @@ def copied_in(states: list[MoveState]) -> tuple[int, ...]:
 
 
 def present_of(manifest: ExportManifest, states: list[MoveState]) -> Present:
-    """Compare a manifest with what the target has recorded."""
     if len(recorded := copied_in(states)) != len(CopiedFiles._fields):
         return Present()
     before = CopiedFiles(*recorded)
@@ -119,7 +113,6 @@ LATE_US_MAX: Final = 10_000_000
 """A message whose commit took long may miss its round. It gets the time of the message before it, up to this much later."""
 BEGIN_AGAIN: Final = "begin the move again, with an empty export directory and a new system"
 _TABLES: Final = """
-    PRAGMA journal_mode = OFF;
     PRAGMA cache_size = -32768;
     CREATE TABLE sessions (name TEXT PRIMARY KEY, done, has_calls DEFAULT 0) WITHOUT ROWID;
     CREATE TABLE keys (session TEXT, seq, key TEXT, PRIMARY KEY (session, seq)) WITHOUT ROWID;
@@ -130,42 +123,26 @@ _TABLES: Final = """
 _COLUMNS: Final = ["session", "seq", "sender_id", "n", "sent_at", "stored_at", "body", "headers"]
 
 
-class Copier:
-    """Copies one round: await `read`, and then `store`. `is_wanted` is false for an excluded session.
+class Copier(TemporaryDatabase):
+    """Copies one round: await `read`, and then `store`. The methods raise `Unavailable`."""
 
-    The methods raise `Unavailable`, or `sqlite3.Error` if the temporary directory is full.
-    """
-
-    def __init__(
-        self,
-        client: Client,
-        target: ExportTarget,
-        manifest: ExportManifest,
-        descriptions: Descriptions,
-        is_wanted: Callable[[str], bool],
-    ) -> None:
+    def __init__(self, client: Client, export: ImportedExport, descriptions: Descriptions) -> None:
+        super().__init__(_TABLES)
         self._client = client
         self._parts = parts_of(client)
         self._requests = Requests(client)
-        self._target = target
-        self._manifest = manifest
+        self._export = export
+        self._target, self._manifest, self._is_wanted = export
         self._descriptions = descriptions
-        self._is_wanted = is_wanted
         self._layout: Layout = self._parts.links.known_layout
-        self._database = sqlite3.connect("", check_same_thread=False)
-        self._database.executescript(_TABLES)
         self.files_read = self.sessions = self.present = self.missing = self.stored = 0
-        self._whole_files = len(manifest.files)  # The first files, of which no row is left for a later round.
+        self._whole_files = len(self._manifest.files)  # The first files, of which no row is left for a later round.
         self._has_all_keys = True
 
     @property
     def copied(self) -> CopiedFiles:
         """What the target has whole once `store` has returned, unless sessions are excluded."""
         return CopiedFiles.of(self._manifest, self._whole_files, has_keys=self._has_all_keys)._replace(sessions=self.sessions)
-
-    def close(self) -> None:
-        """Remove the temporary file."""
-        self._database.close()
 
     def done(self, session: str) -> int:
         """Return the seq up to which the session had nothing to copy, or 0 if it has no rows."""
@@ -179,12 +156,11 @@ class Copier:
 
     def gets_rows(self, session: str) -> bool:
         """Return whether this round copies anything into the session."""
-        return self._database.execute("SELECT 1 FROM rows WHERE session = ?", (session,)).fetchone() is not None
+        return self._has("SELECT 1 FROM rows WHERE session = ?", session)
 
     def has_deleted_calls(self, described: ExportedSession) -> bool:
         """Return whether the session gets the keys of deleted calls in this round."""
-        query = "SELECT 1 FROM keys WHERE session = ? AND seq <= ?"
-        return self._database.execute(query, (described.name, described.properties.after)).fetchone() is not None
+        return self._has("SELECT 1 FROM keys WHERE session = ? AND seq <= ?", described.name, described.properties.after)
 
     def actors(self) -> Iterator[str]:
         """Yield the sessions that get calls in this round which count as imported."""
@@ -290,10 +266,7 @@ class Copier:
                 raise InvalidImport(f"{text}: export again, or import what it has with --messages-only. Nothing was stored")
 
     async def _read_keys(self, path: str, before_us: int) -> None:
-        try:
-            keys = await asyncio.to_thread(read_keys, self._target, path)
-        except DAMAGED as error:
-            raise InvalidImport(f"{self._target.name}: {path} has the idempotency keys, but {error}: export again") from None
+        keys = await asyncio.to_thread(self._export.read, read_keys, path, "has the idempotency keys")
         self._has_all_keys &= all(one.stored_at_us < before_us for one in keys)
         keys = [one for one in keys if one.stored_at_us < before_us and self._is_wanted(one.session)]
         heads = await self._heads([*{one.session for one in keys}])
@@ -318,13 +291,8 @@ class Copier:
                 )
 
     async def store(self, on_step: Callable[[], object]) -> None:
-        """Store the rows that `read` has found."""
-        if self._has_rows:
+        if self._has("SELECT 1 FROM rows"):
             await for_each(iter(range(self._layout.partitions)), partial(self._store_partition, on_step), PARTITIONS_AT_ONCE)
-
-    @property
-    def _has_rows(self) -> bool:
-        return self._database.execute("SELECT 1 FROM rows").fetchone() is not None
 
     async def _store_partition(self, on_step: Callable[[], object], partition: int) -> None:
         query = """

@@ -1,17 +1,16 @@
-"""Reads delimited text. Rules:
+"""Reads delimited text, in these *dialects*::
 
-1. The header is the first line that names the most required columns, separated by one of the `DELIMITERS`. Earlier lines are
-   titles. Only titles and empty rows are skipped, with a note. A record has the number of its first line.
-2. A file does not name its dialect. Unless the user does, all dialects in which the file is valid must give the
-   same rows. Checking this takes several passes, so the rows are first copied to a temporary file.
+    csv       A field may be in quotes, where a quote is doubled.
+    pandas    The same, and ids such as 42.0 are whole numbers.
+    spark     A field may be in quotes, where a backslash precedes a quote or a backslash.
+    plain     Every character is text. No field contains the delimiter or a line end.
+    postgres  Quotes are text, a backslash starts an escape, and `\\N` is null. MySQL writes this too.
 
-The ways in which programs write special characters into delimited text. The module `csv` splits the rows of each.
+A file does not name its dialect. Unless the user does, all dialects in which the file is valid must give the same rows.
+Checking this takes several passes, so the rows are first copied to a temporary file.
 
-csv       A field may be in quotes, where a quote is doubled.
-pandas    The same, and ids such as 42.0 are whole numbers.
-spark     A field may be in quotes, where a backslash precedes a quote or a backslash.
-plain     Every character is text. No field contains the delimiter or a line end.
-postgres  Quotes are text, a backslash starts an escape, and `\\N` is null. MySQL writes this too.
+The header is the first line that names the most required columns, separated by one of the `DELIMITERS`. Earlier lines are
+titles. Only titles and empty rows are skipped, with a note. A record has the number of its first line.
 """
 
 import csv
@@ -19,7 +18,7 @@ import os
 import re
 import tempfile
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice, tee
+from itertools import chain, islice, tee
 from typing import IO, Final, NamedTuple
 
 from trilogue.data_tools.importing.findings import Unreadable
@@ -32,6 +31,7 @@ from trilogue.data_tools.importing.reading import (
     Reading,
     in_blocks,
 )
+from trilogue.data_tools.portions import in_portions
 
 CSV, PANDAS, SPARK, PLAIN, POSTGRES = DIALECTS = "csv", "pandas", "spark", "plain", "postgres"
 _NULL: Final = "\ud800"  # No decoded text has this.
@@ -130,13 +130,8 @@ def csv_records(lines: Iterator[str], reading: Reading, dialect: str | None) -> 
     header = _find_header(top, reading)
     with tempfile.TemporaryFile("w+", encoding="utf-8", newline="") as copy:
         reading.fraction = float
-        piece, size = top[header.number :], 0
-        for line in lines:  # Each write to a file that is also read is slow.
-            piece.append(line)
-            if (size := size + len(line)) >= PIECE_CHARACTERS_MAX:
-                copy.write("".join(piece))
-                piece, size = [], 0
-        copy.write("".join(piece))
+        # Each write to a file that is also read is slow.
+        copy.writelines(map("".join, in_portions(chain(top[header.number :], lines), len, PIECE_CHARACTERS_MAX)))
         size_bytes = max(copy.tell(), 1)
         chosen = dialect or _only_dialect(copy, header, reading)
         reading.fraction = lambda: 1 if copy.closed else os.lseek(copy.fileno(), 0, os.SEEK_CUR) / size_bytes

@@ -1,12 +1,9 @@
 """`write_sessions`: stores the rows of a Ray dataset as messages, each once, although Ray repeats tasks.
 
-1. Each row is sent under an idempotency key from its own data (``block_writer``). A position would not do: a repeated task may
-   get other rows, or the same rows in another order.
-2. The dataset is computed and checked before anything is stored. With `order`, a shuffle then brings all rows of a session into
-   one table. It moves finished messages, because Ray would merge the types of all blocks.
-3. A task returns its error instead of raising it. Ray would wrap it, and may be configured to ignore it.
-
-This module imports Ray only when it is called.
+Each row is sent under an idempotency key from its own data (``block_writer``). A position would not do: a repeated task may get
+other rows, or the same rows in another order. The dataset is computed and checked before anything is stored. With `order`, a
+shuffle then brings all rows of a session into one table. It moves finished messages, because Ray would merge the types of all
+blocks. This module imports Ray only when it is called.
 """
 
 import zlib
@@ -171,7 +168,7 @@ def _rows_in(table: pa.Table, fields: Fields, kept: Kept) -> Iterator[BlockRow]:
 
 
 def write_in_task(table: pa.Table, found: DiscoveredSystem, fields: Fields, kept: Kept = ()) -> Written | TrilogueError:
-    """Send one table's rows through a new client (rule 3)."""
+    """Send one table's rows. An error is returned, because Ray would wrap a raised one, and may be configured to ignore it."""
 
     async def write() -> Written:
         address = ",".join(found.addresses)

@@ -1,8 +1,7 @@
-"""The sessions that an export describes (``export.sessions``), in a temporary SQLite file, so that memory stays bounded."""
+"""An export as an import reads it, and the sessions that it describes (``export.sessions``)."""
 
-import sqlite3
 from collections.abc import Callable, Iterator
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import InvalidImport
 from trilogue.actors.protocol.format.records import Properties
@@ -10,9 +9,9 @@ from trilogue.data_tools.export.formats import DAMAGED
 from trilogue.data_tools.export.manifest import ExportManifest
 from trilogue.data_tools.export.sessions import ERASED_CRC, ExportedEdit, ExportedSession, read_session_page
 from trilogue.data_tools.export.target import ExportTarget
+from trilogue.data_tools.importing.temporary_database import TemporaryDatabase
 
 _TABLES: Final = """
-    PRAGMA journal_mode = OFF;
     CREATE TABLE sessions (
         name TEXT PRIMARY KEY, first_seq, last_seq, creator, content_type TEXT, closed, after, life, revision
     ) WITHOUT ROWID;
@@ -20,37 +19,41 @@ _TABLES: Final = """
 """
 
 
-class Descriptions:
-    """It is empty until `read` is called. Its methods raise `sqlite3.Error` if the temporary directory is full."""
+class ImportedExport(NamedTuple):
+    """`is_wanted` is false for a session that the import leaves out."""
+
+    target: ExportTarget
+    manifest: ExportManifest
+    is_wanted: Callable[[str], bool]
+
+    def read[Content](self, reader: Callable[[ExportTarget, str], Content], path: str, what: str) -> Content:
+        """Read a note. If it is unreadable, raise an `InvalidImport` that says `what` the note does."""
+        try:
+            return reader(self.target, path)
+        except DAMAGED as error:
+            raise InvalidImport(f"{self.target.name}: {path} {what}, but {error}: export again") from None
+
+
+class Descriptions(TemporaryDatabase):
+    """It is empty until `read` is called."""
 
     def __init__(self) -> None:
-        # `terminal.run` may use this connection from another thread.
-        self._database = sqlite3.connect("", check_same_thread=False)
-        self._database.executescript(_TABLES)
+        super().__init__(_TABLES)
         self.count = 0
 
-    def close(self) -> None:
-        """Remove the temporary file."""
-        self._database.close()
-
-    def read(self, target: ExportTarget, manifest: ExportManifest, is_wanted: Callable[[str], bool]) -> None:
-        """Add the export's sessions that `is_wanted` accepts. Raises `InvalidImport` if a file is unreadable."""
-        for path in manifest.session_files:
-            try:
-                page = read_session_page(target, path)
-            except DAMAGED as error:
-                raise InvalidImport(f"{target.name}: {path} describes the sessions, but {error}: export again") from None
+    def read(self, export: ImportedExport) -> None:
+        for path in export.manifest.session_files:
+            page = export.read(read_session_page, path, "describes the sessions")
             sessions = [
                 (one.name, one.first_seq, one.last_seq, one.creator, *one.properties)
                 for one in page.sessions
-                if is_wanted(one.name)
+                if export.is_wanted(one.name)
             ]
             self._database.executemany("INSERT OR REPLACE INTO sessions VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", sessions)
             self._database.executemany("INSERT OR REPLACE INTO edits VALUES (?, ?, ?, ?, ?)", page.edits)
             self.count += len(sessions)
 
     def of(self, session: str) -> ExportedSession | None:
-        """Return the session's description, or None if it has none."""
         if not self.count:
             return None
         found = self._database.execute("SELECT * FROM sessions WHERE name = ?", (session,)).fetchone()
@@ -67,7 +70,7 @@ class Descriptions:
 
     @property
     def has_edits(self) -> bool:
-        return self._database.execute("SELECT 1 FROM edits").fetchone() is not None
+        return self._has("SELECT 1 FROM edits")
 
     def edited(self) -> list[str]:
         """Return the sessions that have edits."""

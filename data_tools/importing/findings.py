@@ -1,7 +1,4 @@
-"""What an import tells its user about the input: bad rows, warnings and notes.
-
-Shows the progress of an import's current step, as lines of text or as a bar.
-"""
+"""What an import tells its user: bad rows, warnings, notes, and the progress of its current step."""
 
 import logging
 import time
@@ -100,7 +97,6 @@ class InputFindings:
 
 
 def short(value: object) -> str:
-    """Return a value of the input as it is quoted in a message."""
     text = repr(value)
     return text if len(text) <= 60 else f"{text[:59]}…"
 

@@ -24,7 +24,7 @@ from trilogue.data_tools.export.target import ExportTarget
 from trilogue.data_tools.external_files.urls import shown_url, without_secrets
 from trilogue.data_tools.importing.columns import ORDER, Columns
 from trilogue.data_tools.importing.csv_records import PANDAS
-from trilogue.data_tools.importing.descriptions import Descriptions
+from trilogue.data_tools.importing.descriptions import Descriptions, ImportedExport
 from trilogue.data_tools.importing.findings import InputFindings, Meter, Unreadable, share
 from trilogue.data_tools.importing.loading import Loader, warn_about_workers
 from trilogue.data_tools.importing.moving import MoveRound, note_move
@@ -132,8 +132,7 @@ def import_messages(
 
     Raises `InvalidImport` for bad rows, and for an input with two readings, naming the option that decides. Raises
     `ImportConflict` for sessions that already have different messages, or a system that cannot take the round.
-    It can also raise `Forbidden`, `UsageError` or
-    `OSError`. After `Unavailable`, repeat the call to import the rest.
+    It can also raise `Forbidden`, `UsageError` or `OSError`. After `Unavailable`, repeat the call to import the rest.
     """
     options = ImportOptions(
         os.fspath(source), columns or {}, defaults or {}, exclude, revive, encoding, dialect, time_format, dry_run, time_zone,
@@ -213,15 +212,12 @@ class ImportJob:
             self._check_excluded()
             self._findings.check()
 
-        is_wanted, findings = self._parser.is_wanted, self._findings
+        export, excludes = ImportedExport(target, manifest, self._parser.is_wanted), bool(self._parser.unmatched)
         move = MoveRound(
-            client, target, manifest, is_wanted, findings, self._meter,
-            is_source_stopped=options.source_stopped, has_exclusions=bool(self._parser.unmatched),
-        )  # fmt: skip
-        try:
+            client, export, self._findings, self._meter, is_source_stopped=options.source_stopped, has_exclusions=excludes
+        )
+        with _advising_to_repeat():
             return run(move.run(check_options, dry_run=options.dry_run))
-        except Unavailable as error:
-            raise Unavailable(f"{error}; a repeated import stores only what is missing") from None
 
     def _import_messages(self, client: Client) -> dict[str, Any]:
         with closing(Staging(self._findings)) as staging, closing(Descriptions()) as descriptions:
@@ -272,7 +268,7 @@ class ImportJob:
         """Read where an export's sessions begin, unless the options give its rows other sessions or seqs."""
         is_rearranged = any(self._columns.named.get(field, field) != field for field in ("session", "seq"))
         if (export := self._source.export) is not None and not is_rearranged:
-            descriptions.read(*export, lambda session: not any(fnmatchcase(session, one) for one in self._revived))
+            descriptions.read(ImportedExport(*export, lambda name: not any(fnmatchcase(name, one) for one in self._revived)))
 
     def _check_excluded(self) -> None:
         for pattern in self._parser.unmatched:
@@ -311,21 +307,17 @@ class ImportJob:
                 revived=self._revived,
                 descriptions=descriptions,
             )
-            try:
+            with _advising_to_repeat():
                 meter.begin("checking", *share(lambda: loader.checked, staging.session_count, "session"))
                 await loader.check(meter.tick)
                 await loader.warn_about_deleted(self._source.deletions(), meter.tick)
                 warn_about_workers(staging, findings, meter.tick)
                 meter.warn(findings.new_warnings())
                 if not self._options.dry_run:
-                    export = self._source.export
-                    is_foreign = export is not None and export[1].cluster != parts_of(client).tables.cluster
-                    if export is not None and is_foreign:
+                    if (export := self._source.export) is not None and export[1].cluster != parts_of(client).tables.cluster:
                         await note_move(client, export[1])
                     meter.begin("storing", *share(lambda: loader.present + loader.stored, staging.message_count, "message"))
                     await loader.store(meter.tick)
-            except Unavailable as error:
-                raise Unavailable(f"{error}; a repeated import stores only what is missing") from None
         return loader
 
 
@@ -338,6 +330,14 @@ def _hiding_secrets(source: str) -> Iterator[None]:
         if shown_url(source) == source:
             raise
         raise type(error)(without_secrets(str(error), source)) from None
+
+
+@contextmanager
+def _advising_to_repeat() -> Iterator[None]:
+    try:
+        yield
+    except Unavailable as error:
+        raise Unavailable(f"{error}; a repeated import stores only what is missing") from None
 
 
 def _patterns(argument: str, patterns: Iterable[str]) -> list[str]:

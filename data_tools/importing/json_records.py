@@ -1,11 +1,10 @@
-"""Reads JSON Lines and JSON documents. Rules:
+"""Reads JSON Lines and JSON documents.
 
-1. A document is a series of objects, or of arrays of objects. They are all records, or all wrappers, whose other
-   members may name the session and the sender.
-2. A body or a kept column is never changed: a JSON value keeps its exact text, because parsing could round its numbers.
-3. A wrapper may have any size. Its arrays then wait in temporary files, because the session's name may follow them.
+A document is a series of objects, or of arrays of objects. They are all messages, or all *wrappers*, as in `{"session": "a",
+"messages": […]}`, whose other members may name the session and the sender. A wrapper may have any size. Its arrays then wait in
+temporary files, because the session's name may follow them.
 
-Decides whether a JSON object is a message, or a *wrapper* around an array of messages, as in `{"messages": […]}`.
+A body or a kept column is never changed: a JSON value keeps its exact text, because parsing could round its numbers.
 """
 
 import json
@@ -23,8 +22,8 @@ from trilogue.data_tools.importing.json_text import (
     JsonScanner,
     JsonText,
     SourceTexts,
-    SpelledFloat,
     ValueTooLong,
+    decode_spelled,
     decoded,
     without_duplicates,
 )
@@ -205,7 +204,7 @@ class _Reader:
                 sources, record = SourceTexts(text), SpelledRecord(record)
                 record.spelled = spelled = {}
             source = sources.at(keys)
-            spelled[field] = json.loads(source, parse_float=SpelledFloat) if field == "headers" else JsonText(source)
+            spelled[field] = decode_spelled(source) if field == "headers" else JsonText(source)
         return record
 
 

@@ -1,8 +1,7 @@
-"""Writes the values of typed inputs as JSON.
+"""All JSON of an import: it writes the values of typed inputs, and scans arrays and objects of any size.
 
-Steps through the entries of JSON arrays and objects of any size. `json` parses each value, and a repeated key is an error.
-
-The streaming parsers of other libraries cannot return a value's source text, which an import stores and hashes.
+`json` parses each value, and a repeated key is an error. The streaming parsers of other libraries cannot return a value's
+source text, which an import stores and hashes.
 """
 
 import json
@@ -117,6 +116,7 @@ def without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 DECODER: Final = json.JSONDecoder(object_pairs_hook=without_duplicates)
+decode_spelled: Final = json.JSONDecoder(parse_float=SpelledFloat, object_pairs_hook=without_duplicates).decode
 
 
 def decoded(text: str) -> Any:

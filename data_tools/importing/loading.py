@@ -1,34 +1,27 @@
-"""Stores the validated input of an import (``staging``) in a system, as placements (``protocol.sequencing.placements``). Rules:
+"""Compares the validated input of an import (``staging``) with a system, and stores what is missing as placements.
 
-1. Every session is checked (``copying``) before anything is stored.
-2. A session has at most one placement in flight. If another client writes to the session between two placements, that session
-   stops with a conflict. The import of the other sessions continues.
-3. If the session is deleted between two placements, it also stops, and the placement that followed is deleted too.
+An import keeps its progress only in the target system. Each placement (``protocol.sequencing.placements``) has a *marker*: a
+sender id that is derived from the fingerprint of the input so far. The log keeps it permanently, so markers must never change.
 
-The *markers* by which an import recognizes its earlier runs. The log keeps them permanently, as sender ids.
+Every session is checked before anything is stored. Suppose that the input has seqs 1 to 10 of a session:
 
-Each placement has a marker, which for rows is derived from fingerprints (``staging``). Markers must never change.
+- *It ends at seq 6.* If a marker shows that these are the input's, the import resumes at 7. Otherwise the messages are
+  compared, and a difference is a *conflict*. A message of an export matches by its seq, sender and send time. Another body then
+  means that the original was edited, and the edit is repeated, unless the message is edited here too.
+- *It was deleted at seq 6.* If a marker shows that it had the input's messages, or the input is a copy of a system's, only 7 to
+  10 are stored, unless the user *revives* the session. Any other input is *shifted* to seqs 7 to 16. If it is unclear which
+  applies, as always after a `forget` or an erasure, that is a conflict.
+- *The export's system has trimmed 1 to 6.* They are skipped, unless the user revives the session, or has begun it.
 
-Tells the user what workers will do with imported calls and imported messages of handlers (``workers.rules.imports``).
-
-Compares a session of the input (``staging``) with the system, and decides what must be stored. Rules:
-
-1. An import keeps its progress only in the target system. If a marker shows that the session ends with a part of
-   the input, the import resumes there. Otherwise the stored messages are compared with the input. A difference is a *conflict*.
-2. A message of an export matches a stored message if they have the same seq, sender and send time. If their bodies differ, the
-   original was edited since the last import, and the import repeats that edit in the target system. Replacing a message that
-   is already edited there is a conflict, unless it is erased.
-3. Deleted messages are not stored again, unless the user *revives* their session. They are recognized by a marker, or by their
-   seqs if the input is a copy of a system's messages. The input's later messages are stored.
-4. Any other input for a deleted session is *shifted*, so that it follows the deleted seqs. If it is unclear whether an input
-   has deleted messages, that is a conflict. It is always unclear after a `forget` or an erasure.
-5. The rows that the export's system has trimmed are skipped, unless the user revives their session or has begun it.
+A session has at most one placement in flight. If another client writes to it between two placements, it stops with a conflict,
+and the others continue. If it is deleted between two, the placement that followed is deleted too.
 """
 
 import asyncio
 import hashlib
 import re
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from functools import lru_cache, partial
 from itertools import chain, groupby, islice, takewhile
@@ -70,6 +63,7 @@ from trilogue.data_tools.importing.staging import (
     Staging,
     filler,
 )
+from trilogue.data_tools.portions import in_portions
 
 
 def completed(last: StagedMessage | StagedSession) -> str:
@@ -127,7 +121,7 @@ def has_calls(staging: Staging, session: str) -> bool:
 
 
 def warn_about_workers(staging: Staging, findings: InputFindings, on_step: Callable[[], object]) -> None:
-    """Warn about the planned sessions that get new messages."""
+    """Tell the user what workers will do with the imported calls and messages of handlers (``workers.rules.imports``)."""
     is_actor = lru_cache(maxsize=ACTORS_CACHED_MAX)(partial(has_calls, staging))
     for session in staging.sessions():
         if session.plan.done < session.last_seq and is_actor(session.name):
@@ -173,26 +167,17 @@ class Conflict(Exception):
     """A session cannot be imported. The message continues a sentence that begins with the session."""
 
 
+@dataclass(frozen=True, slots=True)
 class Planner:
-    """Plans sessions. `is_copy` is true if the input's seqs are those of a system. `revived` has patterns of sessions."""
+    """Plans sessions. `_is_copy` is true if the input's seqs are those of a system. `_revived` has patterns of sessions."""
 
-    def __init__(
-        self,
-        requests: Requests,
-        staging: Staging,
-        findings: InputFindings,
-        is_export: bool,
-        is_copy: bool,
-        revived: Sequence[str],
-        descriptions: Descriptions,
-    ) -> None:
-        self._requests = requests
-        self._staging = staging
-        self._findings = findings
-        self._is_export = is_export
-        self._is_copy = is_copy or is_export
-        self._revived = revived
-        self._descriptions = descriptions
+    _requests: Requests
+    _staging: Staging
+    _findings: InputFindings
+    _is_export: bool
+    _is_copy: bool
+    _revived: Sequence[str]
+    _descriptions: Descriptions
 
     async def plan(self, session: StagedSession) -> SessionPlan:
         """Return the session's plan, and stage the edits that it needs. Raises `Conflict`."""
@@ -235,7 +220,7 @@ class Planner:
         return any(fnmatchcase(session, pattern) for pattern in self._revived)
 
     async def _shift(self, session: StagedSession, found: MutationResult) -> int:
-        """Return the shift of an input whose first seq is deleted (rules 3 and 4)."""
+        """Return the shift of an input whose first seq is deleted."""
         name, deleted = session.name, found.properties.after
         at_head = self._staging.message(name, min(found.head, session.last_seq))
         if self._is_copy:
@@ -313,7 +298,7 @@ class Planner:
                 after = trimmed.first_available - 1
 
     def _is_same(self, stored: Message, expected: StagedMessage) -> bool:
-        """Return whether `stored` matches `expected`. If the stored body is outdated, stage the edit (rule 2)."""
+        """Return whether `stored` matches `expected`. If the stored body is outdated, stage the edit."""
         if expected.sender is None:
             return self._is_export or stored.edit == "erased"
         if stored.sender != expected.sender or expected.sent_at_us not in (None, stored.sent_at_us):
@@ -361,6 +346,7 @@ class Loader:
         self._requests = Requests(client)
         self._staging = staging
         self._findings = findings
+        is_copy |= is_export
         self._planner = Planner(self._requests, staging, findings, is_export, is_copy, revived, descriptions or Descriptions())
         self._placement_bytes = min(PLACEMENT_BYTES, parts_of(client).links.limits.submit_bytes_max)
         self._conflicts: list[str] = []
@@ -476,21 +462,15 @@ class Loader:
                 yield reached(batch[-1], batch[-1].seq + plan.shift), batch
 
     def _batches(self, session: StagedSession) -> Iterator[list[StagedMessage]]:
+        def size_bytes(one: StagedMessage) -> int:
+            # A large call ends its batch, so that it is placed within the lease of its value.
+            return self._placement_bytes if one.body and PACKED_NAME in one.body else placed_bytes(one.body, one.headers)
+
         done = session.plan.done
-        batch: list[StagedMessage] = []
-        size_bytes = 0
         before = range(done + 1, session.first_seq)
         first_us = self._staging.message(session.name, session.first_seq).dated_us if before else None
-        for one in chain((filler(seq, first_us) for seq in before), self._staging.messages(session.name, done)):
-            batch.append(one)
-            size_bytes += placed_bytes(body := one.body, one.headers)
-            # A large call ends its batch, so that it is placed within the lease of its value.
-            if size_bytes >= self._placement_bytes or (body and PACKED_NAME in body):
-                yield batch
-                batch = []
-                size_bytes = 0
-        if batch:
-            yield batch
+        missing = chain((filler(seq, first_us) for seq in before), self._staging.messages(session.name, done))
+        return in_portions(missing, size_bytes, self._placement_bytes)
 
 
 def _placed(messages: list[StagedMessage]) -> list[PlacedMessage]:

@@ -1,22 +1,10 @@
-"""One round of a move: imports the export of another system into a system that is closed for it (``move_states``). Rules:
+"""One round of a move: imports the export of another system into a system that is closed for it (``move_states``).
 
-1. The first round closes a system that has never been used, and binds it to the export. Only later runs of that export follow.
-   The export in turn refuses a source that has lost what it has exported (``history_checks``).
-2. Each round copies messages, deletions, trims and edits. The last one adds the states, the grants and the retention rules,
-   and then opens the system. It can be repeated until that is done, and changes nothing afterwards.
-3. A round is the last one if its run has closed the source, or if the user says that the source is stopped. See also
-   ``old_exports``.
-4. A round passes over the files that an earlier one has copied whole (``copying``), unless it excludes sessions.
-
-Gives the target of a move the grants of an export (``export.survey``). It has no others, since it has been closed.
-
-Gives the sessions in the target of a move the deletions, trims, edits and properties that the export describes. Rules:
-
-1. Deletions precede the rows, because the rows after a deletion belong to the session's next life. Only a deletion of calls
-   whose keys still hold follows the rows, which have those keys.
-2. Only the last round skips the trimmed seqs at a session's end, and closes sessions. Until then, rows and keys may follow.
-3. Each replacement is made under a marker of its body, numbered by its original revision, so it is made once.
-4. If a row is older than its edit, the edit waits for the next round.
+The first round closes a system that has never been used, and binds it to the export. Only later runs of that export follow, and
+the export in turn refuses a source that has lost what it has exported (``history_checks``). Each round copies messages
+(``copying``), deletions, trims and edits. The last one adds the states (``states``), the grants and the retention rules, and
+then opens the system. It can be repeated until that is done, and changes nothing afterwards. A round is the last one if its run
+has closed the source, or if the user says that the source is stopped. See also ``old_exports``.
 """
 
 import asyncio
@@ -43,14 +31,12 @@ from trilogue.cluster.running.changes import request_supervisor
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.running.setbacks import note_setback
 from trilogue.data_tools.export.closing import move_states, set_move
-from trilogue.data_tools.export.formats import DAMAGED
 from trilogue.data_tools.export.manifest import ExportManifest, Round
 from trilogue.data_tools.export.sessions import ERASED_CRC, ExportedEdit, ExportedSession, crc_of_body
 from trilogue.data_tools.export.survey import GrantsOfMember, concurrently, grants_of, read_grants
-from trilogue.data_tools.export.target import ExportTarget
 from trilogue.data_tools.importing import loading
 from trilogue.data_tools.importing.copying import BEGIN_AGAIN, Copier, Present, copied_in, present_of
-from trilogue.data_tools.importing.descriptions import Descriptions
+from trilogue.data_tools.importing.descriptions import Descriptions, ImportedExport
 from trilogue.data_tools.importing.findings import InputFindings, Meter, share
 from trilogue.data_tools.importing.loading import SESSIONS_AT_ONCE, WITHOUT_STATES
 from trilogue.data_tools.importing.old_exports import identity_of, is_whole, warnings_about
@@ -59,15 +45,13 @@ from trilogue.data_tools.importing.states import StateImport
 
 
 class GrantImport:
-    """Imports the grants of one export: await `check`, and then `give`. `is_wanted` is false for an excluded session."""
+    """Imports the grants of one export: await `check`, and then `give`. The target has no others, since it is closed."""
 
-    def __init__(
-        self, parts: ClientParts, target: ExportTarget, manifest: ExportManifest, is_wanted: Callable[[str], bool]
-    ) -> None:
+    def __init__(self, parts: ClientParts, export: ImportedExport) -> None:
         self._parts = parts
-        self._target = target
-        self._paths = manifest.grant_files
-        self._is_wanted = is_wanted
+        self._export = export
+        self._paths = export.manifest.grant_files
+        self._is_wanted = export.is_wanted
         self.count = self.left_out = 0
 
     async def check(self) -> None:
@@ -90,17 +74,19 @@ class GrantImport:
             await concurrently(lambda one: patiently(partial(give_to, one)), await self._read(path))
 
     async def _read(self, path: str) -> list[GrantsOfMember]:
-        try:
-            return await asyncio.to_thread(read_grants, self._target, path)
-        except DAMAGED as error:
-            raise InvalidImport(f"{self._target.name}: {path} has the grants, but {error}: export again") from None
+        return await asyncio.to_thread(self._export.read, read_grants, path, "has the grants")
 
 
 _OUTDATED_ROW: Final = "these sessions were edited during the export, which lacks the new bodies"
 
 
 class Reviser:
-    """Revises the described sessions of one round. `edited` counts the changed messages that were present before."""
+    """Repeats the described deletions, trims, edits and properties. `edited` counts changed messages that were present.
+
+    Only the last round skips the trimmed seqs at a session's end, and closes sessions: until then, rows and keys may follow. A
+    replacement is made under a marker of its body, so it is made once. If a row is older than its edit, the edit waits for the
+    next round.
+    """
 
     def __init__(
         self, requests: Requests, copier: Copier, descriptions: Descriptions, findings: InputFindings, *, is_last: bool
@@ -114,7 +100,7 @@ class Reviser:
         self.has_waiting_edits = False
 
     async def delete(self, described: ExportedSession) -> None:
-        """Repeat the session's deletion, because the rows after it belong to the session's next life."""
+        """Repeat the session's deletion before the rows, which belong to its next life, unless those bring its calls' keys."""
         if described.properties.was_deleted and not self._copier.has_deleted_calls(described):
             origin = Origin(described.properties._replace(closed=False), [])
             await self._place(described.name, await self._requests.look(described.name), described.properties.after, origin)
@@ -181,23 +167,19 @@ async def note_move(client: Client, manifest: ExportManifest) -> None:
 
 
 class MoveRound:
-    """One round, through a client that is not open yet. `is_wanted` is false for an excluded session.
-
-    The constructor raises `InvalidImport` for an export that cannot be moved.
-    """
+    """One round, through a client that is not open yet. Raises `InvalidImport` for an export that cannot be moved."""
 
     def __init__(
         self,
         client: Client,
-        target: ExportTarget,
-        manifest: ExportManifest,
-        is_wanted: Callable[[str], bool],
+        export: ImportedExport,
         findings: InputFindings,
         meter: Meter,
         *,
         is_source_stopped: bool,
         has_exclusions: bool,
     ) -> None:
+        target, manifest, _ = export
         survey = manifest.survey
         if survey is None or survey.run != manifest.run or manifest.is_unfinished or (is_whole(manifest) and not survey.round):
             raise InvalidImport(
@@ -205,17 +187,16 @@ class MoveRound:
                 f"before its system was upgraded: export again. {_OR_MESSAGES}"
             )
         self._client = client
-        self._target = target
+        self._export = export
         self._manifest = manifest
-        self._is_wanted = is_wanted
         self._is_complete = is_whole(manifest) and not has_exclusions
         self._findings = findings
         self._meter = meter
         self._round = survey.round or Round(0)
         self._left_behind = survey.left_behind
         self.is_last = bool(self._round.closing) or is_source_stopped or survey.round is None
-        export = identity_of(manifest)
-        self._receiving = MoveState(MoveStage.RECEIVING, "", manifest.cluster, self._round.restore, export, manifest.run)
+        identity = identity_of(manifest)
+        self._receiving = MoveState(MoveStage.RECEIVING, "", manifest.cluster, self._round.restore, identity, manifest.run)
         self._finishing = self._receiving._replace(stage=MoveStage.FINISHING, closing=self._round.closing or manifest.run_id)
 
     async def run(self, check_options: Callable[[], None], *, dry_run: bool) -> dict[str, Any]:
@@ -223,10 +204,7 @@ class MoveRound:
         async with self._client as client:
             parts_of(client).links.name_export(self._receiving.export)
             await parts_of(client).links.layout()
-            with (
-                closing(Descriptions()) as descriptions,
-                closing(Copier(client, self._target, self._manifest, descriptions, self._is_wanted)) as copier,
-            ):
+            with closing(Descriptions()) as descriptions, closing(Copier(client, self._export, descriptions)) as copier:
                 return await self._run(descriptions, copier, check_options, dry_run=dry_run)
 
     async def _run(
@@ -239,17 +217,17 @@ class MoveRound:
         has_arrived = any(one.stage == MoveStage.ARRIVED for one in found)
         has_messages = has_arrived or any(one.stage == MoveStage.FINISHING for one in found)
         retention = RetentionPolicy() if has_arrived else await self._retention()
-        grants = GrantImport(parts, self._target, manifest, self._is_wanted)
-        states = StateImport(client, self._target, manifest, findings, self._is_wanted, lambda one: bool(descriptions.of(one)))
+        grants = GrantImport(parts, self._export)
+        states = StateImport(client, self._export, findings, lambda one: bool(descriptions.of(one)))
 
         meter.begin("reading", *share(lambda: copier.files_read, len(manifest.files), "file"))
         present = present_of(manifest, found) if self._is_complete else Present()
         if self.is_last or present.sessions is None or not present.has_keys:  # Otherwise an earlier round has applied them all.
-            descriptions.read(self._target, manifest, self._is_wanted)
+            descriptions.read(self._export)
             await self._drop_present_edits(descriptions)
         await copier.read(None if self.is_last else self._round.began_us, present, meter.tick)
         await grants.check()
-        await states.read()
+        await asyncio.to_thread(states.read)
         for warning in warnings_about(manifest, is_finishing=self.is_last and not has_arrived):
             findings.warn(warning)
         check_options()

@@ -1,8 +1,8 @@
-"""How the exports of earlier releases move. Releases up to 0.8.0 write no `export_id`, and describe no `Round`. Rules:
+"""How the exports of earlier releases move. Releases up to 0.8.0 write no `export_id`, and describe no `Round`.
 
-1. Such an export cannot say whether its source is closed. It counts as the last round, and the id of its run identifies it.
-2. It has neither idempotency keys nor retention rules. It may lack the states, so its messages get the ids of imported ones,
-   from which workers see that a call has run. It may also lack the first messages of a session.
+Such an export cannot say whether its source is closed. It counts as the last round, and the id of its run identifies it. It has
+neither idempotency keys nor retention rules, and may lack the first messages of a session. It may also lack the states, so its
+messages get the ids of imported ones, from which workers see that a call has run.
 """
 
 from collections.abc import Iterator
@@ -11,7 +11,7 @@ from trilogue.data_tools.export.manifest import ExportManifest
 
 
 def is_whole(manifest: ExportManifest) -> bool:
-    """Return whether the export has all that a move needs, so that neither rule applies."""
+    """Return whether the export has all that a move needs."""
     return bool(manifest.export_id)
 
 

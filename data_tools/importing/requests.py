@@ -30,7 +30,6 @@ class Requests:
         self._parts = parts_of(client)
 
     async def place(self, placement: Placement) -> MutationResult:
-        """Send a placement."""
         return await patiently(partial(self._parts.links.ask, placement.session, _read_result, wire.Place(placement)))
 
     async def write_arguments(self, session: str, value: LargeValue) -> None:
@@ -46,11 +45,9 @@ class Requests:
         return await self.place(Placement(session, marker, 0, 1, []))
 
     async def look(self, session: str) -> MutationResult:
-        """Return the session's state."""
         return await patiently(partial(self._parts.mutations.look, session))
 
     async def has(self, session: str, marker: str) -> bool:
-        """Return whether the session has the marker."""
         return (await self.probe(session, marker)).outcome == MutationOutcome.DONE
 
     async def messages(self, session: str, after: int, upto: int) -> AsyncIterator[Message]:
@@ -76,7 +73,6 @@ class Requests:
         return 1
 
     async def trim(self, session: str, before: int) -> None:
-        """Trim the messages below this seq."""
         await patiently(partial(self._client.trim, session, before=before))
 
     async def edits(self, session: str) -> AsyncIterator[Edit]:
@@ -111,7 +107,6 @@ class Requests:
 
 
 async def patiently[T](once: Callable[[], Awaitable[T]]) -> T:
-    """Repeat a request for as long as a failover can take."""
     return await retry_until(asyncio.get_running_loop().time() + OUTAGE_S_MAX, once)
 
 

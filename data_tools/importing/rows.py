@@ -1,6 +1,6 @@
-"""Converts the records (``columns``) of any input format into validated rows, a column at a time.
+"""Converts the records (``columns``) of any input format into validated rows.
 
-The fields of a block's records as columns, so that a rule is applied to a whole column, or once to each distinct value.
+It takes a block's fields as columns, so that a check is applied to a whole column, or once to each distinct value.
 """
 
 import re

@@ -1,11 +1,8 @@
-"""Sorts the validated rows of an input by session and within each session, with bounded memory.
+"""Sorts the validated rows of an input by session and within each session, and refuses an input whose order is in doubt.
 
-The rows wait in a temporary SQLite file as *parts*. A part is a packed list with those of a session's rows that were in memory
-at one time. Only a large session whose parts overlap is sorted row by row, which takes several times as long.
-
-Refuses an input whose order is in doubt.
-
-Rows are sorted by their seqs, or else by the field `order` if the user names it, and otherwise keep the input's order.
+Rows are sorted by their seqs, or else by the field `order` if the user names it, and otherwise keep the input's order. They
+wait in the staging's database as *parts*. A part is a packed list with those of a session's rows that were in memory at one
+time. Only a large session whose parts overlap is sorted row by row, which takes several times as long.
 """
 
 import re
@@ -20,6 +17,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from trilogue.actors.protocol.limits import MIB
+from trilogue.data_tools.portions import in_portions
 
 MEMORY_BYTES: Final = 24 * MIB
 ROW_BYTES: Final = 400
@@ -149,14 +147,9 @@ class RowSorter:
         database.execute("DELETE FROM unsorted")
         for rows in portions():
             database.executemany("INSERT INTO unsorted VALUES (?, ?, ?, ?)", ((*key(row), pack(row)) for row in rows))
-        portion, size_bytes = [], 0
-        for (data,) in database.execute("SELECT data FROM unsorted ORDER BY seq, place, row"):
-            portion.append(msgpack.unpackb(data, use_list=False))
-            if (size_bytes := size_bytes + ROW_BYTES + len(data)) >= self._memory_bytes // 8:
-                yield portion
-                portion, size_bytes = [], 0
-        if portion:
-            yield portion
+        found = database.execute("SELECT data FROM unsorted ORDER BY seq, place, row")
+        for portion in in_portions(found, lambda one: ROW_BYTES + len(one[0]), self._memory_bytes // 8):
+            yield [msgpack.unpackb(data, use_list=False) for (data,) in portion]
 
 
 HARMLESS_FILLERS_MAX: Final = 1_000

@@ -1,8 +1,7 @@
 """Opens the input of an import, recognizes its format by its content, and yields its records. The input is never changed.
 
-Decompresses an input file. A file may have several streams, and all of its bytes must belong to one, or be padding.
-
-Lists the data files of a folder, as Spark, Hive, Ray Data, DuckDB and pyarrow write it.
+A folder is read as Spark, Hive, Ray Data, DuckDB and pyarrow write it. A compressed file may have several streams, and all of
+its bytes must belong to one, or be padding.
 """
 
 import bz2
@@ -51,8 +50,6 @@ _FORMATS: Final[dict[bytes, Callable[[Any], Any]]] = {
 
 
 class _PieceFile(io.RawIOBase):
-    """The file that consists of these pieces."""
-
     def __init__(self, pieces: Iterator[bytes]) -> None:
         self._pieces = filter(None, pieces)
         self._rest = memoryview(b"")
@@ -68,7 +65,6 @@ class _PieceFile(io.RawIOBase):
 
 
 def is_compressed(start: bytes) -> bool:
-    """Return whether a file that starts with these bytes is compressed."""
     return any(re.match(signature, start) for signature in (_SKIPPABLE_FRAME, *_FORMATS))
 
 

@@ -1,24 +1,14 @@
-"""The validated input of an import, grouped by session in a temporary SQLite file, so that memory stays bounded.
+"""The validated input of an import, grouped by session. It is read only once, so it may be a pipe, or change later.
 
-The input is read only once, so it may be a pipe, and later changes to it do no harm. SQLite removes the temporary file even
-after a crash. Rules:
+A session's rows are sorted (``sorting``), and those without seqs then get 1, 2, 3, … If the rows have the seqs 1 and 3, then 2
+gets a *filler*, which is imported as an erased message. The messages are stored as *pages*, which are packed lists of a bounded
+size.
 
-1. A session's rows are sorted (``sorting``). Rows without seqs then get the seqs 1, 2, 3, …
-2. A missing seq between two rows gets a *filler*, which is imported as an erased message.
-3. A message's *fingerprint* is a hash of that message and all earlier ones in its session. Two inputs therefore have the same
-   fingerprint at a seq only if they have the same messages up to that seq. It hashes a value's former text (``old_json``).
-4. A session's messages are stored as *pages*, which are packed lists of a bounded size.
-
-Finds a time for the messages that have none. Rules:
-
-1. A filler, or a row without a time, gets the time of the previous message of its session. At the start of a session, it gets
-   the first time that follows. A time in the future is not passed on.
-2. Only in a session without any time do the messages get the time of the import.
-3. An assumed time is neither hashed nor compared, because it is no part of the input.
+A message's *fingerprint* is a hash of that message and all earlier ones in its session. Two inputs therefore have the same
+fingerprint at a seq only if they have the same messages up to that seq. It hashes a value's former text (``old_json``).
 """
 
 import hashlib
-import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from heapq import nsmallest
@@ -32,13 +22,18 @@ from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RELAYED
 from trilogue.actors.protocol.limits import KIB
 from trilogue.data_tools.importing.findings import InputFindings
 from trilogue.data_tools.importing.sorting import FILE, MEMORY_BYTES, NUMBER, DirectionCheck, Ordering, RowSorter, SortedRows
+from trilogue.data_tools.importing.temporary_database import TemporaryDatabase
 
 UNDATED_ROWS: Final = "rows without a time got the time of the previous row of their session, or else of the next one"
 UNDATED_SESSIONS: Final = "no row of these sessions has a time in the past, so rows without one get the time of the import"
 
 
 class Dating:
-    """Dates one session of an input that has times. `times_us` yields the time of each of its messages, or None."""
+    """Dates the fillers and undated rows of one session. `times_us` yields the time of each of its messages, or None.
+
+    Each gets the time of the previous message, or at the start the first time that follows. A time in the future is not passed
+    on. An assumed time is neither hashed nor compared, because it is no part of the input.
+    """
 
     def __init__(self, session: str, times_us: Iterable[int | None], now_us: int, findings: InputFindings) -> None:
         self._now_us = now_us
@@ -66,7 +61,6 @@ PAGE_BYTES: Final = 256 * KIB
 FINGERPRINT_BYTES: Final = (OUTBOX_ID_HEX_DIGITS - len(RELAYED)) // 2
 FILLED: Final = "missing seqs between a session's rows became erased messages"
 _TABLES: Final = """
-    PRAGMA journal_mode = OFF;
     PRAGMA cache_size = -32768;
     CREATE TABLE pages (session TEXT, last_seq, rows, data);
     CREATE INDEX by_seq ON pages (session, last_seq, rows);
@@ -81,7 +75,7 @@ _TABLES: Final = """
 
 
 class SessionPlan(NamedTuple):
-    """What must be stored of a session (``copying``)."""
+    """What must be stored of a session (``loading``)."""
 
     done: int  # The input's messages after this seq are missing in the system.
     head: int = 0  # The session's last seq in the system.
@@ -139,25 +133,17 @@ def _page(data: bytes) -> list[StagedMessage]:
     return [*map(_message, msgpack.unpackb(data, use_list=False))]
 
 
-class Staging:
-    """The staged input of one import. Its methods raise `sqlite3.Error` if the temporary directory is full."""
-
+class Staging(TemporaryDatabase):
     def __init__(
         self, findings: InputFindings, memory_bytes: int = MEMORY_BYTES, page_messages_max: int = PAGE_MESSAGES_MAX
     ) -> None:
         self._findings = findings
         self._page_messages_max = page_messages_max
-        # `terminal.run` may use this connection from another thread.
-        self._database = sqlite3.connect("", check_same_thread=False)
-        self._database.executescript(_TABLES)
+        super().__init__(_TABLES)
         self._sorter = RowSorter(self._database, memory_bytes)
         self._pack = msgpack.Packer().pack
         self._labels: list[str] = []
         self.session_count = self.message_count = 0
-
-    def close(self) -> None:
-        """Remove the temporary file."""
-        self._database.close()
 
     def add(self, label: str, numbers: Sequence[int], rows: Sequence[tuple[Any, ...]]) -> None:
         """Add the next `Row`s of the file with this label, with their line or row numbers."""
@@ -167,7 +153,6 @@ class Staging:
             self._sorter.add(len(self._labels) - 1, numbers, rows)
 
     def drop_fractions(self, field: str) -> None:
-        """Change the ids such as 42.0 to 42, in the field "session" or "sender"."""
         self._sorter.drop_fractions(field)
 
     def arrange(self, on_step: Callable[[], object], ordering: Ordering = Ordering()) -> None:  # noqa: B008
@@ -284,11 +269,9 @@ class Staging:
             above = sessions[-1].name
 
     def set_plan(self, session: str, plan: SessionPlan) -> None:
-        """Record what must be stored of the session."""
         self._database.execute(f"UPDATE sessions SET {_PLAN} WHERE name = ?", (*plan, session))
 
     def message(self, session: str, seq: int) -> StagedMessage:
-        """Return one message."""
         return next(self.messages(session, seq - 1))
 
     def messages(self, session: str, after: int) -> Iterator[StagedMessage]:

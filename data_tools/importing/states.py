@@ -1,17 +1,14 @@
-"""Places the states of an export (``export.states``) in the target of a move, which no worker has used yet. Rules:
+"""Places the states of an export (``export.states``) in the target of a move, which no worker has used yet.
 
-1. A placed commit records where it came from (``commits.origins``), by which a repeated import recognizes it.
-2. Each state first gets a *hold*: an empty commit that no operator can resume. Its number makes each attempt's writes distinct.
-3. The lists that point to sessions, such as alarms, are written with the holds.
-4. A state that may not continue correctly is placed as paused, and named. One that lacks handled messages stays held.
-5. A missing group is created, so that its workers find the alarms, whenever they start and whatever their `begin`.
+Each state first gets a *hold*: an empty commit that no operator can resume, whose number makes each attempt's writes distinct.
+The lists that point to sessions, such as alarms, are written with the holds. A missing group is created, so that its workers
+find the alarms, whenever they start and whatever their `begin`.
 
-Writes one `StateRecord` into a system, where its session is held (``states``). Rules:
+`RecordWriter` then deletes what an interrupted attempt has written, and writes the state's logs, which get new seqs. Large
+values precede the archive, because a review looks for their outcomes from the time of their notes on. The commit comes last. It
+records where it came from (``commits.moves``), by which a repeated import recognizes it.
 
-1. All that an interrupted attempt has written is deleted first.
-2. Logs get new seqs, and the manifests that list them are changed to match. The commit is written last.
-3. The commit's unsent messages and its archive are numbered again, under an identity that the session has never used here.
-4. Large values precede the archive, because a review looks for their outcomes from the time of their notes on.
+A state that may not continue correctly is placed as paused, and named. One that lacks handled messages stays held.
 """
 
 import asyncio
@@ -66,11 +63,11 @@ from trilogue.commits.commit_codec import commit_of, pack_commit
 from trilogue.commits.failures import Shelf, all_lists, unpack_listed
 from trilogue.commits.origins import Moved
 from trilogue.data_tools.export.formats import DAMAGED
-from trilogue.data_tools.export.manifest import ExportedGroup, ExportedStates, ExportManifest
+from trilogue.data_tools.export.manifest import ExportedGroup, ExportedStates
 from trilogue.data_tools.export.state_files import PARTIAL, PAUSES, StateEntry, StateRecord, digest_of, read_part, read_stream
 from trilogue.data_tools.export.states import pages_of
 from trilogue.data_tools.export.survey import concurrently
-from trilogue.data_tools.export.target import ExportTarget
+from trilogue.data_tools.importing.descriptions import ImportedExport
 from trilogue.data_tools.importing.findings import InputFindings
 from trilogue.data_tools.importing.requests import patiently
 from trilogue.durable.bookkeeping.checkpoints import ALWAYS_LISTED, Checkpoint
@@ -112,7 +109,6 @@ class RecordWriter:
         self._sender_id = sender_id_of(names.sender(session), f"{number:0{OUTBOX_ID_HEX_DIGITS}x}")
 
     async def delete_earlier(self) -> None:
-        """Apply rule 1."""
         access, names, hold = self._access, self._names, self._number - 1
         kinds = (kind for kind in kinds_of_groups(Eraser.FORGET) if kind is not COMMIT_KIND)
         extents = await access.history.extents(name for kind in kinds for name in names.sessions_of(kind, self._session))
@@ -183,7 +179,7 @@ def _listing(packed: bytes, seqs: Sequence[int]) -> bytes:
 
 
 def _renumbered(commit: HandlerCommit, identity: int) -> HandlerCommit:
-    """Apply rule 3 to the sends, and to all that names them by their numbers."""
+    """Number the sends again, under an identity that the session has never used here, and update all that names them."""
     used = Counter[str]()
     numbers: dict[tuple[Any, ...], tuple[str, int, int]] = {}
 
@@ -213,26 +209,18 @@ _INCOMPLETE: Final = "the export lacks messages that it has handled"
 
 
 class StateImport:
-    """Imports the states of one export. Await `read` and `check`, and after the messages `hold` and `place`.
+    """Imports the states of one export. Call `read` and `check`, and after the messages `hold` and `place`.
 
-    `is_wanted` is false for an excluded session. All steps can raise `Unavailable`.
+    All steps can raise `Unavailable`.
     """
 
     def __init__(
-        self,
-        client: Client,
-        target: ExportTarget,
-        manifest: ExportManifest,
-        findings: InputFindings,
-        is_wanted: Callable[[str], bool],
-        has_lost_messages: Callable[[str], bool],
+        self, client: Client, export: ImportedExport, findings: InputFindings, has_lost_messages: Callable[[str], bool]
     ) -> None:
         self._parts = parts_of(client)
-        self._target = target
-        self._manifest = manifest
-        self._states = manifest.states or ExportedStates()
+        self._target, self._manifest, self._is_wanted = export
+        self._states = self._manifest.states or ExportedStates()
         self._findings = findings
-        self._is_wanted = is_wanted
         self._has_lost_messages = has_lost_messages
         self._entries = defaultdict[str, dict[str, StateEntry]](dict)  # By group and session.
         self._changing = defaultdict[str, dict[str, StateEntry]](dict)
@@ -251,10 +239,6 @@ class StateImport:
     def has(self, session: str) -> bool:
         """Return whether the export has a state for this session, so that its finished calls will not run again."""
         return any(session in entries for entries in self._entries.values())
-
-    async def read(self) -> None:
-        """Read the index, and check the other files. Raises `InvalidImport`."""
-        await asyncio.to_thread(self._read_index)
 
     async def check(self) -> None:
         """Find the states that are not placed yet."""
@@ -297,7 +281,8 @@ class StateImport:
         except DAMAGED as error:
             raise InvalidImport(f"{self._target.name}: the states are unreadable ({error}): export again") from None
 
-    def _read_index(self) -> None:
+    def read(self) -> None:
+        """Read the index, and check the other files. Blocks, and raises `InvalidImport`."""
         for path in self._states.data:
             self._reading(partial(read_part, self._target, path))
         pages = self._reading(lambda: [*read_stream(self._target, self._states.index, StateEntry)])
@@ -309,7 +294,6 @@ class StateImport:
             self._entries[entry.group][entry.session] = entry._replace(pause=pause)
 
     async def _plan_page(self, access: PartitionAccess, names: GroupSessionNames, page: Sequence[StateEntry]) -> None:
-        """Plan a page of states. A commit records where it came from, so a repeated import recognizes it."""
         newest = await access.newest([names.commits(entry.session) for entry in page])
         for entry, (_, body) in zip(page, newest, strict=True):
             if _is_placed(entry, body):

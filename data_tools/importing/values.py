@@ -1,11 +1,9 @@
-"""Reads names, seqs and bodies from the types that other programs give them. Errors are `ValueError`s that name the fix.
+"""Reads names, seqs, bodies and headers from the types that other programs give them. Errors are `ValueError`s that name the
+fix.
 
-Reads a message's headers from the shapes that other programs give them.
-
-Keeps further columns of an input, as headers (`headers.NAME`) or as members of a JSON body (`body.NAME`). Rules:
-
-1. A value from JSON keeps its exact text (`JsonText`), and one from delimited text stays text.
-2. A row that lacks the column gets neither the header nor the member. A null is no header, but is a member.
+A further column can be *kept* as a header (`headers.NAME`) or as a member of a JSON body (`body.NAME`). A value from JSON keeps
+its exact text, and one from delimited text stays text. A row that lacks the column gets neither. A null is no header, but is a
+member.
 """
 
 import ast
@@ -24,7 +22,14 @@ from trilogue.actors.protocol.errors import InvalidHeaders, UsageError
 from trilogue.actors.protocol.format.headers import HEADERS_BYTES_MAX, pack_headers
 from trilogue.actors.protocol.sequencing.placements import PLACED_SEQ_MAX
 from trilogue.data_tools.importing.findings import InputFindings, short
-from trilogue.data_tools.importing.json_text import TEXTUAL, JsonText, SpelledFloat, json_of, json_value_of, without_duplicates
+from trilogue.data_tools.importing.json_text import (
+    TEXTUAL,
+    JsonText,
+    SpelledFloat,
+    decode_spelled,
+    json_of,
+    json_value_of,
+)
 from trilogue.data_tools.importing.old_json import former_json_of
 from trilogue.data_tools.importing.times import NUMBER, Microseconds, Rounded
 
@@ -121,8 +126,6 @@ LITERAL_CHARACTERS_MAX: Final = 8 * HEADERS_BYTES_MAX
 _DUCKDB_WORD: Final = r"'(?:[^'\\]|\\.)*'|[^\s'\"{}\[\](),=:][^'\"{}\[\](),=:]*"
 _DUCKDB_PAIR: Final = re.compile(rf"({_DUCKDB_WORD})(?:=|: )({_DUCKDB_WORD})(?:, |\}}\Z)", re.DOTALL)
 
-_decode: Final = json.JSONDecoder(parse_float=SpelledFloat, object_pairs_hook=without_duplicates).decode
-
 
 def packed_headers(value: Any, kept: Mapping[str, str]) -> tuple[bytes, bytes | None]:
     """Return the packed headers, and their former form (``old_json``) if it differs. A null value is no header.
@@ -164,7 +167,7 @@ def _parsed(value: Any) -> Any:
         return value
     text = value.strip()
     with suppress(json.JSONDecodeError):
-        return _decode(text or "null")
+        return decode_spelled(text or "null")
     if len(text) > LITERAL_CHARACTERS_MAX:
         raise ValueError
     with suppress(SyntaxError, ValueError, MemoryError), warnings.catch_warnings(action="ignore"):

@@ -1,11 +1,9 @@
 """The command line: `trilogue` and `python -m trilogue.cluster`.
 
 This module collects the commands and maps their errors to exit codes: 0 success, 1 failure or failed check, 2 usage error, 130
-interrupted. Only the named command is loaded, and it imports its own slow modules, such as Ray and Arrow. Commands with
-subcommands come from the entry points `trilogue.commands`. These are `handlers`, `tokens`, `bench`, and any that other
-packages add.
-
-The list of commands in `trilogue --help`, in sections by task. It imports no command, because each is slow to load.
+interrupted. Each command is slow to load, so `--help` lists them from `SECTIONS`. Only the named one is loaded, and it imports
+its own slow modules, such as Ray and Arrow. Commands with subcommands come from the entry points `trilogue.commands`. These are
+`handlers`, `tokens`, `bench`, and any that other packages add.
 """
 
 import contextlib
@@ -42,7 +40,7 @@ class ListedCommand(NamedTuple):
     """A command of this package. A test compares `summary` with the first sentence of its help."""
 
     name: str
-    module: str  # In this folder. It is empty for a group of commands, which an entry point names.
+    module: str  # In ``commands``. It is empty for a group of commands, which an entry point names.
     summary: str
 
 

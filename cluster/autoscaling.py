@@ -39,7 +39,7 @@ from trilogue.cluster.config.settings import Settings, open_data
 from trilogue.cluster.files import WORKERS, ClusterRecord, session_names
 from trilogue.cluster.machines import draining_nodes, free_resources, living_nodes
 from trilogue.cluster.ray_support.ray_internals import private_name
-from trilogue.cluster.terminal import SettingsWarning, one_line, warn
+from trilogue.cluster.terminal import one_line, warn
 
 GROUP_LABEL: Final = "ray.io/node-group"
 ID_LABEL: Final = "ray.io/node-id"
@@ -306,9 +306,9 @@ def warn_of_autoscaler(settings: Settings, record: ClusterRecord, hosts: dict[st
     if record.on or not (scaling := scaling_of(nodes)).releases:
         return
     if crowding := crowding_in_words(record, hosts.values()):
-        warn(f"{scaling.doubt}. Until it does, {crowding}" if scaling.doubt else crowding, SettingsWarning)
+        warn(f"{scaling.doubt}. Until it does, {crowding}" if scaling.doubt else crowding)
     elif kept := sorted({node.host for node in marked(nodes, scaling) if node.is_releasable} & {*hosts.values()}):
-        warn(f"stores keep Ray's autoscaler from releasing {', '.join(kept)}: {CHOOSE_NODES}", SettingsWarning)
+        warn(f"stores keep Ray's autoscaler from releasing {', '.join(kept)}: {CHOOSE_NODES}")
 
 
 SPREAD_LOOK_S: Final = 10.0

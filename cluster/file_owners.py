@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from trilogue.actors.protocol.errors import DirectoryUnusable
-from trilogue.cluster.terminal import SettingsWarning, warn
+from trilogue.cluster.terminal import warn
 
 ROOT_UID: Final = 0
 RECORD_MARKER: Final = "cluster.json"
@@ -84,7 +84,7 @@ def _warn_of_owner(path: Path) -> None:
         if uid != ROOT_UID and (user := _account(uid)) and not _is_present(uid) and (nearest, uid) not in _warned:
             _warned.add((nearest, uid))
             text = f"root writes to {path}, although {nearest} belongs to {user}"
-            warn(f"{text}: if that user must use the files, run the command with `sudo -u {user}`", SettingsWarning)
+            warn(f"{text}: if that user must use the files, run the command with `sudo -u {user}`")
 
 
 def _is_in_container() -> bool:

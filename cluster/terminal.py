@@ -237,6 +237,6 @@ class SettingsWarning(UserWarning):
     """A setting is accepted, but is probably not what the user wants."""
 
 
-def warn(message: str, category: type[SettingsWarning] = SettingsWarning) -> None:
+def warn(message: str) -> None:
     """Issue a warning, attributed to the first caller outside this package."""
-    warn_caller(message, category)
+    warn_caller(message, SettingsWarning)

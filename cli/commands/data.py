@@ -1,7 +1,6 @@
 """`trilogue export`, `backup`, `restore`, `verify` and `rescue`."""
 
 import math
-import sys
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from fractions import Fraction
@@ -16,6 +15,7 @@ from trilogue.cli.commands.options import (
     Commands,
     Data,
     Json,
+    Yes,
     flag,
     named_by,
     named_path,
@@ -23,7 +23,7 @@ from trilogue.cli.commands.options import (
     option,
     time_option,
 )
-from trilogue.cli.commands.output import PROBLEMS_SHOWN, console, end_with, long_work, print_lines
+from trilogue.cli.commands.output import PROBLEMS_SHOWN, confirms, console, end_with, long_work, print_lines
 from trilogue.client.paths import absolute_data_path
 from trilogue.cluster.config.keep_rules import NONE
 from trilogue.cluster.config.quantities import FOREVER, KEEP_S_MAX, parse_duration, time_text
@@ -62,8 +62,10 @@ def export(
     if abandon:
         if last or session is not None or partition is not None:
             raise UsageError("--abandon exports nothing: pass it without --last, --session and --partition")
-        end_with(run(exporting.abandon_move(locate(address, data), to)), json, _print_abandoned)
-        return
+        done = run(exporting.abandon_move(locate(address, data), to))
+        end_with(
+            done, json, "the system is open again: start its workers" if done["was_closed"] else "the system was not closed"
+        )
     chosen = selection.ExportSelection(session or [], partition)
     state = f"the files in {shown_url(to)} are intact: repeat the command to add the rest"
     with long_work("exporting", state) as bars:
@@ -71,10 +73,6 @@ def export(
         report = run(exporting.export(system, to, chosen, bars.show_step, on_fraction=bars.show_share, is_last=last))
     _print_warnings(report)
     end_with(report, json, _print_exported, report["ok"])
-
-
-def _print_abandoned(report: dict[str, Any]) -> None:
-    print_lines("the system is open again: start its workers" if report["was_closed"] else "the system was not closed")
 
 
 def _print_exported(report: dict[str, Any]) -> None:
@@ -309,7 +307,7 @@ def rescue(
         list[str] | None, option("STORE", "A store whose process or directory is permanently lost; repeatable.", "--lost")
     ] = None,
     accept_loss: Annotated[bool, flag("Continue even if acked messages may be lost.", "--accept-loss")] = False,
-    yes: Annotated[bool, flag("Skip the confirmation prompt.", "--yes")] = False,
+    yes: Yes = False,
     address: Address = None,
     data: Data = None,
     json: Json = False,
@@ -318,7 +316,7 @@ def rescue(
 
     def confirm(facts: RescueFacts) -> bool:
         _print_plan(facts)
-        return yes or _ask("Confirm that these stores are permanently lost, and start the rescue?")
+        return yes or confirms("Confirm that these stores are permanently lost, and start the rescue?")
 
     if not lost and (directory := run(data_unless_running(address, data))) is not None and read_record(directory) is not None:
         _rescue_stopped(directory, accept_loss=accept_loss, yes=yes, json=json)
@@ -331,12 +329,6 @@ def rescue(
     end_with(report, json, lambda _: _print_rescued(report, named_by(address, data)), report["ok"])
 
 
-def _ask(question: str) -> bool:
-    if not sys.stdin.isatty():
-        raise UsageError("cannot prompt for confirmation without a terminal: pass --yes")
-    return typer.confirm(question, default=False, err=True)
-
-
 def _rescue_stopped(data: Path, *, accept_loss: bool, yes: bool, json: bool) -> NoReturn:
     from trilogue.cli.operations.verifying import discard_lost_frames, inspect_losses
 
@@ -347,7 +339,7 @@ def _rescue_stopped(data: Path, *, accept_loss: bool, yes: bool, json: bool) -> 
     if not accept_loss:
         advice = "look for older copies of the stores, or pass --accept-loss"
         raise Unavailable(f"nothing was changed: some frames are on no store; {advice}")
-    if not (yes or _ask("Discard the frames that no store has, with their messages?")):
+    if not (yes or confirms("Discard the frames that no store has, with their messages?")):
         raise Unavailable("nothing was changed")
     with long_work("discarding the lost frames", "repeat the command to continue") as bars:
         report = discard_lost_frames(data, before, bars)

@@ -1,15 +1,12 @@
 """What `calls`, `handlers retry` and `handlers status` share for failed calls: options, text, and the confirmation."""
 
-import sys
 from collections.abc import Sequence
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 
-import typer
-
 from trilogue.actors.protocol.errors import Unavailable, UsageError, counted
 from trilogue.cli.commands.options import option, time_option
-from trilogue.cli.commands.output import PROBLEMS_SHOWN, print_lines, print_table
+from trilogue.cli.commands.output import PROBLEMS_SHOWN, confirms, print_lines, print_table
 from trilogue.cli.commands.sessions import local_time
 from trilogue.cluster.terminal import shell_command_line, size
 from trilogue.commits.calls.continuations import Choice
@@ -24,6 +21,7 @@ _CONSEQUENCES: Final = {
     Choice.AFRESH: "each runs from its first line under a new key, and repeats its finished steps",
 }
 
+ClassName = Annotated[str | None, option("CLASS", "Only failed calls of this class.", "--class")]
 Method = Annotated[str | None, option("NAME", "Only calls of this method.", "--method")]
 ErrorType = Annotated[str | None, option("NAME", "Only failed calls whose error has this class, such as KeyError.")]
 Since = Annotated[Any, time_option("Only calls that have failed since this age, such as 10m, or this date or time.")]
@@ -57,11 +55,7 @@ class Confirmation(NamedTuple):
         """Show the lines and what the choice means, and return only if the user agrees."""
         if not (self.is_given and self.is_quiet):
             print_lines(*lines, *([] if choice is None else [_CONSEQUENCES[choice]]), stderr=True)
-        if self.is_given:
-            return
-        if sys.stdin is None or not sys.stdin.isatty():
-            raise UsageError("cannot prompt for confirmation without a terminal: pass --yes")
-        if not typer.confirm(f"{verb[0]} {many}?", default=False, err=True):
+        if not self.is_given and not confirms(f"{verb[0]} {many}?"):
             raise Unavailable(f"nothing was {verb[1]}")
 
 

@@ -13,6 +13,7 @@ from trilogue.actors.runtime.process import rare_collections
 from trilogue.cli.commands import retrying
 from trilogue.cli.commands.failed_calls import (
     CallOptions,
+    ClassName,
     Confirmation,
     ErrorType,
     Method,
@@ -22,7 +23,7 @@ from trilogue.cli.commands.failed_calls import (
     resumed_in_words,
 )
 from trilogue.cli.commands.handlers_text import check_in_words, print_groups
-from trilogue.cli.commands.options import Address, Commands, Data, Json, flag, named_by, option
+from trilogue.cli.commands.options import Address, Commands, Data, Json, Yes, flag, named_by, option
 from trilogue.cli.commands.output import PROBLEMS_SHOWN, end_with, print_lines
 from trilogue.cli.commands.retrying import AppOrActor, RetryCommand, app_and_sessions
 from trilogue.cli.operations import handler_groups, resuming
@@ -173,9 +174,8 @@ def _order(
 
 
 def _changes_in_words(done: dict[str, bool], changed: str, same: str) -> list[str]:
-    return [f"{session} {changed if is_changed else same}" for session, is_changed in done.items()] or [
-        "no session is eligible"
-    ]
+    lines = [f"{session} {changed if is_changed else same}" for session, is_changed in done.items()]
+    return lines or ["no session is eligible"]
 
 
 @app.command(help=ORDERS["retry"][0])
@@ -189,7 +189,7 @@ def retry(
     seq: Annotated[
         int | None, option("SEQ", "Resume this failed or parked call. Name exactly one actor.", min=1, max=SEQ_MAX)
     ] = None,
-    class_name: Annotated[str | None, option("CLASS", "Only failed calls of this class.", "--class")] = None,
+    class_name: ClassName = None,
     method: Method = None,
     error_type: ErrorType = None,
     since: Since = None,
@@ -198,7 +198,7 @@ def retry(
     include_refusals: Annotated[bool, flag("Also resume refusals. --error-type implies this.", "--include-refusals")] = False,
     anyway: Annotated[bool, flag("Let each call continue, although its recorded past may no longer hold.", "--anyway")] = False,
     afresh: Annotated[bool, flag("Run each call from its first line under a new key. Its steps repeat.", "--afresh")] = False,
-    yes: Annotated[bool, flag("Skip the confirmation prompt.", "--yes")] = False,
+    yes: Yes = False,
     address: Address = None,
     data: Data = None,
     json: Json = False,
@@ -235,19 +235,8 @@ def retry(
         end_with({"group": group, "changed": changed, "refused": refused}, json, lines, not refused)
     included = Included(include_closed, include_refusals or error_type is not None)
     done = command.resume_selected(sessions, selection, included) if seq is None else command.resume_one(sessions[0], seq)
-    end_with(
-        {
-            "group": group,
-            "kinds": done.kinds,
-            "made_by_actors": done.made_by_actors,
-            "resumed": done.resumed,
-            "refused": done.refused,
-            "left_out": done.left_out,
-        },
-        json,
-        resumed_in_words(done.resumed, done.refused, done.left_out),
-        not done.refused,
-    )
+    lines = resumed_in_words(done["resumed"], done["refused"], done["left_out"])
+    end_with({"group": group, **done}, json, lines, not done["refused"])
 
 
 @app.command(help=ORDERS["skip"][0])
@@ -274,7 +263,7 @@ def skip(
 
 _add_order("pause", "pause")
 _add_order("unpause", "resume")
-app.command(help=retrying.HELP)(retrying.discard)
+app.command(help=retrying.DISCARD_HELP)(retrying.discard)
 
 
 @app.command(hidden=True, add_help_option=False, context_settings={"ignore_unknown_options": True, "allow_extra_args": True})

@@ -1,7 +1,4 @@
-"""The text of `trilogue handlers status`.
-
-The output of `trilogue handlers check`.
-"""
+"""The text of `trilogue handlers status` and `trilogue handlers check`."""
 
 import re
 from collections import Counter

@@ -18,7 +18,7 @@ from trilogue.cluster.config.settings import option_text, settings_of
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import data_run_file, read_record
 from trilogue.cluster.running.locate import LocatedSystem, locate
-from trilogue.cluster.terminal import SettingsWarning, reporting_interruption, run, shell_command_line, warn, write_lines
+from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, warn, write_lines
 
 if TYPE_CHECKING:
     from trilogue.cli.operations.remembered_apps import AppChanges
@@ -184,12 +184,11 @@ def up(
     forget_app: ForgottenApps = None,
 ) -> None:
     from trilogue.cli.operations import gateway_launcher, project_records, ray_move, remembered_apps, up_down
-    from trilogue.cli.operations import gateway_launcher as gateway
 
     if store and stores not in (None, len(store)):
         raise UsageError(f"--stores {stores} and {counted(len(store), '--store option')} disagree: omit --stores")
     apps = remembered_apps.parse_apps(targets, workers, forget_app)
-    options = gateway.parse_up_http_options(
+    options = gateway_launcher.parse_up_http_options(
         http, http_key, http_origin, http_audience, http_issuer, http_leeway, http_certificate, http_certificate_key
     )
     settings = settings_of(
@@ -200,7 +199,7 @@ def up(
         min_copies=min_copies,
         keep_for=keep_for,
         keep_bytes=keep_bytes,
-        data=data if data is not None or name else project_records.data_of_this_project(),
+        data=data if data is not None or name else project_records.default_data_of_up(),
         listen=listen,
         allow_tmpfs=allow_tmpfs,
         name=name,
@@ -225,10 +224,10 @@ def up(
         result = up_down.up(settings, ray_address, timeout, progress)
         with up_down.reporting_applied_changes(result):
             if http:
-                if options is not None and (dropped := gateway.dropped_options(result.run.data, options)):
+                if options is not None and (dropped := gateway_launcher.dropped_options(result.run.data, options)):
                     text = f"--http replaces all options of the gateway, which now runs without its former {', '.join(dropped)}"
-                    warn(text, SettingsWarning)
-                result = result._replace(http=gateway.replace_gateway_actor(result.run, options))
+                    warn(text)
+                result = result._replace(http=gateway_launcher.replace_gateway_actor(result.run, options))
             has_workers = result.was_running and moved is None
             changes = remembered_apps.start_apps(result.run, apps, progress, was_running=has_workers, timeout_s=timeout)
             if moved is not None:
@@ -251,12 +250,12 @@ def _state_left(data: Path, is_moving: bool) -> str:
 
 def _warn_of(result: UpResult, *, is_on_new_ray: bool) -> None:
     if result.warning:
-        warn(result.warning, SettingsWarning)
+        warn(result.warning)
     if is_on_new_ray:
         from trilogue.cluster.health.doctor import examine_ray
 
         for lack in run(examine_ray(LocatedSystem.of(result.run))):
-            warn(lack, SettingsWarning)
+            warn(lack)
 
 
 def _print_started(result: UpResult, apps: AppChanges, links: list[str]) -> None:
@@ -357,6 +356,6 @@ def down(address: Address = None, data: Data = None, json: Json = False) -> None
         stopped = up_down.down(address, data, progress)
     if stopped is None:
         if data is not None and not json and not absolute_data_path(data).exists():
-            warn(f"{data} does not exist: check --data", SettingsWarning)
+            warn(f"{data} does not exist: check --data")
         end_with({"ended": False, "data": None}, json, "nothing was running")
     end_with({"ended": True, "data": stopped.data}, json, f"stopped; the data is kept in {stopped.data}")

@@ -1,7 +1,4 @@
-"""Options and arguments that several commands share. A duration or size given as a bare number uses the option's unit.
-
-Declares commands that notice an option which is given twice.
-"""
+"""Options and arguments that several commands share. A duration or size given as a bare number uses the option's unit."""
 
 import math
 import os
@@ -167,3 +164,4 @@ Address = Annotated[
 ]
 Data = Annotated[Path | None, option("DIR", "The system's data directory.", "--data", parser=named_path)]
 Json = Annotated[bool, flag("Print one JSON object. Its keys are stable across releases.", "--json")]
+Yes = Annotated[bool, flag("Skip the confirmation prompt.", "--yes")]

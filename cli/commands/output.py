@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 import typer
 
 from trilogue.actors.printable import printable_text
+from trilogue.actors.protocol.errors import UsageError
 from trilogue.cluster.terminal import BAR_STEPS, Progress, json_text, reporting_interruption, silence, write_lines
 
 if TYPE_CHECKING:
@@ -36,19 +37,16 @@ def end_with[Report: Mapping[str, object]](
     try:
         if json:
             write_lines(*json_lines(report))
-        elif isinstance(show, str):
-            write_lines(show)
-        elif isinstance(show, list):
-            write_lines(*show)
-        else:
+        elif callable(show):
             show(report)
+        else:
+            write_lines(*([show] if isinstance(show, str) else show))
     except BrokenPipeError:
         silence(sys.stdout)
     raise typer.Exit(SUCCESS if ok else FAILURE)
 
 
 def json_lines(value: object) -> list[str]:
-    """Format `value` as lines of indented JSON."""
     return json_text(value, indent=1).split("\n")
 
 
@@ -64,6 +62,13 @@ def print_lines(*lines: str, stderr: bool = False) -> None:
         write_lines(*lines, stderr=stderr)
     except BrokenPipeError:
         silence(sys.stderr if stderr else sys.stdout)
+
+
+def confirms(question: str) -> bool:
+    """Ask the user. Raises `UsageError` without a terminal."""
+    if sys.stdin is None or not sys.stdin.isatty():
+        raise UsageError("cannot prompt for confirmation without a terminal: pass --yes")
+    return typer.confirm(question, default=False, err=True)
 
 
 def print_table(headers: Sequence[str], rows: Iterable[tuple[bool, Sequence[object]]]) -> None:

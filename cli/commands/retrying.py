@@ -1,18 +1,14 @@
-"""The arguments of the commands that take an app and some of its sessions, or only actors.
-
-The steps of `trilogue handlers retry` that count calls, ask for confirmation, and resume them.
-
-`trilogue handlers discard`: count failed calls, ask for confirmation, and remove what is kept of them.
-"""
+"""The steps of `trilogue handlers retry` and `discard`: they count failed calls, ask for confirmation, and then act."""
 
 from collections.abc import Sequence
-from typing import Annotated, Any, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple, TypedDict
 
 import typer
 
 from trilogue.actors.protocol.errors import Unavailable, UsageError, counted
 from trilogue.cli.commands.failed_calls import (
     CallOptions,
+    ClassName,
     Confirmation,
     ErrorType,
     Method,
@@ -22,7 +18,7 @@ from trilogue.cli.commands.failed_calls import (
     confirm_resuming,
     kinds_in_words,
 )
-from trilogue.cli.commands.options import Address, Data, Json, flag, option
+from trilogue.cli.commands.options import Address, Data, Json, Yes, option
 from trilogue.cli.commands.output import end_with, print_lines
 from trilogue.cli.operations import resuming
 from trilogue.cli.operations.resuming import ParkedSeqs
@@ -53,7 +49,7 @@ def app_and_sessions(first: str, sessions: list[str] | None, address: Address, d
 _PARTLY_RESUMED: Final = "some calls may be resumed: repeat the command for the others"
 
 
-class Resumption(NamedTuple):
+class Resumption(TypedDict):
     """What the command reports of failed calls."""
 
     kinds: list[FailedKind]
@@ -89,7 +85,6 @@ class RetryCommand(NamedTuple):
         return {session: found} if found is not None and (found == seq or self.choice is not None) else None
 
     def retry(self, parked: ParkedSeqs) -> tuple[dict[str, bool], list[dict[str, Any]]]:
-        """Return what `resuming.retry_parked` does."""
         with reporting_interruption("changing the sessions", _PARTLY_RESUMED):
             return run(resuming.retry_parked(self.system, self.group, parked, self.choice))
 
@@ -120,10 +115,13 @@ class RetryCommand(NamedTuple):
                 done = run(resuming.resume(self.system, failures, included, self.choice))
             except Unavailable as error:
                 raise Unavailable(f"{error}; {_PARTLY_RESUMED}") from None
-        return Resumption(kinds, made_by_actors, done.resumed, done.refused, left_out_counts([*omissions, *done.omissions]))
+        left_out = left_out_counts([*omissions, *done.omissions])
+        return Resumption(
+            kinds=kinds, made_by_actors=made_by_actors, resumed=done.resumed, refused=done.refused, left_out=left_out
+        )
 
 
-HELP: Final = (
+DISCARD_HELP: Final = (
     "Free the space of the failed calls of some actors or of a whole app. They can then no longer be resumed, but their "
     "messages and results stay. The command counts the calls and asks first. It works on a full disk. "
     "Exit code 1: a call was kept, because it was resumed meanwhile."
@@ -134,12 +132,12 @@ def discard(
     group: AppOrActor,
     sessions: Annotated[list[str] | None, typer.Argument(metavar="ACTOR…", help="More actors of the same app.")] = None,
     seq: Annotated[int | None, option("SEQ", "Only this call. Name exactly one actor.", min=1, max=SEQ_MAX)] = None,
-    class_name: Annotated[str | None, option("CLASS", "Only failed calls of this class.", "--class")] = None,
+    class_name: ClassName = None,
     method: Method = None,
     error_type: ErrorType = None,
     since: Since = None,
     until: Until = None,
-    yes: Annotated[bool, flag("Skip the confirmation prompt.", "--yes")] = False,
+    yes: Yes = False,
     address: Address = None,
     data: Data = None,
     json: Json = False,
@@ -166,10 +164,8 @@ def discard(
             Confirmation(is_given=yes, is_quiet=json).ask(many, lines, None, ("Discard", "discarded"))
     with reporting_interruption("discarding the calls", "some calls may be discarded: repeat the command for the others"):
         spared = run(resuming.discard(system, group, failures)) if failures else []
-    count, size_bytes = (
-        len(failures) - len(spared),
-        sum(one.size_bytes for one in failures) - sum(one.size_bytes for one in spared),
-    )
+    count = len(failures) - len(spared)
+    size_bytes = sum(one.size_bytes for one in failures) - sum(one.size_bytes for one in spared)
     lines = [f"discarded {counted(count, 'failed call')} with {size(size_bytes)}" if failures else "no failed call matches"]
     lines += [f"{counted(len(spared), 'call')} resumed meanwhile, and kept"] if spared else []
     kept = [{"session": one.session, "seq": one.note.seq or None} for one in spared]

@@ -4,6 +4,7 @@ import codecs
 import os
 import sys
 import time
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -37,13 +38,14 @@ app = Commands()
 
 
 ExpectedSeq = Annotated[int | None, option("SEQ", "Change nothing unless this is the session's last seq.", min=0)]
+Sender = Annotated[str | None, option("NAME", "The sender's name. Default: the token's name, or your user name.")]
 
 
 @app.command(help="Send one message and wait until all its copies are stored. Exit code 1: the outcome may be unknown.")
 def send(
     session: Session,
     text: Annotated[str, typer.Argument(metavar="TEXT", help="The message; - reads it from standard input.")],
-    sender: Annotated[str | None, option("NAME", "The sender's name. Default: the token's name, or your user name.")] = None,
+    sender: Sender = None,
     outbox: Annotated[
         Path | None,
         option("FILE", "Keep the message in FILE until acked; the next send with FILE retries it.", parser=named_path),
@@ -75,7 +77,7 @@ def send_batch(
     expected_seq: ExpectedSeq = None,
     key: Annotated[str | None, option("KEY", "An idempotency key: a repeated command gets the same seqs.", "--key")] = None,
     header: Annotated[list[str] | None, option("NAME=VALUE", "Attach a header to each message; repeat it for more.")] = None,
-    sender: Annotated[str | None, option("NAME", "The sender's name. Default: the token's name, or your user name.")] = None,
+    sender: Sender = None,
     address: Address = None,
     data: Data = None,
     json: Json = False,
@@ -162,9 +164,6 @@ def tail(
         print_message(message, f"{message.session}  ", cursor=cursor)
         sys.stdout.flush()
 
-    def print_trim(first: int) -> None:
-        write_lines(f"trilogue: {describe_trim(session, first)}", stderr=True)
-
     def print_empty() -> None:
         if not json:
             write_lines(f"trilogue: session {session!r} has no message", stderr=True)
@@ -174,9 +173,10 @@ def tail(
         if pattern is None:
             pattern = cursor is not None or (after is None and run(messages.is_pattern(system, session)))
         if not pattern:
+            on_trim = partial(_print_trim, session)
             run(
                 messages.tail(
-                    system, session, after, limit, print_page, print_trim, follow=follow, since=since, on_empty=print_empty
+                    system, session, after, limit, print_page, on_trim, follow=follow, since=since, on_empty=print_empty
                 )
             )
             return
@@ -191,9 +191,13 @@ def tail(
         write_lines(f"trilogue: {advice()}", stderr=True)
 
 
+def _print_trim(session: str, first: int) -> None:
+    write_lines(f"trilogue: {describe_trim(session, first)}", stderr=True)
+
+
 def _print_gap(error: HistoryTrimmed) -> None:
     for session, first in error.gone.items():
-        write_lines(f"trilogue: {describe_trim(session, first)}", stderr=True)
+        _print_trim(session, first)
 
 
 @app.command(help="Permanently delete a session's old messages; seqs are not reused. Exit code 1: the outcome may be unknown.")

@@ -4,7 +4,7 @@ import contextlib
 import json
 import math
 import sys
-from collections.abc import AsyncIterator, Awaitable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import Any, Literal, NamedTuple
 
@@ -210,22 +210,20 @@ async def _catalogue(client: Client) -> Catalogue:
         raise Forbidden(f"this token may not read the catalogue of actor classes: {advice}") from None
 
 
+def _named[Result](catalogue: Catalogue, find: Callable[[str], Result], name: str) -> Result:
+    """Look up a class with one of the catalogue's methods. If it is unknown, the error lists the others."""
+    try:
+        return find(name)
+    except NotInCatalogue as error:
+        raise NotInCatalogue(f"{error}; existing classes: {', '.join(catalogue.names) or 'none'}") from None
+
+
 def _described(catalogue: Catalogue, name: str) -> ClassDescription:
-    with _naming_classes(catalogue):
-        return catalogue.described(name)
+    return _named(catalogue, catalogue.described, name)
 
 
 def _group_of(catalogue: Catalogue, name: str) -> str:
-    with _naming_classes(catalogue):
-        return catalogue.group_of(name)
-
-
-@contextlib.contextmanager
-def _naming_classes(catalogue: Catalogue) -> Iterator[None]:
-    try:
-        yield
-    except NotInCatalogue as error:
-        raise NotInCatalogue(f"{error}; existing classes: {', '.join(catalogue.names) or 'none'}") from None
+    return _named(catalogue, catalogue.group_of, name)
 
 
 def _arguments(described: ClassDescription, wanted: CommandLineCall) -> dict[str, str]:

@@ -26,7 +26,7 @@ from trilogue.actors.protocol.errors import DirectoryUnusable, UsageError
 from trilogue.cluster.config.certificates import Key, draft_of, named, pem_of
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import make_directory, write_whole
-from trilogue.cluster.terminal import SettingsWarning, warn
+from trilogue.cluster.terminal import warn
 
 AUTHORITY_DAYS: Final = 3_650
 
@@ -51,7 +51,7 @@ def issue(directory: Path, client: str | None = None, days: int = 365, authority
     if (left := (authority.not_valid_after_utc - datetime.now(UTC)).days) < days - 1:
         ends = f"{authority.not_valid_after_utc:%Y-%m-%d}"
         text = f"the authority {'expires' if left >= 0 else 'has expired'} on {ends}, and this certificate with it"
-        warn(f"{text}: replace the authority", SettingsWarning)
+        warn(f"{text}: replace the authority")
     uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
     if client is None:
         uses.append(ExtendedKeyUsageOID.SERVER_AUTH)

@@ -1,9 +1,8 @@
-"""`trilogue dev`: a system in this process, a gateway, and a worker that is replaced whenever its code changes. Rules:
+"""`trilogue dev`: a system in this process, a gateway, and a worker that is replaced whenever its code changes.
 
-1. The worker is a child process. Each version of the code is therefore imported afresh.
-2. The old worker stops only after the new one has started. Code that cannot start changes nothing.
-3. A start is abandoned only if a file that it has read changes. Other changes wait for it, so they cannot prevent a reload.
-4. A worker ends with this process, even if this process is killed.
+The worker is a child process (``development_worker``), so each version of the code is imported afresh. The old worker stops
+only after the new one has started, so code that cannot start changes nothing. A start is abandoned only if a file that it has
+read changes. Other changes wait for it, so they cannot prevent a reload.
 """
 
 import asyncio

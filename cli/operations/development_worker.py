@@ -1,12 +1,11 @@
-"""The worker of `trilogue dev`: a child process, which runs this module, and the parent's handle for it.
+"""The worker of `trilogue dev`: a child process, which runs this module, the parent's handle for it, and the watch of its
+files.
 
 Through a socket, the child sends one line of JSON for each file that it imports, and then `READY`. A byte from the parent lets
 the running calls finish. If the socket closes, the parent and its system are gone, so the child exits at once.
 
-Notices changes of a project's Python files, and of other files that its workers have imported.
-
-It compares watchdog's snapshots instead of asking the kernel for events. Those are limited in number, and are missing for moved
-folders, for the targets of symbolic links, and on network and container mounts.
+`SourceWatch` compares watchdog's snapshots instead of asking the kernel for events. Those are limited in number, and are
+missing for moved folders, for the targets of symbolic links, and on network and container mounts.
 """
 
 import contextlib

@@ -1,6 +1,7 @@
 """Validates a gateway's options, and starts it as a Ray actor on this machine for `trilogue up --http`.
 
-The link with which a command signs its user in at a gateway, without leaving a token in a log that others can read.
+It also makes the link with which a user signs in, without leaving a token in a log that others can read. The gateway's modules
+need the `http` extra, so they are imported only after `check_installed`.
 """
 
 import contextlib
@@ -70,8 +71,6 @@ def _redirect_to(link: str) -> str:
     return ""
 
 
-# The gateway's module needs the `http` extra. At run time it is imported only after a check that the extra is installed.
-
 UP_FLAGS: Final = {
     "keys": "--http-key",
     "origins": "--http-origin",
@@ -84,7 +83,6 @@ UP_FLAGS: Final = {
 
 
 def is_installed() -> bool:
-    """Return whether the packages of the extra `http` are installed."""
     return all(map(find_spec, ("uvicorn", "httptools", "jwt")))
 
 

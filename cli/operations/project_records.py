@@ -14,12 +14,12 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Final
 
-from trilogue.actors.protocol.errors import TrilogueError
+from trilogue.actors.protocol.errors import DataError, TrilogueError, UsageError
 from trilogue.actors.runtime.private_files import private
-from trilogue.client.connection.projects import all_projects, enclosing, records_directory, systems_directory
+from trilogue.client.connection.projects import all_projects, enclosing, records_directory, systems_directory, systems_of_up
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import data_home, make_directory, read_record, write_whole
-from trilogue.cluster.terminal import shell_word
+from trilogue.cluster.terminal import shell_command_line, shell_word
 
 OWNER_FILE: Final = "project"
 NAME_CHARACTERS_MAX: Final = 40
@@ -59,6 +59,23 @@ def data_of_this_project() -> Path | None:
             if directory == first:
                 break
     return None
+
+
+def default_data_of_up() -> Path:
+    """Return the data directory of an `up` that names none. Raises `UsageError` if a forgotten `--data` is more likely.
+
+    That is so if the directory holds no system yet, and this user has run an unnamed one elsewhere.
+    """
+    data = data_of_this_project() or data_home()
+    if read_record(data) is None:
+        for other in (*(project.data for project in enclosing(all_projects())), *systems_of_up()):
+            record = None
+            with contextlib.suppress(DataError):
+                record = read_record(other)
+            if record is not None and not record.name:
+                again, new = (shell_command_line("up", "--data", one) for one in (other, data))
+                raise UsageError(f"your system is in {other}: start it with `{again}`, or a second, empty one with `{new}`")
+    return data
 
 
 def _own_data(project: Path) -> Path:

@@ -18,7 +18,7 @@ from trilogue.cli.operations.remembered_apps import AppRequest
 from trilogue.client.extras import install_advice
 from trilogue.cluster.config.addresses import is_same_address
 from trilogue.cluster.config.settings import Settings
-from trilogue.cluster.files import make_directory, write_whole
+from trilogue.cluster.files import APPS, make_directory, write_whole
 from trilogue.cluster.machines import adopt, living_nodes, on_all
 from trilogue.cluster.on_ray import former_processes
 from trilogue.cluster.on_ray.head import AUTO, join
@@ -26,7 +26,7 @@ from trilogue.cluster.on_ray.moving import RayMove, leave_former_ray, responding
 from trilogue.cluster.on_ray.startup import start_lock
 from trilogue.cluster.running.locate import LocatedSystem, ask, wait_for
 from trilogue.cluster.running.status import gather_running, session_actors_in
-from trilogue.cluster.terminal import Progress, SettingsWarning, run, warn
+from trilogue.cluster.terminal import Progress, run, warn
 
 
 def move_actors_and_gateways(
@@ -42,7 +42,7 @@ def move_actors_and_gateways(
         adopt(settings.data, living_nodes())
         if not (settings.data / "cluster.json").exists():
             raise UsageError(f"no node of the Ray at {ray_address} has a system in {settings.data}: check --data")
-        _fetch_apps(settings.data / remembered_apps.FILE)
+        _fetch_apps(settings.data / APPS)
         if (known := responding_system(settings.data)) is None:
             leave_former_ray(settings.data)
             return None
@@ -114,6 +114,6 @@ def finish(move: RayMove, timeout_s: float, progress: Progress) -> dict[str, tup
         raise LaunchError("the system has moved, but some former workers do not exit: stop the former Ray's nodes")
     for group in sorted(unreplaced):
         advice = "start its workers on the new Ray before you stop the former nodes"
-        warn(f"{group} runs only on the former Ray, because `up --app` did not start it: {advice}", SettingsWarning)
+        warn(f"{group} runs only on the former Ray, because `up --app` did not start it: {advice}")
     address = move.run_file.ray.address
     return {"ray_address": (move.former_ray, address)} if not is_same_address(move.former_ray, address) else {}

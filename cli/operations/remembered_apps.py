@@ -1,8 +1,7 @@
-"""`trilogue up --app`: remembers apps in DATA/apps.json, and has each `up` start those that have no workers. Rules:
+"""`trilogue up --app`: remembers apps in DATA/apps.json, and has each `up` start those that have no workers.
 
-1. A deploy replaces the remembered app with the same name, or with the same MODULE:APP in the same directory. The others stay
-   until `--forget-app` or `--app none`.
-2. A deploy to a running system starts no other app, because an operator may have stopped it.
+A deploy replaces the remembered app with the same name, or with the same MODULE:APP in the same directory. The others stay
+until `--forget-app` or `--app none`. A deploy to a running system starts no other app, because an operator may have stopped it.
 """
 
 import contextlib
@@ -17,15 +16,14 @@ from trilogue.actors.text_files import read_text
 from trilogue.cli.operations.app_deployer import deploy_in_child
 from trilogue.cli.operations.handler_groups import check_module
 from trilogue.cluster import terminal
-from trilogue.cluster.files import RunFile, find_run_file, read_record, write_whole
+from trilogue.cluster.files import APPS, RunFile, find_run_file, read_record, write_whole
 from trilogue.cluster.machines import living_nodes, on_each, others
 from trilogue.cluster.on_ray.startup import is_responding
 from trilogue.cluster.on_ray.worker_homes import join_system
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.running.status import gather_running
-from trilogue.cluster.terminal import Progress, SettingsWarning, shell_command_line, warn
+from trilogue.cluster.terminal import Progress, shell_command_line, warn
 
-FILE: Final = "apps.json"
 NONE: Final = "none"
 
 
@@ -42,7 +40,6 @@ class RememberedApp(NamedTuple):
         return name in (self.target, self.group or self.target)
 
     def is_replaced_by(self, new: RememberedApp) -> bool:
-        """Return whether `new` is a deploy of this app (rule 1)."""
         if self.group and self.group == new.group:
             return True
         return self.target == new.target and (self.directory == new.directory or not self.group)
@@ -56,7 +53,6 @@ class AppRequest(NamedTuple):
     forgets_all: bool = False
 
     def forgets(self, app: RememberedApp) -> bool:
-        """Return whether the request forgets this app."""
         return self.forgets_all or any(map(app.is_named, self.forgotten))
 
 
@@ -112,7 +108,7 @@ def _check_ray(run: RunFile) -> None:
 
 
 def start_apps(run: RunFile, request: AppRequest, progress: Progress, *, was_running: bool, timeout_s: float) -> AppChanges:
-    """Forget and deploy the requested apps, and start the other remembered ones (rule 2). Each has `timeout_s`.
+    """Forget and deploy the requested apps, and start the other remembered ones. Each has `timeout_s`.
 
     Raises `UsageError` for an unknown app, and `LaunchError` after trying all apps. Those that have started are remembered.
     """
@@ -171,7 +167,7 @@ def _read_for(data: Path, request: AppRequest) -> tuple[list[RememberedApp], boo
     except DirectoryUnusable:
         if not (request.deployed or request.forgets_all):
             raise
-        warn(f"{data / FILE} was damaged, so only the apps of this command are remembered", SettingsWarning)
+        warn(f"{data / APPS} was damaged, so only the apps of this command are remembered")
         return [], True
 
 
@@ -182,7 +178,7 @@ def _groups_with_workers(run: RunFile) -> set[str]:
 
 def _read(data: Path) -> list[RememberedApp]:
     try:
-        apps = json.loads(read_text(data / FILE))["apps"]
+        apps = json.loads(read_text(data / APPS))["apps"]
         return [
             RememberedApp(str(one["target"]), str(one["directory"]), int(one["workers"]), str(one.get("group", "")))
             for one in apps
@@ -190,12 +186,12 @@ def _read(data: Path) -> list[RememberedApp]:
     except FileNotFoundError:
         return []
     except OSError, ValueError, TypeError, KeyError:
-        raise DirectoryUnusable(f"the system is up, but {data / FILE} is damaged: give --app again") from None
+        raise DirectoryUnusable(f"the system is up, but {data / APPS} is damaged: give --app again") from None
 
 
 def _remember(run: RunFile, apps: list[RememberedApp]) -> None:
     """Write the apps on each machine that has stores, because the next `up` may run on any of them."""
-    path, content = Path(run.data, FILE), json.dumps({"apps": [app._asdict() for app in apps]}, indent=1).encode() + b"\n"
+    path, content = Path(run.data, APPS), json.dumps({"apps": [app._asdict() for app in apps]}, indent=1).encode() + b"\n"
     write_whole(path, content)
     record = read_record(Path(run.data))
     if record is not None and record.places is not None and record.places.machines > 1 and join_system(LocatedSystem.of(run)):

@@ -80,7 +80,6 @@ class ResumeReport(NamedTuple):
 async def resume(
     system: LocatedSystem, failures: Sequence[OpenFailedCall], included: Included, choice: Choice | None
 ) -> ResumeReport:
-    """Resume the failures."""
     classes = {class_of(one.session): one.group for one in failures}
     async with client_of(system) as client:
         results = await resume_listed(client, classes, [one.public() for one in failures], included, choice)

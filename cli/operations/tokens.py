@@ -1,7 +1,4 @@
-"""`trilogue tokens new`: derive a token with limited rights from the system token.
-
-`trilogue tokens rotate` and `retire`: add a second system token, or revoke the older one.
-"""
+"""`trilogue tokens`: derive a token with limited rights from the system token, add a second one, or revoke the older one."""
 
 from pathlib import Path
 

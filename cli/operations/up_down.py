@@ -68,7 +68,7 @@ from trilogue.cluster.running.local_nodes import forget_witnesses, head_of, node
 from trilogue.cluster.running.locate import LocatedSystem, local_run_file, locate, run_file_behind, wait_for
 from trilogue.cluster.running.status import gather_running, is_change_complete, record_in
 from trilogue.cluster.status_types import SystemStatus
-from trilogue.cluster.terminal import Progress, SettingsWarning, run, shell_command_line, warn
+from trilogue.cluster.terminal import Progress, run, shell_command_line, warn
 
 
 class UpResult(NamedTuple):
@@ -116,9 +116,9 @@ def reporting_applied_changes(result: UpResult) -> Iterator[None]:
         yield
     except BaseException:
         if applied := ", ".join(option_text(name, now) for name, (_, now) in result.changed.items()):
-            warn(f"the command did not finish, but these settings were applied: {applied}", SettingsWarning)
+            warn(f"the command did not finish, but these settings were applied: {applied}")
         if result.warning:
-            warn(result.warning, SettingsWarning)
+            warn(result.warning)
         raise
 
 

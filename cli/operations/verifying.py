@@ -1,9 +1,8 @@
-"""`trilogue verify`: choose the check for a running system, a stopped system or a backup's directory.
+"""`trilogue verify`, which chooses the check for a running system, a stopped one or a backup, and `rescue` on a stopped one.
 
-`trilogue rescue` on a stopped system: give up the frames that no store has.
-
-The system runs on a private Ray cluster, because a running system backfills its damaged stores, and discards a lost frame
-that an index lists. It waits for any other lost frame, so `replace_lost_frames` writes placeholders before a second run.
+That rescue gives up the frames that no store has. It runs the system on a private Ray, because a running system backfills its
+damaged stores, and discards a lost frame that an index lists. It waits for any other lost frame, so `replace_lost_frames`
+writes placeholders before a second run.
 """
 
 import contextlib

@@ -51,6 +51,9 @@ _EARLY_FRACTION: Final = re.compile(rf"{_ISO_DAY}\D(?:.*[+-])?\d\d(?::?\d\d)?[.,
 _CLOCK_OR_OFFSET: Final = re.compile(rf"{_ISO_DAY}(?:[+-]\d\d(?::?\d\d)?|\D\d\d-\d\d)")
 _YEAR_LAST: Final = re.compile(r"(?<![\d:./-])\d\d?[./-]\s?\d\d?[./-]\s?\d\d")
 _NO_TIME: Final = "it is not a date with a time of day such as 10:30"
+DAY_OR_MONTH: Final = "the day or the month may be first"
+DAY_ASSUMED: Final = "assumed"
+"""With dots, the day is usually first. But some programs write 01.02.2024 for 2 January, so another date must prove it."""
 
 
 class UnclearTime(ValueError):
@@ -61,10 +64,11 @@ class UnclearZone(UnclearTime):
     """The name of a zone stands for several offsets, or for none."""
 
 
-def read_datetime(text: str, firsts: set[str] | None = None) -> datetime:
+def read_datetime(text: str, firsts: dict[str, str] | None = None) -> datetime:
     """Read a date, with or without a time of day and a zone. Raises `ValueError`.
 
-    The dates of one input share the set `firsts`, so that they cannot begin with the day in some rows and the month in others.
+    The dates of one input share `firsts`, so that they cannot begin with the day in some rows and the month in others. It gets
+    one text for each result of `_day`. If it ends with only `DAY_ASSUMED`, the caller must refuse that text.
     """
     text = " ".join(text.split())
     if _EARLY_FRACTION.match(text):
@@ -80,9 +84,9 @@ def read_datetime(text: str, firsts: set[str] | None = None) -> datetime:
         raise ValueError(_NO_TIME)
     day, first = _day(f"{before} {after}")
     if first and firsts is not None:
-        firsts.add(first)
-        if len(firsts) > 1:
-            raise UnclearTime(f"it begins with the {first}, but an earlier date does not")
+        firsts.setdefault(first, text)
+        if len(firsts) > 1 and "month" in firsts:
+            raise UnclearTime(f"it begins with the {'month' if first == 'month' else 'day'}, but an earlier date does not")
     if clock is None:
         return datetime(day.year, day.month, day.day)
     hour = int(clock["hour"])
@@ -116,7 +120,7 @@ def read_moment(text: str, now: datetime) -> datetime:
     A time of day without a date means its last occurrence up to `now`.
     """
     if _YEAR_LAST.search(text):
-        raise UnclearTime("the day or the month may be first, so begin with the year")
+        raise UnclearTime(f"{DAY_OR_MONTH}, so begin with the year")
     try:
         if clock := _CLOCK.fullmatch(text):
             time = read_datetime(f"{now.astimezone(_zone(clock)).date()} {text}")
@@ -134,7 +138,7 @@ def read_moment(text: str, now: datetime) -> datetime:
 
 @lru_cache(maxsize=1024)
 def _day(text: str) -> tuple[date, str]:
-    """Return the date, and "day" or "month" if it has only numbers and begins with that one."""
+    """Return the date, and "day", `DAY_ASSUMED` or "month" if it has only numbers and begins with that one."""
     if re.fullmatch(_ISO_DAY, iso := text.strip(" ,;.:/|@_-").upper()):
         return date.fromisoformat(iso), ""
     words = [word for word in _WORD.findall(text.lower()) if not _FILLER.fullmatch(word)]
@@ -152,9 +156,9 @@ def _day(text: str) -> tuple[date, str]:
         return date(year, other, one), ""
     if other > 12:
         return date(year, one, other), "month"
-    if one <= 12 and not re.search(r"[0-9]\. ?[0-9]+\.", text):  # With dots, the day is first.
-        raise UnclearTime("the day or the month may be first")
-    return date(year, other, one), "day"
+    if one <= 12 and not re.search(r"[0-9]\. ?[0-9]+\.", text):
+        raise UnclearTime(DAY_OR_MONTH)
+    return date(year, other, one), "day" if one > 12 else DAY_ASSUMED
 
 
 def _zone(clock: re.Match[str]) -> tzinfo | None:

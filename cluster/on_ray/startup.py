@@ -64,7 +64,7 @@ from trilogue.cluster.running.locate import LocatedSystem, first_responding_addr
 from trilogue.cluster.running.outside_stores import check_new_servers, former_directory, refuse_copy, retire
 from trilogue.cluster.starting import credentials_for, record_start, wait_for_partitions
 from trilogue.cluster.status_types import STILL_STARTING, RegisterStatus, SupervisorStatus
-from trilogue.cluster.terminal import Progress, SettingsWarning, one_line, run, shell_command_line, warn, write_lines
+from trilogue.cluster.terminal import Progress, one_line, run, shell_command_line, warn, write_lines
 
 
 class NeedsRescue(LaunchError):
@@ -398,11 +398,11 @@ def _desired(settings: Settings, run_files: tuple[str, ...], started_by: str) ->
 def _warn_of_shared_fates(record: ClusterRecord, data: Path, hosts: dict[str, str], nodes: list[RayNode]) -> None:
     """Warn if copies on different machines would still be lost together."""
     if warning := spot_warning(record, hosts, nodes):
-        warn(warning, SettingsWarning)
+        warn(warning)
     homes = [node for node in nodes if node.host in hosts.values()]
     if len(set(hosts.values())) > 1 and not record.urls and len(shared := sharing(data, homes)) > 1:
         advice = "for independent copies, give --data a directory on each machine's own disk"
-        warn(f"{', '.join(sorted(shared))} share {data}, so their copies are on one file system: {advice}", SettingsWarning)
+        warn(f"{', '.join(sorted(shared))} share {data}, so their copies are on one file system: {advice}")
 
 
 def _wait_for_places(handles: dict[str, Any], deadline: float, progress: Progress) -> dict[str, Any]:

@@ -171,7 +171,7 @@ class ImportJob:
         self._revived = _patterns("revive", options.revive)
         self._findings = findings = InputFindings("standard input" if options.source == "-" else shown_url(options.source))
         self._columns = Columns(options.columns, options.defaults, findings)
-        times = TimeReader(options.time_format, options.time_zone, options.clock_change, findings)
+        self._times = times = TimeReader(options.time_format, options.time_zone, options.clock_change, findings)
         self._parser = RowParser(self._columns, times, _patterns("exclude", options.exclude), limits.body_bytes_max, findings)
         self._source = InputSource(options.source, options.encoding, options.dialect, self._columns, findings)
         self._rows_read = 0
@@ -254,8 +254,8 @@ class ImportJob:
         except Unreadable as error:
             findings.problem(*error.args)
         findings.check()
-        if unseen := self._columns.unseen():
-            findings.problem("in all rows", unseen)
+        if doubt := self._columns.unseen() or self._times.doubt():
+            findings.problem("in all rows", doubt)
             findings.check()
 
     def _count(self, rows: int) -> None:

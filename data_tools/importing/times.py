@@ -14,7 +14,15 @@ import pyarrow as pa
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.limits import TIME_END_US
 from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND
-from trilogue.cluster.config.quantities import UnclearTime, UnclearZone, in_zone, read_datetime, zone_named
+from trilogue.cluster.config.quantities import (
+    DAY_ASSUMED,
+    DAY_OR_MONTH,
+    UnclearTime,
+    UnclearZone,
+    in_zone,
+    read_datetime,
+    zone_named,
+)
 from trilogue.data_tools.importing.findings import Ambiguous, InputFindings, short
 from trilogue.data_tools.importing.json_text import NanosecondTime
 
@@ -83,7 +91,7 @@ class TimeReader:
         self._format = time_format
         self._clock_change = clock_change
         self._findings = findings
-        self._firsts: set[str] = set()
+        self._firsts: dict[str, str] = {}
         self._plausible_until_us = time_ns() // 1000 + PLAUSIBLE_AHEAD_US
         self.at_clock_changes = 0
         """The number of times so far that `clock_change` has decided."""
@@ -129,6 +137,15 @@ class TimeReader:
         except ValueError, OverflowError:
             return None
         return times.tolist() if times.min() >= 0 and times.max() <= time_ns() // 1000 else None
+
+    def doubt(self) -> str:
+        """Once all times are read, describe a date whose day and month no other has told apart, or return ""."""
+        if self._firsts.keys() != {DAY_ASSUMED}:
+            return ""
+        formats = " or ".join(map(repr, [*_formats_of(text := self._firsts[DAY_ASSUMED])][:2]))
+        return f"in times such as {short(text)}, {DAY_OR_MONTH}: give their --time-format" + (
+            formats and f", such as {formats}"
+        )
 
     def _usual_texts(self, field: str, texts: list[str]) -> tuple[Any, bool] | None:
         """Return the microseconds of the texts as an array, and whether they have a zone."""

@@ -10,7 +10,7 @@ from trilogue.bench.output.report import Progress
 from trilogue.cli import console, main
 from trilogue.cli.commands.output import long_work, step_progress
 from trilogue.cli.operations import doctor
-from trilogue.cluster.terminal import SettingsWarning, warn
+from trilogue.cluster.terminal import warn
 
 
 def print_lines_every(monkeypatch, interval_s):
@@ -65,7 +65,7 @@ def test_a_benchmark_prints_a_phase_that_reports_nothing_further(wait_for_line):
 def test_a_repeated_warning_is_printed_once(capsys, monkeypatch):
     async def examine(*_):
         for text in "too few", "too many", "too few":
-            warn(text, SettingsWarning)
+            warn(text)
         return []
 
     monkeypatch.setattr(doctor, "examine", examine)

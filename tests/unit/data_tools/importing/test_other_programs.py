@@ -224,6 +224,14 @@ def test_the_rows_of_an_input_must_agree_on_day_and_month(importing) -> None:
         importing.run(lines({"sent_at": "01.12.2024"}, {"sent_at": "01.13.2024"}), time_zone="UTC")
 
 
+def test_dates_with_dots_are_refused_unless_one_of_them_shows_that_the_day_is_first(importing) -> None:
+    unclear = {"sent_at": "01.02.2024 09:30"}, {"sent_at": "03.02.2024 09:30"}
+    with pytest.raises(InvalidImport, match=r"'01.02.2024 09:30', the day or the month.*'%d.%m.%Y %H:%M' or '%m.%d.%Y %H:%M'"):
+        importing.run(lines(*unclear), time_zone="UTC")
+    found = importing.run(lines(*unclear, {"sent_at": "13.02.2024 09:30"}), time_zone="UTC")
+    assert [one.sent_at_us // 10**6 for one in found] == [1_706_779_800, 1_706_952_600, 1_707_816_600]
+
+
 @pytest.mark.parametrize(
     ("time", "zone", "later_hours"),
     [

@@ -32,7 +32,6 @@ class OutputConsole(Console):
             self.width = WIDTH_WITHOUT_TERMINAL
 
     def write_line(self, text: str, style: str | None = None) -> None:
-        """Write the text as exactly one line."""
         self.print(printable_text(text), style=style, soft_wrap=True)
 
     def render(self, renderable: RenderableType, options: ConsoleOptions | None = None) -> Iterable[Segment]:

@@ -116,8 +116,6 @@ async def _export(sample: Callable[[], Awaitable[list[MetricSample]]], poll_ms: 
 
 
 class StoreActor(_Remote):
-    """A StoreActor that listens on its Ray node."""
-
     def __init__(self, config: StoreConfig) -> None:
         from trilogue.actors.host_checks import further_checks
         from trilogue.actors.store import actor as store_actor
@@ -130,8 +128,6 @@ class StoreActor(_Remote):
 
 
 class SessionActor(_Remote):
-    """A SessionActor that listens on its Ray node."""
-
     def __init__(self, config: SessionConfig, book: RayAddressBook) -> None:
         from trilogue.actors.session import actor as session_actor
 
@@ -204,7 +200,6 @@ class Worker:
         await asyncio.to_thread(ray.kill, handle, no_restart=True)
 
     async def ready(self) -> None:
-        """Return once the worker is running."""
         await shielded(asyncio.wrap_future(self._thread.ready))
 
     async def stop(self) -> None:
@@ -213,7 +208,6 @@ class Worker:
         self._thread.stop()
 
     async def ended(self) -> None:
-        """Return once the worker has exited."""
         await shielded(asyncio.wrap_future(self._thread.ended))
         if self._moves_because:
             end_process(self._moves_because)

@@ -84,17 +84,14 @@ def scaling_in(config: Mapping[str, Any]) -> Scaling:
 
 
 def group_of(node: RayNode) -> str:
-    """Return the name of the node's group, or "" if it has none."""
     return next((one.partition("=")[2] for one in node.has if one.startswith(f"{GROUP_LABEL}=")), "")
 
 
 def head_groups(nodes: Iterable[RayNode]) -> frozenset[str]:
-    """Return the group of the head, if it is among the nodes."""
     return frozenset(group_of(node) for node in nodes if HEAD_RESOURCE in node.has)
 
 
 def marked(nodes: Sequence[RayNode], scaling: Scaling) -> list[RayNode]:
-    """Return the nodes with `is_releasable` set."""
     if not scaling.releases:
         return [*nodes]
     # Version 1 of the autoscaler names no groups, so its nodes look like those that were started by hand.

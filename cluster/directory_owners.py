@@ -42,5 +42,4 @@ def unless_taken(data: str, cluster: str, write: Callable[..., None], *arguments
 
 
 def with_owners(read: Callable[[str], Any], data: str) -> tuple[Any, str, dict[str, str]]:
-    """Return the result of `read`, followed by that of `owners_in`."""
     return read(data), *owners_in(data)

@@ -105,7 +105,6 @@ class Places(NamedTuple):
 
     @property
     def machines(self) -> int:
-        """The number of machines that have stores."""
         return len(set(self.hosts.values()))
 
 
@@ -200,7 +199,6 @@ class ClusterRecord(NamedTuple):
         return self.places is None and self.changes > 0
 
     def started_at(self, places: Places) -> ClusterRecord:
-        """Return the record for a start at these places."""
         record = self.set_back()._replace(restore_id=secrets.token_hex(8)) if self.is_from_backup else self
         return record._replace(places=places, changes=self.changes + 1)
 
@@ -319,7 +317,6 @@ def read_record(data: Path) -> ClusterRecord | None:
 
 
 def record_of(fields: Mapping[str, Any]) -> ClusterRecord | None:
-    """Build a record from `fields`, or return None if they are invalid."""
     with contextlib.suppress(KeyError, TypeError, ProtocolError):
         record = _record_of(fields)
         return record if record.is_sound else None
@@ -383,7 +380,6 @@ def overwritten_error(where: str, recorded: str, stores: Mapping[str, str]) -> W
 
 
 def record_text(record: ClusterRecord, *, in_backup: bool = False) -> str:
-    """Return the content of cluster.json."""
     version = BACKUP_FORMAT if in_backup else RECORD_FORMAT
     return json.dumps({"format": version, **fields_of(record), "written_by": RELEASE}, indent=1) + "\n"
 

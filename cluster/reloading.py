@@ -33,7 +33,6 @@ def _shell() -> Any:
 
 
 def running_cell() -> int | None:
-    """Return the number of the running cell, or None outside of IPython."""
     return getattr(_shell(), "execution_count", None)
 
 

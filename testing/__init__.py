@@ -19,9 +19,9 @@ _HOMES = {
     "TestSystem": "system",
     "at_every_crash_point": "every_crash",
     "CrashPoint": "crashes",
-    "Failure": "failures",
-    "HandlerFailed": "failures",
-    "NotSettled": "failures",
+    "Failure": "crashes",
+    "HandlerFailed": "crashes",
+    "NotSettled": "crashes",
 }
 
 if not TYPE_CHECKING:  # A type checker that saw `__getattr__` would accept every misspelt name.

@@ -1,7 +1,4 @@
-"""Records the points at which a worker can crash, and decides at which of them it crashes.
-
-What a test system reports when handlers fail or do not finish.
-"""
+"""The points at which a test's worker can crash, the plan that decides where it does, and what a test system reports."""
 
 from collections import Counter
 from dataclasses import dataclass
@@ -100,7 +97,6 @@ class Order:
             raise UsageError(f"nth={self.nth!r}: pass 1 for the next matching point, 2 for the one after it, and so on")
 
     def matches(self, point: CrashPoint) -> bool:
-        """Return whether `point` has the requested moment, session and name."""
         pairs = (point.session, self.session), (point.name, self.name)
         return point.at == self.at and all(text == pattern or fnmatchcase(text, pattern) for text, pattern in pairs)
 

@@ -82,7 +82,6 @@ class InProcessActors:
             self.addresses.append(await (await self.start_writer(log)).ready())
 
     async def start_writer(self, log: int) -> SessionActor:
-        """Start a SessionActor, and have it take over the log."""
         name = f"session-{len(self._actors) - 1}"
         config = SessionConfig(name, stores=(STORE,), copies=1, min_copies=1, salt=self._salt, **self._shared_config())
         actor = SessionActor(config, self)

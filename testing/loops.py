@@ -1,12 +1,12 @@
 """The event loops of a test system. Each runs in its own thread, so that a test may block, or run a loop of its own.
 
-Decides from a seed in which order the handlers' concurrent work completes. It reads no clock and does no I/O. Rules:
+With `orders=`, a seed decides in which order concurrent work completes. Steps and awaited calls that have ended are held back,
+like sleeps, and are released one at a time, by rank. A rank depends on the seed and on what the work is, not on when it
+arrived, so a seed gives the same order in every run. A crash changes the ranks. An odd seed reverses them: if step A has won a
+race against B, then B wins after the crash.
 
-1. Steps and awaited calls that have ended are held back, and so are sleeps. They are released one at a time, by rank.
-2. A rank depends on the seed and on what the work is, not on when it arrived. So a seed gives the same order in every run.
-3. A crash changes the ranks. With an odd seed it reverses them, so that a simple race gets another winner.
-4. Work may complete early, but never late: time advances only to the earliest due time. So no order adds a timeout.
-5. A sleep never overtakes a timeout that is due before it.
+No order adds a timeout. Work may complete early, but never late, because time advances only to the earliest due time. A sleep
+never overtakes a timeout that is due before it.
 """
 
 import asyncio
@@ -72,7 +72,7 @@ class CompletionOrder:
         return (1 - draw if is_reversed else draw) + self._releases / OVERTAKING_RELEASES_MAX
 
     def crashed(self) -> None:
-        """Change the ranks of all later work (rule 3)."""
+        """Change the ranks of all later work."""
         self._crashes += 1
         self._counts.clear()
 
@@ -145,16 +145,13 @@ class HandlerTimers:
         self._skipped_s = 0.0
 
     def add(self, when: float, is_sleep: bool, handle: asyncio.TimerHandle, fire: Callable[[], object]) -> None:
-        """Add a timer that is due at this time of the loop."""
         self.pending.append(_HandlerTimer(when + self._skipped_s, is_sleep, handle, fire))
 
     def prune(self) -> None:
-        """Drop the timers that have ended."""
         self.pending = [timer for timer in self.pending if not timer.handle.cancelled()]
 
     @property
     def has_sleep(self) -> bool:
-        """Whether any of them is a sleep."""
         self.prune()
         return any(timer.is_sleep for timer in self.pending)
 

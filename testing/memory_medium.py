@@ -40,7 +40,6 @@ class MemoryMedium:
         self._owner = 0
 
     def read_identity(self) -> bytes | None:
-        """Return the most recently written identity."""
         return self._disk.identity
 
     def lock(self, known: Identity | None) -> None:
@@ -49,12 +48,10 @@ class MemoryMedium:
         self._owner = self._disk.owner
 
     def write_identity(self, identity: Identity) -> None:
-        """Replace the identity."""
         self._check_owner()
         self._disk.identity = encode_identity(identity)
 
     def segments(self) -> list[int]:
-        """Return the numbers of the existing segments."""
         return sorted(self._disk.segments)
 
     def sync(self, segment: int) -> int:
@@ -64,14 +61,12 @@ class MemoryMedium:
         return len(self._disk.segments[segment])
 
     def read(self, segment: int, offset: int, size: int, *, cached: bool = True) -> bytes:
-        """Read a byte range of the segment."""
         data = bytes(self._disk.segments.get(segment, b"")[offset : offset + size])
         if len(data) != size:
             raise self.damaged(segment, offset + len(data), "it ends here")
         return data
 
     def damaged(self, segment: int, offset: int, what: str) -> Corrupt:
-        """Return a `Corrupt` error that names the segment."""
         where = f"segment {segment}" if segment else "the identity"
         return Corrupt(f"{where} of {self.name} is damaged at byte {offset}: {what}")
 
@@ -126,7 +121,6 @@ class MemoryMedium:
         return f"{self.name} has room again: the journal is reopened" if full and has_room else ""
 
     def status(self) -> MediumStatus:
-        """Return the free space."""
         return {"bytes_free": self._disk.bytes_free}
 
     def close(self) -> None:

@@ -24,7 +24,6 @@ sys.meta_path.insert(0, _PlainImports())
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add `--trilogue`."""
     parser.getgroup("trilogue").addoption(
         "--trilogue",
         choices=("memory", "real"),
@@ -34,7 +33,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Register the marker."""
     config.addinivalue_line("markers", f"{IN_MEMORY}: skip this test with --trilogue=real, where the stores keep the real time")
 
 

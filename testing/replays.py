@@ -1,8 +1,8 @@
-"""Replays calls that no crash and no wait would replay, to find what differs between their attempts. Rules:
+"""Replays calls that no crash and no wait would replay, to find what differs between their attempts.
 
-1. A call with a journal is replayed before the commit that ends it, and before the first that suspends it. That commit waits.
-2. The replay is a trial (``trials``) of the commit before, as after a crash. It runs no step, and changes nothing.
-3. Only a difference counts. The call goes on as it would in production, and the test gets the reason.
+A call with a journal is replayed before the commit that ends it, and before the first that suspends it. That commit waits. The
+replay is a trial (``trials``) of the commit before, as after a crash: it runs no step, and changes nothing. Only a difference
+counts. The call goes on as it would in production, and the test gets the reason.
 """
 
 import asyncio

@@ -1,7 +1,4 @@
-"""`TestSystem`: a system for one test, with its workers, its clients and a virtual clock.
-
-Sets the draws of test systems apart, whose virtual clocks may show the same time (``durable.handlers.keys``).
-"""
+"""`TestSystem`: a system for one test, with its workers, its clients and a virtual clock."""
 
 import asyncio
 import concurrent.futures
@@ -51,7 +48,10 @@ _systems = Counter[str]()  # Those of the running test.
 
 
 def new_salt() -> int:
-    """Return the salt of a new system. Under pytest, each run of a test gets the same series, so that a failure repeats."""
+    """Return the salt that sets a new system's draws apart from those of others, whose virtual clocks may show the same time.
+
+    Under pytest, each run of a test gets the same series, so that a failure repeats.
+    """
     test = os.environ.get("PYTEST_CURRENT_TEST") if "pytest" in sys.modules else None
     if test is None:
         return cause_of(secrets.token_bytes())

@@ -220,8 +220,6 @@ class _ProbedSteps(StepWork):
 
 
 class ProbedPartition(_PartitionWorker):
-    """The work of a `ProbedWorker` on one partition."""
-
     _loop: WorkerLoop
     _worker: ProbedWorker
     _dispatcher: _VirtualDispatcher
@@ -529,7 +527,6 @@ async def _job[T](work: Awaitable[T]) -> T:
 
 
 def _failing(call: HandlerCall) -> str:
-    """Return a line for each of the call's listed failing steps."""
     failing = call._requests and call._requests.failing and call._requests.failing.listed()
     steps = failing.steps if failing else ()
     return "".join(f"  step {one.name!r} has failed {one.attempts:,} time(s): {one.error}\n" for one in steps)

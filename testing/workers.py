@@ -1,16 +1,17 @@
 """The workers of a test system, and the virtual clock that drives their timers. All methods run in the workers' loop.
 
-1. The clock is frozen. `advance` moves it to each alarm, end of a wait and timeout in turn, and lets the workers settle.
-2. The workers have *settled* when every dispatcher has seen all committed messages, and no session is busy. A session that only
-   awaits calls that cannot run yet, signals, a durable sleep, a step's retry or an exhausted limit does not count as busy.
-   It does while one of its branches waits for the grant of a free permit or use.
-3. While they are settling, a handler's sleep ends as soon as nothing else can happen. The sleep takes no virtual time.
-4. A retry also runs without `advance`: once its delay has passed in real time, the clock jumps to the retry's due time.
-   The same holds for the timeout of an awaited call.
-5. After `vary_order`, held work is released whenever nothing else can happen, also while the workers are not settling.
-6. A test that blocks on a call which waits for the clock or for a signal gets a hint after `test_hint_ms` without progress.
-7. A worker's start has a time limit, which does not count the time of its resources. The test's thread measures that time,
-   because no timer of this loop fires if the test has frozen `time.monotonic`.
+The clock is frozen. With alarms in 1 and 5 minutes, `advance` by 10 minutes moves it to each in turn, and lets the workers
+settle there. They have *settled* when every dispatcher has seen all committed messages, and no session is busy. A session that
+only awaits calls that cannot run yet, signals, a durable sleep, a step's retry or an exhausted limit is not busy. It is while
+one of its branches waits for the grant of a free permit or use.
+
+While the workers settle, a handler's sleep ends as soon as nothing else can happen, and takes no virtual time. A retry, or the
+timeout of an awaited call, also comes without `advance`: once its delay has passed in real time, the clock jumps there. After
+`vary_order`, held work is released whenever nothing else can happen, also while the workers are not settling.
+
+A test that blocks on a call which waits for the clock or for a signal gets a hint after `test_hint_ms`. A worker's start has a
+time limit, without the time of its resources. The test's thread measures that, because no timer of this loop fires if the test
+has frozen `time.monotonic`.
 """
 
 import asyncio
@@ -96,7 +97,7 @@ class WorkerRunner:
         self._running: dict[str, asyncio.Task[None]] = {}
         self._workers: dict[str, ProbedWorker] = {}
         self._moving = asyncio.Lock()
-        self._retries_us: set[int] = set()  # The virtual times to which the clock will jump by itself (rule 4).
+        self._retries_us: set[int] = set()  # The virtual times to which the clock will jump by itself.
         loop.blocked_jobs = lambda: len(self.seen.limited_threads) if self.seen.limits_wait_for_clock else 0
 
     # ------------------------------------------------------------------ starting and stopping
@@ -104,7 +105,7 @@ class WorkerRunner:
     async def start(self, group: Group, resources: Resources) -> None:
         """Start the group's worker, and wait until it is ready. A running worker of a group with the same name is replaced.
 
-        Raises `NotSettled` if the start is stuck (rule 7).
+        Raises `NotSettled` if the start is stuck.
         """
         await self.stop(group.name)
         ready, earlier_errors = self._loop.create_future(), len(self.errors)
@@ -123,7 +124,7 @@ class WorkerRunner:
         self._raise_errors()
 
     def note_wait(self, waited_s: float) -> None:
-        """Note that the test has waited this much longer, and end the starts that have reached their limit (rule 7)."""
+        """Note that the test has waited this much longer, and end the starts that have reached their limit."""
         for name, start in self._starts.items():
             if not start.ready.done() and (worker := self._workers.get(name)) is not None and not worker.awaits_resources:
                 start.waited_s += waited_s
@@ -147,7 +148,6 @@ class WorkerRunner:
             await asyncio.wait([task], timeout=POLL_S)
 
     async def crash(self) -> None:
-        """Crash all workers now."""
         for worker in self._workers.values():
             worker.crash()
 
@@ -188,7 +188,7 @@ class WorkerRunner:
     # ------------------------------------------------------------------ time
 
     async def advance(self, by_us: int, to_us: int = 0, timeout_s: float | None = None) -> None:
-        """Settle, and move the clock by `by_us`, or to `to_us` if that is later (rule 1).
+        """Settle, and move the clock by `by_us`, or to `to_us` if that is later.
 
         Raises `NotSettled` if that takes longer than `timeout_s`.
         """
@@ -237,7 +237,7 @@ class WorkerRunner:
             self._tasks.spawn(catch_up(), "the clock")
 
     async def hint_at_blocked_calls(self, tell: Callable[[dict[str, str], float], None]) -> None:
-        """From now on, pass the reasons why sessions' calls cannot return to `tell` (rule 6)."""
+        """From now on, pass the reasons why sessions' calls cannot return to `tell`."""
 
         async def watch() -> None:
             while True:
@@ -266,7 +266,7 @@ class WorkerRunner:
     # ------------------------------------------------------------------ the order of concurrent work
 
     async def vary_order(self, seed: int) -> None:
-        """From now on, let concurrent work complete in the order that `seed` determines (rule 5)."""
+        """From now on, let concurrent work complete in the order that `seed` determines."""
         self._loop.order = CompletionOrder(seed)
         self._tasks.spawn(self._release_work(self._loop.order), "the order of concurrent work")
 

@@ -29,8 +29,6 @@ Until = Annotated[Any, time_option("Only calls that have failed before this age,
 
 
 class CallOptions(NamedTuple):
-    """The options that select among the calls of a status."""
-
     class_name: str | None
     method: str | None
     error_type: str | None

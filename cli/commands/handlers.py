@@ -26,7 +26,7 @@ from trilogue.cli.commands.handlers_text import check_in_words, print_groups
 from trilogue.cli.commands.options import Address, Commands, Data, Json, Yes, flag, named_by, option
 from trilogue.cli.commands.output import PROBLEMS_SHOWN, end_with, print_lines
 from trilogue.cli.commands.retrying import AppOrActor, RetryCommand, app_and_sessions
-from trilogue.cli.operations import handler_groups, resuming
+from trilogue.cli.operations import handler_groups
 from trilogue.cli.operations.user_code import print_handler_logs
 from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.cluster.app import start_workers
@@ -154,7 +154,7 @@ def _point_to_failed_calls(
     """An operator who has retried or unpaused an actor in vain may have meant its failed calls."""
     if unchanged := [session for session, is_changed in done.items() if not is_changed]:
         with reporting_interruption("looking for failed calls"):
-            failed = run(resuming.having_failures(locate(address, data), group, unchanged[:PROBLEMS_SHOWN]))
+            failed = run(handler_groups.having_failures(locate(address, data), group, unchanged[:PROBLEMS_SHOWN]))
         for session in failed:
             words = "handlers", "retry", *named_by(address, data), "--status", "failed"
             chosen = [] if choice is None else [f"--{choice.name.lower()}"]

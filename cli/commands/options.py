@@ -47,8 +47,6 @@ class _Command(TyperCommand):
 
 
 class Commands(typer.Typer):
-    """A group of commands that are all a `_Command`."""
-
     def command(self, *arguments: Any, **settings: Any) -> Callable[[CommandFunctionType], CommandFunctionType]:
         return super().command(*arguments, **{"cls": _Command, **settings})
 

@@ -128,7 +128,6 @@ class ProgressBars:
         self.line = (text if part == self._doing else f"{self._doing}: {text}") + share
 
     def show_step(self, step: str) -> None:
-        """Show the current step of work that has one bar."""
         self._step = step
         self.show_share(self._share)
 

@@ -20,8 +20,8 @@ from trilogue.cli.commands.failed_calls import (
 )
 from trilogue.cli.commands.options import Address, Data, Json, Yes, option
 from trilogue.cli.commands.output import end_with, print_lines
-from trilogue.cli.operations import resuming
-from trilogue.cli.operations.resuming import ParkedSeqs
+from trilogue.cli.operations import handler_groups
+from trilogue.cli.operations.handler_groups import ParkedSeqs
 from trilogue.client.calls.choices import Choice
 from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.cluster.running.locate import LocatedSystem, locate
@@ -60,8 +60,6 @@ class Resumption(TypedDict):
 
 
 class RetryCommand(NamedTuple):
-    """One run of the command."""
-
     system: LocatedSystem
     group: str
     choice: Choice | None
@@ -70,7 +68,7 @@ class RetryCommand(NamedTuple):
     def undecided_calls(self, choice: Choice) -> ParkedSeqs:
         """Return the parked calls that ask for a choice, once the user has agreed."""
         with reporting_interruption("counting the parked calls", "nothing was resumed"):
-            parked = run(resuming.parked_sessions(self.system, self.group))
+            parked = run(handler_groups.parked_sessions(self.system, self.group))
             undecided = [one for one in parked if "needs_choice" in one]
             if (others := len(parked) - len(undecided)) and not self.confirmation.is_quiet:
                 print_lines(f"left out: {counted(others, 'session')} parked for other reasons", stderr=True)
@@ -81,17 +79,17 @@ class RetryCommand(NamedTuple):
     def parked_call(self, session: str, seq: int) -> ParkedSeqs | None:
         """Return the call if it is parked. Only a choice follows it to a later seq, so that a repeated command does nothing."""
         with reporting_interruption("looking for the call", "nothing was resumed"):
-            found = run(resuming.parked_seq(self.system, self.group, session, seq))
+            found = run(handler_groups.parked_seq(self.system, self.group, session, seq))
         return {session: found} if found is not None and (found == seq or self.choice is not None) else None
 
     def retry(self, parked: ParkedSeqs) -> tuple[dict[str, bool], list[dict[str, Any]]]:
         with reporting_interruption("changing the sessions", _PARTLY_RESUMED):
-            return run(resuming.retry_parked(self.system, self.group, parked, self.choice))
+            return run(handler_groups.retry_parked(self.system, self.group, parked, self.choice))
 
     def resume_one(self, session: str, seq: int) -> Resumption:
         """Resume a failed call of any kind. For one that is resumed already, only report its continuation."""
         with reporting_interruption("counting the failed calls", "nothing was resumed"):
-            failure, new_seq = run(resuming.select_one(self.system, self.group, session, seq))
+            failure, new_seq = run(handler_groups.select_one(self.system, self.group, session, seq))
         return self._resume([failure], Included(closed=True, refusals=True), asks=new_seq is None)
 
     def resume_selected(self, sessions: Sequence[str], selection: CallOptions, included: Included) -> Resumption:
@@ -99,20 +97,20 @@ class RetryCommand(NamedTuple):
         class_name, method, error_type, since, until = selection
         query = CallQuery({}, FAILED, method=method, error_type=error_type, since=since, until=until)
         with reporting_interruption("counting the failed calls", "nothing was resumed"):
-            listed = run(resuming.select(self.system, self.group, sessions, class_name, query))
+            listed = run(handler_groups.select(self.system, self.group, sessions, class_name, query))
         return self._resume(listed, included, asks=True)
 
     def _resume(self, listed: Sequence[OpenFailedCall], included: Included, *, asks: bool) -> Resumption:
         omissions = [included.omission(one.is_closed, one.note.has_refused) for one in listed]
         failures = [one for one, omission in zip(listed, omissions, strict=True) if omission is None]
         kinds = [one.kind for one in kinds_among(failures)]
-        made_by_actors = sum(map(resuming.is_made_by_another_actor, failures))
+        made_by_actors = sum(map(handler_groups.is_made_by_another_actor, failures))
         if failures and asks:
             with reporting_interruption("counting the failed calls", "nothing was resumed"):
                 confirm_resuming(kinds, made_by_actors, left_out_counts(omissions), self.choice, self.confirmation)
         with reporting_interruption("resuming the calls", _PARTLY_RESUMED):
             try:
-                done = run(resuming.resume(self.system, failures, included, self.choice))
+                done = run(handler_groups.resume(self.system, failures, included, self.choice))
             except Unavailable as error:
                 raise Unavailable(f"{error}; {_PARTLY_RESUMED}") from None
         left_out = left_out_counts([*omissions, *done.omissions])
@@ -149,7 +147,7 @@ def discard(
     system.trust.need_all_rights("discard failed calls")
     query = CallQuery({}, FAILED, method=method, error_type=error_type, since=since, until=until)
     with reporting_interruption("counting the failed calls", "nothing was discarded"):
-        listed = run(resuming.select(system, group, sessions, class_name, query, with_settled=True))
+        listed = run(handler_groups.select(system, group, sessions, class_name, query, with_settled=True))
         failures = [one for one in listed if seq in (None, one.note.seq)]
         if unmatched := {*sessions} - {one.session for one in failures}:
             raise UsageError(f"no failed call of {min(unmatched)!r} matches, so nothing was discarded")
@@ -163,7 +161,7 @@ def discard(
             lines += [f"  {counted(settled, 'call')} whose continuation has ended"] if settled else []
             Confirmation(is_given=yes, is_quiet=json).ask(many, lines, None, ("Discard", "discarded"))
     with reporting_interruption("discarding the calls", "some calls may be discarded: repeat the command for the others"):
-        spared = run(resuming.discard(system, group, failures)) if failures else []
+        spared = run(handler_groups.discard(system, group, failures)) if failures else []
     count = len(failures) - len(spared)
     size_bytes = sum(one.size_bytes for one in failures) - sum(one.size_bytes for one in spared)
     lines = [f"discarded {counted(count, 'failed call')} with {size(size_bytes)}" if failures else "no failed call matches"]

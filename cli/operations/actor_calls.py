@@ -152,7 +152,6 @@ class _GroupState(NamedTuple):
 
 
 async def _states(access: PartitionAccess, groups: list[str], session: str) -> list[_GroupState]:
-    """Return the session's commit and state in each of these groups that has one."""
     names = [*map(access.names_of, groups)]
     newest = await access.newest([one.commits(session) for one in names])
     found = []
@@ -185,7 +184,6 @@ async def calls(system: LocatedSystem, only: str | None, query: CallQuery, limit
 
 
 async def classes(system: LocatedSystem, only: str | None) -> list[ClassDescription]:
-    """Return all deployed actor classes, or the one that is named."""
     async with client_of(system) as client:
         catalogue = await _catalogue(client)
     return [_described(catalogue, name) for name in (catalogue.names if only is None else [only])]

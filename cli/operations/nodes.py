@@ -30,7 +30,6 @@ class MachineStatus(TypedDict):
 
 
 def machines_of(status: SystemStatus) -> list[MachineStatus]:
-    """List what each machine hosts, from the system's status."""
     actors, supervisor = status["actors"], leading(status["actors"])
     at = {name: machine_of(one["address"]) for name, one in actors.items()}
     served: dict[str, int] = {}

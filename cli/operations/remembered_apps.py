@@ -46,8 +46,6 @@ class RememberedApp(NamedTuple):
 
 
 class AppRequest(NamedTuple):
-    """What `--app` and `--forget-app` ask for."""
-
     deployed: Sequence[RememberedApp] = ()
     forgotten: Sequence[str] = ()
     forgets_all: bool = False

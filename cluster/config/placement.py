@@ -51,7 +51,6 @@ def zones_of(nodes: Iterable[RayNode]) -> dict[str, str]:
 
 
 def in_zone_of(machine: str, others: Iterable[str], zones: Mapping[str, str]) -> int:
-    """Count the entries of `others` that are in the zone of `machine`."""
     return sum(zones.get(other, other) == zones.get(machine, machine) for other in others)
 
 
@@ -81,7 +80,6 @@ def homes_for(record: ClusterRecord, nodes: Iterable[RayNode]) -> list[RayNode]:
 
 
 def spot_warning(record: ClusterRecord, hosts: Mapping[str, str], nodes: Iterable[RayNode]) -> str:
-    """Return a warning if stores are on spot nodes, and an empty string otherwise."""
     spot = {node.host for node in nodes if node.is_avoided(record)}
     exposed = [name for name, host in hosts.items() if host in spot]
     if not exposed:

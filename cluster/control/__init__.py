@@ -1,9 +1,8 @@
-"""The control plane: the Supervisor and its parts. ``assignment`` and ``reconfiguration`` are pure; the other modules do the I/O.
+"""The control plane: the Supervisor and its parts.
 
-The `ClusterRecord` is the desired state. A command or ``reconfiguration`` asks for a change, ``reconfiguration`` builds the new
-record, and ``ray_deployment`` writes it on each machine. Among differing copies, the one with the most changes is valid.
-``watcher`` then creates the missing actors, and ``coordinator`` notifies the SessionActors.
+The `ClusterRecord` is the desired state. Suppose that `up` asks for another store. ``reconfiguration`` builds the new record,
+and ``ray_deployment`` writes it on each machine. Among differing copies, the one with the most changes is valid.
+``coordinator`` then creates the missing actor and tells the SessionActors, and ``balance`` moves replicas to it.
 
-``balance`` moves replicas as the pure ``balance`` and ``balance`` direct. ``divider`` adds partitions,
-``register_keeper`` replaces voters, and ``state`` decides which Supervisor leads.
+``assignment`` gives partitions to SessionActors, ``divider`` adds partitions, and ``register_keeper`` replaces voters.
 """

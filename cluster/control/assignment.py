@@ -1,25 +1,20 @@
 """The Supervisor's pure state machine that assigns partitions to SessionActors.
 
 `Assignment` takes the latest reports of the SessionActors and stores, and returns takeover orders. A wrong order is harmless,
-because the stores accept only one writer per partition. Rules:
+because the stores accept only one writer per partition. A new Supervisor gives none until every actor has responded, or for
+`supervisor_grace_ms`, so that it learns the current owners first.
 
-1. Orders start once every SessionActor and store has responded, or at the latest `supervisor_grace_ms` after the first
-   response. A new Supervisor thus learns the current owners first, without waiting long for missing actors.
-2. A partition's owner is the SessionActor that claims it in the highest known epoch. An actor that claims a lower epoch has
-   been replaced, and exits on its own.
-3. A disconnected owner is replaced at once. An unresponsive owner is replaced after `supervisor_silent_ms`, or later if its
-   recent responses were slow. Time during which the Supervisor itself was paused does not count
-   (``protocol.timing.failure_detector``).
-4. A partition has at most one order at a time, given to a spare: an actor with no partition and no other order. The order
-   succeeds when the spare owns the partition. It fails if the spare refuses, disconnects, becomes unresponsive, gives up, or
-   takes longer than `supervisor_take_ms`. Another spare then gets the order.
-5. Spares that have not yet failed to take this partition are preferred, and then those on the machines with the fewest
-   writers. Among them, the first choice is the spare with the partition's number (session-3 for partition 3). Next come the
-   spares whose number matches no partition. After a failure, a spare gets no repeated order for `supervisor_again_ms`.
-6. An order carries the partition's highest known epoch, and the spare replaces the writer of that epoch.
-7. A SessionActor that must leave its machine gets no orders. It is stopped at once if it owns no partition. If several such
-   actors own partitions, they are stopped one at a time. An owner is stopped only while every partition is served and a spare
-   exists.
+A partition's owner is the SessionActor that claims it in the highest known epoch. Suppose that session-3 owns partition 3 in
+epoch 7. If it disconnects, a spare is ordered at once to replace the writer of epoch 7. If it only falls silent, that happens
+after `supervisor_silent_ms`, or later if its recent responses were slow (``protocol.timing.failure_detector``). A partition has
+one order at a time. If the spare refuses, fails, or takes longer than `supervisor_take_ms`, another one gets it. Should
+session-3 return, it exits on its own.
+
+Spares that have not yet failed to take this partition are preferred, then those on the machines with the fewest writers, then
+the one with the partition's number, and then those whose number matches no partition.
+
+A SessionActor that must leave its machine gets no orders, and is stopped at once if it owns no partition. Owners are stopped
+one at a time, and only while every partition is served and a spare exists.
 """
 
 from collections import Counter
@@ -52,8 +47,6 @@ class ActorDisconnectedEvent(NamedTuple):
 
 
 class StoreEpochsEvent(NamedTuple):
-    """A store reported its epoch for each partition: {partition: epoch}."""
-
     store: str
     epochs: dict[int, int]
     now_ms: int
@@ -168,8 +161,10 @@ class Assignment:
         self._partitions = {log: _PartitionAssignment(now_ms) for log in range(partitions)}
         self._limits = limits
         self._awake = AwakeTime(now_ms, limits.supervisor_ping_ms // 2)  # The `Coordinator` ticks at this interval.
-        self._awaited = {*sessions, *stores}  # actors that have not responded yet (rule 1)
-        self._leaving: frozenset[str] = frozenset()
+        self._awaited = {
+            *sessions,
+            *stores,
+        }  # actors that have not responded yet        self._leaving: frozenset[str] = frozenset()
         self._stopped_ms: dict[str, int] = {}  # leaving actor -> when it was ordered to stop
         self.leads = True  # False on the standby Supervisor, which neither orders takeovers nor stops actors.
         self.machines: dict[str, str] = {}  # by SessionActor, where known
@@ -184,7 +179,6 @@ class Assignment:
                 actor.ordered = NO_PARTITION
 
     def handle(self, event: Event) -> list[Effect]:
-        """Apply one event and return the effects to execute."""
         effects: list[Effect] = []
         self._advance_clock(event.now_ms)
         match event:

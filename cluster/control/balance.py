@@ -1,33 +1,22 @@
-"""The pure rule that decides which replicas move to which stores.
+"""Decides which replicas move to which stores and when, and sends the orders. Only `Balancer` does I/O.
 
-A placement's *cost* is four numbers, which are compared in this order:
-
-1. The pairs of copies of one log that share a machine.
-2. The pairs that share a zone.
-3. The sum of the squares of the stores' replica counts.
-4. The same sum for the machines.
-
-A replica moves only if that lowers the cost. So the moves always end, and an even system moves nothing.
+A placement's *cost* is four numbers, which are compared in this order: the pairs of copies of one log that share a machine, the
+pairs that share a zone, the sum of the squares of the stores' replica counts, and the same sum for the machines. A replica
+moves only if that lowers the cost: stores with 3 and 1 replicas go to 2 and 2, but 2 and 1 stay. So the moves always end.
 
 A move must also *fit*. Its target needs room for twice the log, which grows meanwhile and enlarges the store's reserve. And a
-log whose last spare with enough room is on the target's disk must still fit there afterwards.
+log whose last spare with enough room is on the target's disk must still fit there afterwards. No replica moves to a store that
+is slow, full or draining, or to which a move has recently failed.
 
-Decides when the moves of ``balance`` begin, and when a former replica's space is freed. Pure.
+Nothing begins while a log lacks a whole copy, because repairs come first, nor during a division or while a partition is not
+open. Stores that arrive together are planned together, so nothing begins until every store has been connected for
+`spread_after_ms`, or has been missing for `balance_patience_ms`.
 
-A wrong decision is harmless, because each writer checks its orders. Rules:
+A store that has frames of a log without being its replica holds a *leftover*. That of a move is released at once. Any other is
+kept for `balance_patience_ms`, and until the system is even, because the replica may move back. None is released while a
+replica of its log has damaged frames.
 
-1. Nothing begins while a log lacks a whole copy, because repairs come first.
-2. Nothing begins until every store has been connected for `spread_after_ms`, so that stores that arrive together are planned
-   together. After `balance_patience_ms`, the system is balanced without the stores that are still missing.
-3. No replica moves to a store that is slow, full or draining, or to which a move has recently failed.
-4. A store that has frames of a log without being its replica holds a *leftover*. The leftover of a move is released at once.
-   Any other is kept for `balance_patience_ms`, and until the system is even, because the replica may move back.
-5. No leftover is released while a replica of its log has damaged frames.
-
-The I/O side of ``balance``: collects the reports of the writers and stores, and sends the orders.
-
-Nothing is stored: a new Supervisor learns the moves under way from the writers. No order is given during a division, or while a
-partition is not open.
+A wrong decision is harmless, because each writer checks its orders. A new Supervisor learns the moves under way from them.
 """
 
 import asyncio
@@ -367,7 +356,6 @@ class BalanceSchedule:
 
 
 def _size_of(log: int, replicas: Collection[str], stores: Mapping[str, StoreReport]) -> int:
-    """Return the size in bytes of the log's largest copy."""
     return max((stores[name].log_bytes.get(log, 0) for name in replicas if name in stores), default=0)
 
 

@@ -1,9 +1,8 @@
-"""Leads a division of the partitions (``protocol.layout``) through its steps. The children do the copying. Rules:
+"""Leads a division of the partitions (``protocol.layout``) through its steps. The children do the copying.
 
-1. A division begins and ends with a change of the ClusterRecord. In between, the register decides once whether it switches or
-   is abandoned. So it never does both, even if two Supervisors lead.
-2. The children take over once all are ready. The parents' logs are dropped once all children are verified.
-3. Nothing is kept elsewhere, so any Supervisor can continue.
+A division begins and ends with a change of the ClusterRecord. In between, the register decides once whether it switches or is
+abandoned, so it never does both, even if two Supervisors lead. The children take over once all are ready, and the parents' logs
+are dropped once all children are verified. Nothing is kept elsewhere, so any Supervisor can continue.
 """
 
 import asyncio
@@ -148,7 +147,7 @@ class Divider:
     # ------------------------------------------------------------------ the register and the record
 
     async def _decide(self, step: Layouts) -> bool:
-        """Switch or abandon, unless the opposite was decided first (rule 1). Return whether `step` is the decision."""
+        """Switch or abandon, unless the opposite was decided first. Return whether `step` is the decision."""
         self._may_be_behind = True
         data = msgpack.packb([step.numbers, secrets.token_bytes(8)])  # No two proposals may be equal.
         outcome = await self._coordinator.register.client.compare_and_set(decision_key(step), 0, data)

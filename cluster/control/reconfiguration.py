@@ -1,27 +1,19 @@
 """Changes a running system: its settings, its tokens, and the machines that its actors run on.
 
-1. Each machine with stores persists every new ClusterRecord. Ray restarts a Supervisor with its original record, so the
-   Supervisor fetches the newest one from the machines before creating anything.
-2. The token file changes together with the record. Tokens are sent to machines only through Ray. A machine that was down
-   gets the new tokens as soon as one of its actors is seen again.
-3. An actor is stopped only to evacuate a machine, to rebalance, or to scale down. SessionActors are stopped one at a time. A
-   store is stopped only when no partition needs it and it is no longer a voter. Until then, it is recreated if it dies.
-4. Data that grows from one copy is marked in the record until all its copies and voters are complete. The writers and the
-   `RegisterKeeper` do the work, so any Supervisor can end it.
-5. A change first asks Ray for the machines, with a deadline. So without Ray's head it is refused, and does not wait.
+Each machine with stores keeps every new ClusterRecord. Ray restarts a Supervisor with its original one, so it fetches the
+newest before it creates anything. The token file changes together with the record, and travels only through Ray. A machine that
+was down gets it as soon as one of its actors is seen again. A change first asks Ray for the machines, with a deadline, so
+without Ray's head it is refused. Growth from one copy is marked in the record until it is complete, so any Supervisor can end
+it.
 
-Decides when to add stores automatically: on machines that join, and to replace stores on permanently lost machines.
+An actor is stopped only to evacuate a machine, to rebalance, or to scale down. SessionActors are stopped one at a time, and a
+store only when no partition needs it and it is no voter.
 
-`Growth` is pure: it takes the live machines and returns the ClusterRecord with the new stores. Rules:
-
-1. A machine that has been up for `machine_joined_ms` gets as many stores as it would get in a new system. Stores are no longer
-   added once `copies + 1` machines have some, because the system can then lose any one machine. Further machines get stores
-   only when an operator requests more (`--stores`). Machines in the least used zones come first. A machine that Ray's
-   autoscaler may release counts only if the operator has chosen it (``autoscaling``).
-2. A machine is *gone* once it has been down for `machine_gone_ms`, or as soon as a new machine has joined in its place. Other
-   machines then get replacement stores. The old stores stay in the record, but are not reported as missing. If the machine
-   returns, its stores become spares. Messages that are only on those stores can then be read again.
-3. If an operator has set the number of stores, no stores are added and no machine is declared gone.
+**Growth.** Unless an operator has set the number of stores, the pure `Growth` adds some. With three copies on three machines, a
+fourth that has been up for `machine_joined_ms` gets as many as in a new system. A fifth gets none, because the system can lose
+any one machine by then. The least used zones come first, and a machine that the autoscaler may release counts only if the
+operator has chosen it. A machine is *gone* after `machine_gone_ms`, or as soon as a new one has joined in its place. Others
+then get replacement stores. Its own stay in the record, and become spares if it returns.
 """
 
 import asyncio
@@ -51,7 +43,7 @@ from trilogue.cluster.config.placement import (
 )
 from trilogue.cluster.config.settings import LOOPBACK, stores_for
 from trilogue.cluster.control.balance import WriterPace
-from trilogue.cluster.control.watcher import ActorWatcher
+from trilogue.cluster.control.coordinator import ActorWatcher
 from trilogue.cluster.files import ClusterRecord, Desired, Places, store_name
 from trilogue.cluster.terminal import one_line
 

@@ -1,23 +1,16 @@
-"""Maintains the voter set (`VoterSet`) of the register (the metadata quorum), replacing stores that are lost.
+"""Maintains the register's voter set (`VoterSet`), by replacing stores that are lost.
 
-`VoterSetWatch` is pure and makes the decisions. `RegisterKeeper` polls the stores over the Supervisor's connections and changes
-the voter set. A wrong decision is harmless, because a needless change leaves the register intact. An unfinished change is
-completed by the next writer that needs the register, or by the next Supervisor.
+`VoterSetWatch` is pure and decides. `RegisterKeeper` polls the stores and changes the set. A wrong decision is harmless,
+because a needless change leaves the register intact. The next writer or Supervisor completes an unfinished change.
 
-1. A store votes under an *acceptor id*, which changes if the store loses its state. If a voter responds with a new id, the
-   voter set is changed at once to list that id. A voter that is unresponsive for `register_gone_ms` is replaced by the first
-   other store that responds. A normal restart takes much less time.
-2. The voter set never shrinks: a lost voter stays until a store can replace it. A set of one or two voters grows to three as
-   soon as enough stores exist.
-3. The voter set changes only while a majority of the voters responds. Without a majority, `trilogue rescue` is needed.
-4. After each change, the register's contents are copied to the new voters. Then losing the previous voters is harmless.
-5. A store with an outdated voter set is sent the newest one, so that it does not vote under the old one.
-6. A store that is being evacuated is replaced, and never chosen as a replacement.
-7. Voters are on different machines if possible. So a new voter is preferably a store on a machine that has no voter yet. If two
-   voters share a machine, one of them is replaced as soon as such a store has been up for `register_gone_ms`. The same holds
-   for zones.
-8. A store that is still starting may be replaced as a voter, but it is not lost. For that, its silence counts from the end of
-   its own start.
+Suppose that the voters are stores 1, 2 and 3. If store 3 is silent for `register_gone_ms`, which is far longer than a restart,
+or is being evacuated, another store replaces it. If it has lost its state, it responds with a new *acceptor id*, which the set
+lists at once. The register's contents are then copied to the new voters, so losing the previous ones is harmless. A store with
+an outdated set is sent the newest, so that it does not vote under the old one.
+
+The set changes only while a majority of the voters responds; otherwise `trilogue rescue` is needed. It never shrinks, and grows
+to three as soon as enough stores exist. Voters are on different machines and in different zones if possible: one that shares
+either is replaced once a better store has been up for `register_gone_ms`.
 """
 
 import asyncio
@@ -78,12 +71,11 @@ class VoterSetWatch:
         self._stores, self._leaving = tuple(stores), leaving
 
     def note_starting(self, stores: Iterable[str], now_ms: int) -> None:
-        """Record that these stores are still starting (rule 8)."""
+        """Record that these stores are still starting. Each may be replaced, but counts as lost only after its own start."""
         self._awake.pass_to(now_ms)
         self._starting_ms |= dict.fromkeys(stores, self._awake.ms)
 
     def note_responses(self, stores: Iterable[str], now_ms: int) -> None:
-        """Record that these stores have just responded."""
         self._awake.pass_to(now_ms)
         self._responded_ms |= dict.fromkeys(stores, self._awake.ms)
 

@@ -1,12 +1,8 @@
-"""The state that a Supervisor's components share: the desired state, the connections to the actors, and derived values.
+"""What a Supervisor's parts share: the desired state, the actors' configurations, the connections, the lead and the run files.
 
-Derives the configuration of each store and SessionActor from the system's desired state.
-
-Decides which Supervisor leads. If the stores are on several machines, two Supervisors run on different machines. Both watch
-every actor. The primary Supervisor takes the lead once it has connected to every actor. Until then, the previous leader
-continues. It is harmless if both lead for a while.
-
-Keeps the run files up to date as actors move, and reads the system's location from them for `trilogue status`.
+If the stores are on several machines, two Supervisors run on different ones, and both watch every actor. The primary one takes
+the lead once it has connected to every actor. Until then, the previous leader continues. It is harmless if both lead for a
+while.
 """
 
 import asyncio
@@ -178,7 +174,6 @@ class SupervisorState:
 
     @property
     def store_zones(self) -> dict[str, str]:
-        """The zone of each store, where known."""
         return {name: self.zones[host] for name, host in self.desired.places.hosts.items() if host in self.zones}
 
     @property
@@ -198,7 +193,6 @@ class SupervisorState:
 
     @property
     def drained(self) -> frozenset[str]:
-        """The machines that must be evacuated."""
         return self.leaving.union(self.desired.record.drained)
 
     @property

@@ -1,9 +1,6 @@
-"""The Supervisor: creates missing actors, and assigns each partition to a live SessionActor.
+"""The Supervisor: it connects the parts in this package, and responds to Ray's calls and to requests.
 
-No message depends on the Supervisor, so it can be killed at any time. A malformed response from an actor never crashes the
-Supervisor. This module connects the parts in this package, and has the methods that are called through Ray.
-
-Responds to the requests that clients, commands, gateways and the other Supervisor send to a Supervisor.
+No message depends on the Supervisor, so it can be killed at any time. A malformed response from an actor never crashes it.
 """
 
 import asyncio
@@ -33,11 +30,10 @@ from trilogue.actors.text_files import read_text
 from trilogue.cluster.config.settings import changed
 from trilogue.cluster.control.assignment import AssignmentTickEvent
 from trilogue.cluster.control.balance import Balancer
-from trilogue.cluster.control.coordinator import Coordinator
+from trilogue.cluster.control.coordinator import ActorWatcher, Coordinator
 from trilogue.cluster.control.divider import Divider
 from trilogue.cluster.control.reconfiguration import Growth, Reconfigurer
 from trilogue.cluster.control.state import Deployment, Leadership, RunFileUpdater, SupervisorState
-from trilogue.cluster.control.watcher import ActorWatcher
 from trilogue.cluster.files import APPS, SUPERVISOR, Desired, fields_of, record_of
 from trilogue.cluster.metrics.gateway_reports import GatewayList
 from trilogue.cluster.ray_support.former_ray import former_addresses
@@ -194,7 +190,6 @@ class Supervisor:
         self._update_leadership()
 
     async def ready(self) -> str:
-        """Return the Supervisor's address once it is listening."""
         await self._listening.wait()
         return self._state.address
 
@@ -211,7 +206,6 @@ class Supervisor:
 
     @property
     def trust(self) -> Trust:
-        """The system's current credentials."""
         return self._state.trust
 
     async def status(self) -> SupervisorStatus:

@@ -1,12 +1,9 @@
-"""The checks of `trilogue doctor` for a running system. Each store reports on its machine and disk.
+"""The checks of `trilogue doctor` for a running system, and the `Watch` that keeps its problems up to date.
 
-Finds the machines that Ray's autoscaler cannot release because something of the system runs on them.
-
-Keeps the list of a system's problems up to date, for `top` and the metrics. Rules:
-
-1. Each look reads the actors' status. The groups and the set-up cost more, so they are read less often, and in other threads.
-   Only the first look waits for them, because a scrape that times out would reset the timers of all alerts.
-2. For the same reason, a group that cannot be read keeps its last known problems.
+Each store reports on its machine and disk. A watch, for `top` or the metrics, reads the actors' status at each look. The groups
+and the set-up cost more, so they are read less often, and in other threads. Only the first look waits for them, because a
+scrape that times out would reset the timers of all alerts. For the same reason, a group that cannot be read keeps its last
+known problems.
 """
 
 import asyncio

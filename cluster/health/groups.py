@@ -228,7 +228,6 @@ def choices_in_words(names: Sequence[str], named: Sequence[object]) -> str:
 
 
 def limit_in_words(limit: LimitStatus) -> str:
-    """Describe a named limit that is in use."""
     spent = f"{limit['spent']:,.10g} of {limit['rate']:,.10g} per {limit['per_s']:g} s spent, " if limit["rate"] else ""
     running = f"{limit['running']:,} of {limit['concurrency']:,}" if limit["concurrency"] else f"{limit['running']:,}"
     since = f" for up to {duration(limit['longest_wait_s'])}" if limit["waiting"] else ""

@@ -1,12 +1,10 @@
-"""The kinds of problems, and the type of a problem. Pure. Rules:
+"""The kinds of problems, and the type of a problem. Pure. Every actor imports this module, so it needs no client.
 
-1. Whatever needs an operator's attention is a `HealthProblem` of a kind in `KINDS`. The commands, the console and the metric
-   `problems` show these, and decide nothing themselves.
-2. Each kind has an alert (``metrics.dashboard``), and says which commands exit with 1 because of it.
-3. A new kind needs an entry here, a function that yields it (``problems``, ``groups`` or ``doctor``), a cause in
-   `tests/integration/test_problems.py`, and `make reference`. The names of kinds and alerts are public.
+Whatever needs an operator's attention is a `HealthProblem` of a kind in `KINDS`. The commands, the console and the metric
+`problems` show these, and decide nothing themselves. Each kind has an alert, and says which commands exit with 1 because of it.
 
-Selects the failing steps that health checks and metrics count. Every actor imports this module, so it needs no client.
+A new kind needs an entry here, a function that yields it (``problems``, ``groups`` or ``doctor``), a cause in
+`tests/integration/test_problems.py`, and `make reference`. The names of kinds and alerts are public.
 """
 
 from collections.abc import Iterable
@@ -30,8 +28,6 @@ BACKLOG_AGE_MINUTES_MAX: Final = 15
 
 
 class ProblemKind(NamedTuple):
-    """A kind of problem, and its alert."""
-
     name: str
     severity: Severity
     lasts: str  # How long the problem must last before its alert fires, in Prometheus's notation.

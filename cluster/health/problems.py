@@ -1,9 +1,4 @@
-"""Finds the problems that a system's status shows: those of its processes, its copies and its versions. Pure.
-
-Finds what will go wrong at a known time unless an operator acts, in a system's status. Pure.
-
-Finds the processes that a rolling upgrade has not reached yet.
-"""
+"""Finds the problems that a system's status shows: in its processes, copies and versions, and those with a deadline. Pure."""
 
 import datetime
 import time
@@ -54,7 +49,6 @@ _CREDENTIALS: Final = {
 
 
 def deadline_problems(found: SystemStatus) -> Iterator[HealthProblem]:
-    """Yield the problems of space, backups and credentials."""
     for name, store in stores_in(found["actors"]).items():
         free_bytes, total_bytes = store["disk_bytes_free"], store["disk_bytes"]
         if free_bytes is not None and total_bytes and free_bytes < FREE_SHARE_MIN * total_bytes:
@@ -79,7 +73,6 @@ def _of_credentials(actors: Mapping[str, AnyActorStatus]) -> Iterator[HealthProb
 
 
 def utc_minute(unix_s: float) -> str:
-    """Format a deadline."""
     return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(unix_s))
 
 
@@ -133,7 +126,6 @@ def notes_in_words(found: SystemStatus) -> dict[str, str]:
 
 
 def is_all_served(problems: Sequence[HealthProblem]) -> bool:
-    """Return whether `ALL_SERVED` may be said."""
     return not any(one.kind.topic == "system" for one in problems)
 
 
@@ -225,7 +217,6 @@ def head_problems(found: RunFacts) -> Iterator[HealthProblem]:
 
 
 def unfinished_move(found: SystemStatus) -> Iterator[HealthProblem]:
-    """Yield a problem if a move to another Ray is unfinished."""
     if former := former_actors(found):
         yield kinds.MOVE_UNFINISHED.problem(f"the former Ray still runs {', '.join(former)}")
 

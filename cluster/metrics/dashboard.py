@@ -1,7 +1,4 @@
-"""The Grafana dashboard, and the files for Grafana and Prometheus. In a query, `@name` stands for the metric `name`.
-
-Derives the Prometheus alert rules from the kinds of problems.
-"""
+"""The Grafana dashboard, and the Prometheus alert for each kind of problem. In a query, `@name` stands for that metric."""
 
 import json
 import re
@@ -21,12 +18,10 @@ SYSTEM_LABELS: Final = ("job", "system", "system_id")
 
 
 def alert_name(kind: ProblemKind) -> str:
-    """Return the name of the alert that reports this kind."""
     return "Trilogue" + (kind.shares_alert_of or kind.name).title().replace("_", "")
 
 
 def alert_rules() -> dict[str, Any]:
-    """Return the contents of the Prometheus rule file."""
     return {"groups": [{"name": "trilogue", "rules": [_rule(kind) for kind in KINDS.values() if not kind.shares_alert_of]}]}
 
 
@@ -158,7 +153,6 @@ ROWS: Final = {
 
 
 def dashboard() -> dict[str, Any]:
-    """Return the dashboard in Grafana's JSON model."""
     panels: list[dict[str, Any]] = []
     for number, (title, row) in enumerate(ROWS.items()):
         top, width = number * (PANEL_HEIGHT + 1), GRID_WIDTH // len(row)

@@ -1,10 +1,8 @@
-"""All metrics, and their two routes to Prometheus: Ray's exporter and `trilogue metrics`. Rules:
+"""All metrics, and their two routes to Prometheus: Ray's exporter and `trilogue metrics`.
 
-1. A metric is a function of the status of one actor or one handler group, or of the list of problems. So `top`,
-   `trilogue metrics` and Ray's exporter show the same values, and no code on the message path depends on metrics.
-2. Names are the same on both routes. Ray prefixes each name with `ray_`, so `trilogue metrics` does too.
-3. The labels are `system`, `system_id`, `actor`, `partition`, `group`, `gateway`, `machine`, `reason`, `kind` and `severity`.
-   No label value comes from a message.
+A metric is a function of the status of one actor or group, or of the list of problems. So `top` and both routes show the same
+values, and no code on the message path depends on metrics. Ray prefixes each name with `ray_`, so `trilogue metrics` does too.
+No label value comes from a message.
 """
 
 import sys
@@ -56,7 +54,6 @@ class Metric[Status](NamedTuple):
 
     @property
     def kind(self) -> str:
-        """The Prometheus metric type."""
         return "histogram" if self.label == "le" else "counter" if self.name.endswith("_total") else "gauge"
 
 
@@ -199,7 +196,6 @@ def system_labels(name: str, cluster: str) -> dict[str, str]:
 
 
 def samples_of(system: dict[str, str], status: AnyActorStatus) -> Iterator[MetricSample]:
-    """Yield a sample for each time series in an actor's status."""
     labels = {**system, "actor": status["name"]}
     yield from _samples(OF_ACTORS, status, labels)
     if status["role"] == "store":
@@ -214,7 +210,6 @@ def samples_of(system: dict[str, str], status: AnyActorStatus) -> Iterator[Metri
 
 
 def samples_of_group(system: dict[str, str], status: GroupStatus) -> Iterator[MetricSample]:
-    """Yield a sample for each time series in a handler group's status."""
     return _samples(OF_GROUPS, status, {**system, "group": status["group"]})
 
 
@@ -256,7 +251,6 @@ class RayExport:
         self._counted: dict[tuple[str, ...], float] = {}
 
     def put(self, samples: Iterable[MetricSample]) -> None:
-        """Publish the current values."""
         from ray.util.metrics import Counter, Gauge
 
         for metric, name, labels, value in samples:

@@ -74,7 +74,6 @@ class SystemCollector(Collector):
         self._registry.register(self)
 
     def text(self) -> str:
-        """Return all metrics in the Prometheus text format."""
         return prometheus_client.generate_latest(self._registry).decode()
 
     def serve(self, host: str, port: int) -> str:

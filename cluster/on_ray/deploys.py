@@ -1,15 +1,16 @@
-"""Replaces a group's workers on Ray with new ones. Rules:
+"""Replaces a group's workers on Ray with new ones, one by one.
 
-1. Old workers are replaced one by one. The new worker starts first, so the old one keeps running if the new code cannot start.
-2. Old workers stop first only if the new ones need their resources, such as a GPU, and will then all fit. Before that, the new
-   code is loaded once without those resources. If a new worker still fails, the stopped workers are started again.
-3. Workers that the cluster's nodes cannot hold are refused at once, unless an autoscaler may add nodes. No wait for resources
-   is unlimited.
-4. With an autoscaler, workers prefer the lasting nodes (``autoscaling``). If they all fit there, rule 2 disregards the room
-   on other nodes. A worker that no lasting node could hold gets no selector. Nor does one that needs a new node at once,
-   which any autoscaler then adds, whatever labels its configuration has.
-5. Workers do not start on *outdated* nodes, which have a lower wire version than the deploying program. The nodes are asked
-   only after a failure, or before old workers stop first. The deploy then begins again, with a selector that excludes them.
+The new worker starts first, so the old one keeps running if the new code cannot start. But suppose that the old one has the
+only GPU. It then stops first, provided that all new workers will fit, and that the new code has loaded once without the GPU. If
+a new worker still fails, the stopped ones are started again. Workers that the nodes cannot hold are refused at once, unless an
+autoscaler may add nodes. No wait for resources is unlimited.
+
+With an autoscaler, workers prefer the lasting nodes (``autoscaling``). If they all fit there, the room on other nodes is
+disregarded. A worker that no lasting node could hold gets no selector. Nor does one that needs a new node at once, which any
+autoscaler then adds, whatever labels its configuration has.
+
+Workers do not start on *outdated* nodes, which have a lower wire version than the deploying program. The nodes are asked only
+after a failure, or before old workers stop first. The deploy then begins again, with a selector that excludes them.
 """
 
 import contextlib
@@ -122,7 +123,7 @@ class _Deploy:
         self._lasting = {node.node_id for node in self._nodes if matches_any(self._preferred, node)}
 
     def _with_selectors(self, blueprint: Blueprint) -> Blueprint:
-        """Apply rule 4. Only a worker that reserves resources may need a new node."""
+        """Decide on the selectors. Only a worker that reserves resources may need a new node."""
         wanted, lasting = wanted_by(blueprint.options), [has for node, has in self._totals.items() if node in self._lasting]
         if _is_placed_by_user(blueprint.options) or not count_fitting(wanted, lasting):
             return blueprint
@@ -177,7 +178,7 @@ class _Deploy:
         return count_fitting(self._wanted, self._free().values()) > 0
 
     def _make_room(self, missing: int) -> bool:
-        """Stop old workers until the next new one fits, if all `missing` ones then do (rule 2). Return whether it fits."""
+        """Stop old workers until the next new one fits, if all `missing` ones then do. Return whether it fits."""
         while not self._has_room():
             origins = [one.origin() for one in self._old]
             if not origins or count_fitting(self._wanted, self._free_without(origins)) < missing:
@@ -243,7 +244,7 @@ class _Deploy:
         return node not in self._totals or count_fitting(self._wanted, [self._totals[node]]) > 0
 
     def _restore(self, error: BaseException) -> None:
-        """Start the workers again that were stopped in vain (rule 2), and add the outcome to `error`."""
+        """Start the workers again that were stopped in vain, and add the outcome to `error`."""
         try:
             for origin in self._displaced:
                 if origin is None:

@@ -101,7 +101,6 @@ def former_gateway(data: str) -> ActorProcess | None:
 
 
 def content_of(path: Path) -> bytes | None:
-    """Return the content of this machine's file, or None if it has none."""
     with contextlib.suppress(OSError):
         return path.read_bytes()
     return None

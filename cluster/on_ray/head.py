@@ -1,9 +1,9 @@
 """Starts, joins and stops Ray. `up` starts its own head, `launch` starts a private Ray, and both can join a running Ray.
 
-1. Ray's address is always explicit. A Ray that trilogue did not start is never stopped, and `ray stop` is never called.
-2. A Ray started by trilogue listens only on loopback, requires a token, sends no usage statistics, and has its own TEMP_DIR.
-3. The head that `up` starts runs in its own POSIX session, together with the GCS, the raylet and the actors. The session id
-   identifies exactly these processes, and is written to the run file before any of them runs.
+- Ray's address is always explicit. A Ray that trilogue did not start is never stopped, and `ray stop` is never called.
+- A Ray started by trilogue listens only on loopback, requires a token, sends no usage statistics, and has its own TEMP_DIR.
+- The head that `up` starts runs in its own POSIX session, together with the GCS, the raylet and the actors. The session id
+  identifies exactly these processes, and is written to the run file before any of them runs.
 """
 
 import atexit

@@ -1,14 +1,11 @@
 """Finds the two situations in which a running head would stop the Ray nodes of healthy machines.
 
-1. A head that is cut off declares the other nodes dead. They abort when they hear of that, after the network has recovered.
-2. A head without its tables is a new cluster. The nodes of the former one abort when it refuses them.
+- A head that is cut off declares the other nodes dead. They abort when they hear of that, after the network has recovered.
+- A head without its tables is a new cluster. The nodes of the former one abort when it refuses them.
 
-A head is cut off if it reaches none of its *witnesses*: other machines, which ``head_guards`` takes from Ray's own tables.
-
-Reads from Ray's tables where stores run, for ``head_guards``. It runs in a thread of the head's ``node_process``.
-
-The guard reads the result from a file, so it also has it before Ray starts. A report in Ray's key-value store tells `doctor`
-that the guard is in force. Ray's public calls would need a driver, so this uses the GCS client of `ray start`.
+A head is cut off if it reaches none of its *witnesses*: the other machines with stores. A thread of its ``node_process`` reads
+them from Ray's tables into a file, so the guard also has them before Ray starts. Ray's public calls would need a driver, so
+this uses the GCS client of `ray start`. A report in Ray's key-value store tells `doctor` that the guard is in force.
 """
 
 import asyncio

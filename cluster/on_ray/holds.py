@@ -1,8 +1,8 @@
-"""Keeps one Ray job from stopping what another job still uses. Rules:
+"""Keeps one Ray job from stopping what another job still uses.
 
-1. A job has a *hold* on a system or on a group's workers while it is inside the `with` block. The hold ends with the job.
-2. A job that leaves first records what it wants stopped, then ends its hold, and then looks for the holds of other jobs. If
-   there is none, it stops everything that is recorded. Of two jobs that leave at once, at least one therefore does.
+A job has a *hold* on a system or on a group's workers while it is inside the `with` block. A job that leaves first records what
+it wants stopped, then ends its hold, and then looks for the holds of other jobs. If there is none, it stops everything that is
+recorded. Of two jobs that leave at once, at least one therefore does.
 
 Holds and records are named placement groups on Ray's head, because on another node they would keep the autoscaler from
 releasing it. Unlike actors they need no process, and Ray removes a hold when its job dies.
@@ -31,7 +31,7 @@ class Hold:
         self._hold = _create(f"{_prefix(namespace, _HELD, what)}{self._job} {secrets.token_hex(4)}", None)
 
     def release(self, own: Iterable[str]) -> set[str]:
-        """End the hold. `own` names what this job wants stopped. Return the names that it must stop now (rule 2)."""
+        """End the hold. `own` names what this job wants stopped. Return the names that it must stop now."""
         own = set(own)
         if not ray.is_initialized():
             return own
@@ -49,7 +49,6 @@ class Hold:
 
 
 def is_held(namespace: str) -> bool:
-    """Return whether any job has a hold on the system."""
     return bool(_find(_prefix(namespace, _HELD, SYSTEM)))
 
 

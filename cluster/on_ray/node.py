@@ -1,10 +1,10 @@
 """`trilogue node`: runs this machine's Ray node, so that the loss of any one machine stops nothing.
 
-1. The node has the environment of ``ray_settings``, and requires Ray's token. It outlives the head for a week.
-2. The head keeps Ray's tables on its disk, so the other nodes accept it after a restart.
-3. Ray is started again whenever its raylet or its GCS exits. No process of Ray outlives this one.
-4. The head runs only while ``head_guards`` finds that it cannot harm the other nodes.
-5. No token crosses the network in the clear. Ray's gRPC uses TLS (``ray_tls``), and the dashboard is off.
+- The node has the environment of ``ray_settings``, and requires Ray's token. It outlives the head for a week.
+- The head keeps Ray's tables on its disk, so the other nodes accept it after a restart.
+- Ray is started again whenever its raylet or its GCS exits. No process of Ray outlives this one.
+- The head runs only while ``head_guards`` finds that it cannot harm the other nodes.
+- No token crosses the network in the clear. Ray's gRPC uses TLS (``ray_tls``), and the dashboard is off.
 """
 
 import contextlib

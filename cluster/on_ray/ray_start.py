@@ -1,19 +1,14 @@
-"""Starts a Ray node without the processes that trilogue's own Ray never uses.
+"""Starts a Ray node without the processes that trilogue's own Ray never uses, and explains why Ray refuses to start one.
 
-When run as a program, this module acts as the `ray` command.
+When run as a program, this module acts as the `ray` command. Each omitted process would import Ray again:
 
-Each omitted process would import Ray again, and startup would wait for the API server. The omitted processes are:
-
-- The API server. Without a dashboard it only reports usage statistics, which are off.
+- The API server, for which startup would wait. Without a dashboard it only reports usage statistics, which are off.
 - The autoscaler's monitor. Our Ray has one node.
 - The log monitor, which forwards the output of workers to drivers. Our drivers do not use it.
 - The Ray Client server, which would also occupy port 10001.
 
-The node's two agents stay: metrics and runtime environments need them. Ray has no switch for the API server or the Ray Client
-server, and `ray.init` has no switch for the monitors. So this module replaces the Ray methods that start these processes. If a
-Ray version renames one of the methods, that process is no longer omitted, and a warning is logged.
-
-Describes why Ray refuses to start a node, and whether another attempt could succeed.
+The node's two agents stay: metrics and runtime environments need them. Ray has no switches for the others, so this module
+replaces the methods that start them. If a Ray version renames one, that process runs, and a warning is logged.
 """
 
 import contextlib

@@ -233,7 +233,6 @@ def _check_copy(settings: Settings) -> None:
 
 
 def _check_start(settings: Settings, record: ClusterRecord) -> None:
-    """Raise for the usual mistakes in the settings."""
     if settings.listen is not None:
         host, first = split_listen(settings.listen)
         check_host(host)

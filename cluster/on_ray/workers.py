@@ -1,10 +1,7 @@
-"""The Ray actors that run a group's workers.
+"""The Ray actors that run a group's workers, and how many of them fit into a cluster's resources.
 
 An actor is named `worker/GROUP/SLOT/ID`. SLOT is the worker's index in its group. There is no coordinator: Ray restarts a
-failed worker, and meanwhile the SessionActors give its shares to the other workers. An actor that does not stop when asked is
-killed.
-
-Counts how many workers fit into the resources of a Ray cluster.
+failed worker, and meanwhile the SessionActors give its shares to the others. One that does not stop when asked is killed.
 """
 
 import contextlib
@@ -171,8 +168,6 @@ def start_error(name: str, error: Exception, host: str = "") -> LaunchError:
 
 
 class WorkerActor:
-    """A handle to a worker that runs as a Ray actor."""
-
     def __init__(self, handle: Any, name: str, namespace: str) -> None:
         self._handle = handle
         self.name = name
@@ -231,7 +226,6 @@ class WorkerActor:
         self.kill()
 
     def kill(self) -> None:
-        """Kill the actor at once, without a restart."""
         if ray.is_initialized():
             ray.kill(self._handle, no_restart=True)
 

@@ -1,8 +1,8 @@
 """What actors do about a move to another Ray cluster (``on_ray.moving``).
 
-1. An actor of the former Ray refuses to start. Ray does not restart an actor whose constructor has failed, so the former Ray
-   cannot bring back what the move has replaced, even if its head returns much later.
-2. An actor of the new Ray finds those that have not moved yet through the run file.
+- An actor of the former Ray refuses to start. Ray does not restart an actor whose constructor has failed, so the former Ray
+  cannot bring back what the move has replaced, even if its head returns much later.
+- An actor of the new Ray finds those that have not moved yet through the run file.
 """
 
 import contextlib

@@ -1,14 +1,12 @@
-"""Runs a short Ray task on given nodes, and waits for their answers. Rules:
+"""Runs a short Ray task on given nodes, and waits for their answers.
 
-1. Only Ray says that a node is dead. A living node that is slow, or whose task has failed, has just not answered yet.
-2. A *needed* node is waited for until it answers or dies, and a line says why. It has as long as Ray gives it for the job's
-   `runtime_env`, plus the time in which Ray notices a lost machine. Any other node has `machine_answer_ms`.
-3. A task that Ray could not run on a living node is submitted again, so it must be safe to repeat.
+Only Ray says that a node is dead. A living node that is slow, or whose task has failed, has just not answered yet: it runs
+nothing of a job until it has installed the job's `runtime_env`. A task that Ray could not run there is submitted again, so it
+must be safe to repeat.
 
-What a wait must know about Ray's `runtime_env`, which tasks and actors inherit from their job.
-
-A node runs nothing of a job until it has installed that environment. Ray ends an installation that takes too long with an
-error, so the limits here only cover a node that hangs.
+A *needed* node is waited for until it answers or dies, and a line says why. It has as long as Ray gives it for the
+installation, plus the time in which Ray notices a lost machine, so our limit only covers a node that hangs. Any other node has
+`machine_answer_ms`.
 """
 
 import math
@@ -122,7 +120,7 @@ class NodeTasks[Result]:
         return INSTALLING if self.is_installing else "is alive according to Ray, but has not answered"
 
     def wait(self, needed: Callable[[Mapping[RayNode, Result]], Collection[str]]) -> None:
-        """Apply rule 2. `needed` returns the machines that must answer, given the answers so far.
+        """Wait for the needed nodes. `needed` returns the machines that must answer, given the answers so far.
 
         Raises the errors of `collect`, and `LaunchError` if a needed node lives but cannot answer.
         """

@@ -1,17 +1,25 @@
-"""`trilogue rescue`: form a new metadata quorum from the surviving stores after the old quorum has lost its majority.
+"""`trilogue rescue`: form a new register from the surviving stores of a running system, after the old one has lost its
+majority.
 
-The system must be running. The steps: inspect the stores, get the operator's confirmation, fence every partition, plan how each
-one resumes (`rescue_plan`), create the new quorum, and write the partition records to it. Rules:
+Only the operator can know that stores are permanently lost, and must name them. Nothing is changed while a majority of the
+voters responds, if any other store is silent, or if a named one still has its data. The operator is shown what may be lost, and
+data is discarded only with `--accept-loss`. The steps:
 
-1. While a majority of the voter set responds, there is nothing to rescue, and nothing is changed.
-2. Only the operator can know that stores are permanently lost, and must name them. Nothing is changed if any other store does
-   not respond, or if a store named as lost still has its data.
-3. Before anything is changed, the operator is shown what may be lost. Data is discarded only with `--accept-loss`.
-4. First, every surviving store is fenced in every partition, with an epoch far above all known epochs. No earlier writer can
-   get an ack after that. Only then is each partition's recovery planned.
-5. The new voter set supersedes all earlier ones. Once a store knows the new set, it never votes in an earlier set again. A
-   partition opens when its record is written. If a rescue is interrupted before it has written the records, a second run
-   completes the work.
+1. **Fence** every surviving store in every partition, with an epoch far above all known ones. No earlier writer gets another
+   ack.
+2. **Plan** each partition from the stores' logs alone, because the remaining voters may have stale records.
+3. **Found** the new voter set. A store that knows it never votes in an earlier one again.
+4. **Write** the partition records, which open the partitions. If a rescue is interrupted before that, a second run completes
+   it.
+
+A message was acked only when *all* its replicas had it. With three copies and two lost stores, each acked message is therefore
+on a surviving one. A store that has cut off the damaged end of its log counts as lost.
+
+A partition resumes from one *source*: among the stores that have the last frame known to be committed, the one whose log ends
+with the highest (epoch, index). A later frame that only another store has is *in doubt*, because it may have been acked. Frames
+before the source's first come from stores whose CRC chain leads to it. If none has them, their `Range` lists only a vacancy (a
+placeholder replica). A last `Range` with fewer than `min_copies` stores lists one too, so nothing is acked until a store fills
+it.
 """
 
 import asyncio
@@ -35,6 +43,7 @@ from trilogue.actors.protocol.register.votes import NO_BALLOT, vote_from_prepare
 from trilogue.actors.protocol.replication.partition_record import (
     VACANT,
     PartitionRecord,
+    Range,
     Replica,
     decision_key,
     decode_record,
@@ -43,13 +52,133 @@ from trilogue.actors.protocol.replication.partition_record import (
 )
 from trilogue.actors.replication.register_client import RegisterClient
 from trilogue.actors.status import StoreStatus
-from trilogue.cluster.rescue.rescue_plan import Recovery, SurvivingLog, least_ensemble, recover
 from trilogue.cluster.running.locate import LocatedSystem, connection_to
 from trilogue.cluster.running.setbacks import note_setback
 from trilogue.cluster.running.status import gather, leading
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Progress
-from trilogue.wire import FenceResponse
+from trilogue.wire import FenceResponse, TailEntry
+
+
+class SurvivingLog(NamedTuple):
+    """What one fenced store has of the partition's log.
+
+    Two fields show whether one store's log continues another's. `base_prev` is the CRC of the frame before this store's first
+    frame. `links` maps frame index to CRC, for each frame in this store that directly precedes another store's first frame.
+    """
+
+    member: Replica
+    answer: FenceResponse
+    base_prev: int
+    links: dict[int, int]
+
+    @property
+    def end(self) -> tuple[int, int]:
+        """The (epoch, index) of the store's last frame."""
+        last = self.answer.tail[-1] if self.answer.tail else TailEntry(0, 0, 0)
+        return last.epoch, last.frame_index
+
+    @property
+    def last_index(self) -> int:
+        _, index = self.end
+        return index
+
+    @property
+    def committed(self) -> int:
+        """The index of the last frame that the store knows is committed.
+
+        All frames before the store's first frame count as committed.
+        """
+        return max(self.answer.committed_upto, self.answer.base - 1)
+
+    @property
+    def crcs(self) -> dict[int, int]:
+        """The CRCs of the last frames of the store's log, by frame index."""
+        return {entry.frame_index: entry.crc for entry in self.answer.tail}
+
+
+class Recovery(NamedTuple):
+    """The plan for one partition: keep the log of the store `source` up to frame `last`, with the replicas in `ranges`.
+
+    `holes` are the intervals of lost frames. `doubts` describe frames that may have been acked but are discarded. `conflict` is
+    not empty if the stores disagree about a committed frame; there is no plan then.
+    """
+
+    source: str
+    last: int
+    ranges: tuple[Range, ...]
+    holes: tuple[tuple[int, int], ...]
+    doubts: tuple[str, ...]
+    conflict: str
+
+
+def is_vacant(member: Replica) -> bool:
+    """Return true if the replica is a placeholder rather than a real store."""
+    return member.store.startswith(VACANT)
+
+
+def least_ensemble(min_copies: int, ranges: Sequence[Range]) -> int:
+    """Return the fewest copies that any acked message had. Frame ranges that list only placeholder replicas are ignored."""
+    sizes = [sum(not is_vacant(member) for member in one.members) for one in ranges]
+    return min([min_copies, *filter(None, sizes)])
+
+
+def recover(logs: Sequence[SurvivingLog], copies: int, min_copies: int, vacant: Replica) -> Recovery:
+    """Plan the recovery from the logs of all surviving stores. `vacant` stands in wherever a store is missing."""
+    committed = max(log.committed for log in logs)
+    witnesses = [log for log in logs if log.committed == committed]
+    crcs = {crc for log in witnesses if (crc := log.crcs.get(committed)) is not None}
+    if committed and len(crcs) != 1:
+        names = ", ".join(log.member.name for log in witnesses)
+        what = "no surviving store has it" if not crcs else f"{names} have different versions of it"
+        return Recovery("", 0, (), (), (), f"frame {committed} is known to be committed, and {what}")
+    candidates = [log for log in logs if committed == 0 or log.crcs.get(committed) in crcs]
+    certain = [log for log in candidates if log.answer.certain] or candidates
+    best = max(certain, key=lambda log: (log.end, -log.answer.base))
+    doubts = [doubt for log in logs if log is not best and (doubt := _doubt(best, log, committed))]
+    equal = [log for log in certain if _same_end(log, best)]
+    equal.sort(key=lambda log: (log.answer.base, log is not best))
+    ranges, holes = _ranges(equal[:copies], best, logs, vacant)
+    members = ranges[-1].members
+    if len(members) < min_copies:
+        ranges = (*ranges[:-1], Range(ranges[-1].first, (*members, vacant)))
+    return Recovery(best.member.name, best.last_index, ranges, holes, tuple(doubts), "")
+
+
+def _same_end(one: SurvivingLog, other: SurvivingLog) -> bool:
+    return one.end == other.end and (one.last_index == 0 or one.crcs[one.last_index] == other.crcs[other.last_index])
+
+
+def _doubt(best: SurvivingLog, other: SurvivingLog, committed: int) -> str:
+    """Describe the frames in doubt, which `other` has and `best` lacks. Return "" if there are none."""
+    kept = best.crcs
+    differing = [index for index, crc in other.crcs.items() if index > committed and kept.get(index) != crc]
+    if not differing:
+        return ""
+    first, last = min(differing), max(differing)
+    frames = f"frame {first}" if first == last else f"frames {first}-{last}"
+    return f"{other.member.name} has {frames}, missing or different on {best.member.name}: those messages may have been acked"
+
+
+def _ranges(
+    members: Sequence[SurvivingLog], best: SurvivingLog, logs: Sequence[SurvivingLog], vacant: Replica
+) -> tuple[tuple[Range, ...], tuple[tuple[int, int], ...]]:
+    """Return which stores hold which frames, from frame 1 onward, and the intervals of lost frames."""
+    first = max(log.answer.base for log in members)
+    ranges = [Range(first, tuple(log.member for log in members))]
+    # Work backward from frame `first`. At each step, find the stores whose CRC chain leads to that frame, and take the one
+    # whose log starts earliest.
+    at = next((log for log in members if log.answer.base == first), best)
+    while first > 1:
+        before = [log for log in logs if log.answer.base < first and log.links.get(first - 1) == at.base_prev]
+        before += [log for log in members if log.answer.base < first]
+        if not before:
+            return (Range(1, (vacant,)), *ranges), ((1, first - 1),)
+        at = min(before, key=lambda log: log.answer.base)
+        first = at.answer.base
+        ranges.insert(0, Range(first, (at.member,)))
+    return tuple(ranges), ()
+
 
 VERSION_STEP: Final = 1 << 40
 FENCE_ATTEMPTS: Final = 5
@@ -72,13 +201,11 @@ class RescueFacts(NamedTuple):
 
     @property
     def whole(self) -> bool:
-        """True if no acked message can have been lost (`rescue_plan`, rule 1)."""
+        """True if no acked message can have been lost."""
         return len({*self.lost, *self.uncertain}) < self.least
 
 
 class RescueSettings(NamedTuple):
-    """The system settings that a rescue needs."""
-
     stores: tuple[str, ...]
     partitions: int
     copies: int
@@ -341,7 +468,7 @@ class Rescue:
         return {name: self._acceptors[name] for name in [name for name in order if name in self._acceptors][:FOUNDERS]}
 
     async def _fence(self, partition: int, writer: str) -> tuple[int, dict[str, FenceResponse]]:
-        """Fence the partition (rule 4). Return the new epoch and each surviving store's response."""
+        """Fence the partition. Return the new epoch and each surviving store's response."""
         for _ in range(FENCE_ATTEMPTS):
             views = await self._request_survivors(wire.Inspect(partition))
             seen = max(self._epochs.get(partition, 0), *(view.epoch for view in views.values()))
@@ -363,7 +490,7 @@ class Rescue:
         return dict(zip(self._survivors, responses, strict=True))
 
     async def _surviving_logs(self, partition: int, responses: dict[str, FenceResponse]) -> list[SurvivingLog]:
-        """Return each store's fence response, with CRCs that show if its log continues another's (`rescue_plan`, rule 4)."""
+        """Return each store's fence response, with CRCs that show if its log continues another's."""
         bases = sorted({response.base for response in responses.values() if response.base > 1})
         lasts = {name: one.tail[-1].frame_index if one.tail else one.base - 1 for name, one in responses.items()}
         base_prevs = dict.fromkeys(responses, 0)

@@ -175,7 +175,6 @@ def balance_in_words(found: SystemStatus) -> str:
 
 
 def partitions_command(found: SystemStatus, partitions: int) -> str:
-    """Return the command that gives the system this many partitions."""
     return shell_command_line("up", *(("--data", found["data"]) if found["data"] else ()), "--partitions", str(partitions))
 
 

@@ -60,7 +60,6 @@ class LocatedSystem(NamedTuple):
 
     @property
     def trust(self) -> Trust:
-        """The credentials for connecting to the system."""
         return Trust(self.token, self.token_file, self.tls)
 
     @property
@@ -97,7 +96,6 @@ class LocatedSystem(NamedTuple):
 
 
 def restart_command(facts: RunFacts) -> str:
-    """Return the command that restarts the system described by `facts`."""
     data, ray = facts["data"], facts["ray"]
     options = []
     if ray is not None and not ray["temp_dir"]:
@@ -196,7 +194,6 @@ async def data_unless_running(address: str | None, data: Path | None) -> Path | 
 
 
 def _run_file_with(addresses: list[str], data: Path | None) -> RunFile | None:
-    """Return the run file that lists one of `addresses`, or None if it is missing or damaged."""
     for path in all_run_files() if data is None else [data_run_file(absolute_data_path(data))]:
         with contextlib.suppress(DataError, Unavailable):
             if (run := read_run_file(path)) is not None and set(addresses) & set(run.addresses):

@@ -1,9 +1,9 @@
-"""Keeps a copy of a data directory from using its original's stores outside that directory. Rules:
+"""Keeps a copy of a data directory from using its original's stores outside that directory, such as those on Redis.
 
-1. A directory with such stores notes its *home*: its path, its file system, and the fingerprint of its witness (``setbacks``).
-2. It is a copy if its witness is another file, or if the home's path is another directory that still has this system, as after
-   a snapshot was mounted beside it. A new owner, mode or name does not make it a copy.
-3. Only the operator can tell a copy from a directory that has moved. A former directory that is left then becomes the copy.
+A directory with such stores notes its *home*: its path, its file system, and the fingerprint of its witness (``setbacks``). It
+is a copy if its witness is another file, or if the home's path is another directory that still has this system, as after a
+snapshot was mounted beside it. A new owner, mode or name does not make it a copy. Only the operator can tell a copy from a
+directory that has moved. A former directory that is left then becomes the copy.
 """
 
 import contextlib

@@ -1,19 +1,12 @@
-"""Collect the status of a running system: the object that `trilogue status --json` prints. Its keys are stable.
+"""Collects the status of a running system, which `trilogue status --json` prints, and describes it in words.
 
-An actor that does not respond is listed as missing.
+An actor that does not respond is listed as missing. The field `may_lose` says how many more stores can be lost while messages
+are still acked (key `acks`), and while the register still works (key `register`). `at_once` is for stores that are lost
+simultaneously. `in_turn` assumes that each is replaced, as a replica and as a voter, before the next one is lost. A number is
+None if it is unknown, or if acks or the register have already stopped.
 
-The field `may_lose` says how many more stores can be lost while messages are still acked (key `acks`), and while the metadata
-quorum still works (key `register`). Each key has two numbers. `at_once` is for stores that are lost simultaneously. `in_turn`
-assumes that each lost store is replaced, as a replica and as a voter, before the next one is lost. A number is None if it is
-unknown, or if acks or the quorum have already stopped. The numbers follow from these rules:
-
-1. A partition can replace a store only while the metadata quorum works. If it loses two replicas at once, it replaces neither,
-   and waits until one of them returns.
-2. A partition acks as long as it has `min_copies` stores.
-3. The metadata quorum needs a majority of its voters. Voters that are lost one by one are replaced while other stores are
-   left. After that, two of three voters are enough.
-
-The sentences in which `trilogue status` describes a system's placement and retention.
+A partition acks as long as it has `min_copies` stores. It can replace one only while the register works, which needs two of its
+three voters. If it loses two replicas at once, it replaces neither, and waits until one returns.
 """
 
 import asyncio
@@ -177,12 +170,10 @@ def leading(actors: Mapping[str, AnyActorStatus]) -> SupervisorStatus | None:
 
 
 def stores_in(actors: Mapping[str, AnyActorStatus]) -> dict[str, StoreStatus]:
-    """Return the stores among `actors`."""
     return {name: one for name, one in actors.items() if one["role"] == "store"}
 
 
 def session_actors_in(actors: Mapping[str, AnyActorStatus]) -> dict[str, SessionActorStatus]:
-    """Return the SessionActors among `actors`."""
     return {name: one for name, one in actors.items() if one["role"] == "session"}
 
 
@@ -309,7 +300,6 @@ def _generation_in(actors: Mapping[str, AnyActorStatus]) -> int:
 
 
 def layout_in(status: SystemStatus) -> Layout:
-    """Return the layout of the partitions that `status` lists."""
     return Layout(len(status["partitions"]), _generation_in(status["actors"]))
 
 
@@ -324,7 +314,6 @@ def _run_facts(system: LocatedSystem, supervisor: SupervisorStatus | None) -> Ru
 def _expected_actors(
     owners: Iterable[SessionActorStatus], supervisor: SupervisorStatus | None, route: dict[str, Any]
 ) -> set[str]:
-    """Return the names of the actors that should respond."""
     expected = {name for one in owners for name in (*one["members"], *one["spares"])}
     routed = {SUPERVISOR, *route.get("actors", ())}
     if supervisor is None:

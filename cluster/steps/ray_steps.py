@@ -1,22 +1,20 @@
-"""Makes a step the owner of the Ray tasks, actor calls and Serve requests that it starts. Rules:
+"""Makes a step the owner of the Ray tasks, actor calls and Serve requests that it starts.
 
-1. A step owns what its own code submits, in its thread or in its tasks. It does not own a reference that it was given, or what
-   Ray's libraries and trilogue submit for their own purposes.
-2. If the step is cancelled, so is its unfinished work, and its thread can start no further task. What may be a clean-up runs:
-   a later actor call, and a task that is submitted while an exception is handled.
-3. If the step raises a `TimeoutError`, its unfinished work is cancelled too. So is the work behind the references that it has
-   returned, if one of them fails.
-4. Ray cannot interrupt a task that blocks outside of Python, so it is killed after `GRACE_S`. An actor is never killed.
-5. A cancelled task or actor call counts as ended only after its subtasks (`ray_subtasks`, `actor_subtasks`), and a request only
-   after its handler (`serve_requests`).
-6. A `CancelledError` of the work itself is an ordinary failure of the step.
-7. A Ray that a step starts outlives the step's thread.
-8. To follow its subtasks, a task is submitted as its *twin*, which wraps its function. Ray's head keeps each function until the
-   job ends, so a task has only one twin in the whole cluster. A task whose twin would behave differently is submitted itself.
+A step owns what its own code submits, in its thread or in its tasks. It does not own a reference that it was given, or what
+Ray's libraries and trilogue submit for their own purposes. A Ray that a step starts outlives the step's thread.
 
-Ray has no hook for submissions, and a reference does not tell who has created it. So the methods through which all
-submissions pass are wrapped. This module never imports Ray first. Those methods are private. If a release of
-Ray lacks one, or calls it in an unknown way, the steps do not own that kind of work, and a warning is logged.
+Suppose that a step has submitted `train.remote()`, and is cancelled, raises a `TimeoutError`, or has returned several
+references of which one fails. The task is then cancelled too. Ray cannot interrupt one that blocks outside of Python, so it is
+killed after `GRACE_S`. An actor is never killed. The work counts as ended only after its own subtasks. A
+cancelled step's thread can start no further task, except what may be a clean-up: an actor call, or a task that is submitted
+while an exception is handled. A `CancelledError` of the work itself is an ordinary failure of the step.
+
+To follow its subtasks, a task is submitted as its *twin*, which wraps its function. Ray's head keeps each function until the
+job ends, so a task has only one twin in the whole cluster. A task whose twin would behave differently is submitted itself.
+
+Ray has no hook for submissions, and a reference does not tell who has created it. So the private methods through which all
+submissions pass are wrapped, once the program has imported Ray. If a release of Ray lacks one, or calls it in an unknown way,
+the steps do not own that kind of work, and a warning is logged.
 """
 
 import asyncio
@@ -39,9 +37,11 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.cluster.ray_support.ray_internals import private_name
+from trilogue.cluster.steps.actor_subtasks import ActorSubtasks
 from trilogue.cluster.steps.lasting_thread import in_lasting_thread
 from trilogue.cluster.steps.late_imports import after_import
-from trilogue.cluster.steps.subtasks import GRACE_S_MIN, ActorSubtasks, ReplicaQuestion, ServeRequest, Subtasks, shorter_grace_s
+from trilogue.cluster.steps.ray_subtasks import GRACE_S_MIN, Subtasks, shorter_grace_s
+from trilogue.cluster.steps.serve_requests import ReplicaQuestion, ServeRequest
 from trilogue.durable.replay.step_runs import StepRun
 
 GRACE_S: Final = 10.0
@@ -100,8 +100,6 @@ class _Submission:
 
 
 class _StepOnRay:
-    """The Ray work of one run of a step."""
-
     def __init__(self, run: StepRun) -> None:
         self._run = run
         self._task = asyncio.current_task()  # None once the step has ended.
@@ -209,7 +207,7 @@ class _StepOnRay:
 
 
 def _comes_from_work(error: asyncio.CancelledError) -> bool:
-    """Return whether a task or a Serve handler has raised the error (rule 6). Serve raises a new one in the handler's place."""
+    """Return whether a task or a Serve handler has raised the error. Serve raises a new one in the handler's place."""
     modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__)]
     return isinstance(error, _hooked_ray().exceptions.RayTaskError) or modules[-1].startswith("ray.serve.")
 
@@ -271,7 +269,7 @@ def _reference_of(result: Any) -> Any:
 
 
 def _is_own_code(frame: FrameType | None, kind: str) -> bool:
-    """Return whether the submission that this frame passes on comes from the step's own code (rule 1)."""
+    """Return whether the submission that this frame passes on comes from the step's own code."""
     if (module := _submitter(frame)).startswith(_INNER_MODULES):
         _warn_of_unowned(f"they are submitted through {module}", kind)
     return not module.startswith(_OTHER_OWNERS)
@@ -349,7 +347,7 @@ def _can_have_twin(task: Any) -> bool:
 
 
 def _waiting_twin(task: Any) -> Any:
-    """Return a remote function that runs `task` within a `Subtasks`. It has the same id in every process (rule 8)."""
+    """Return a remote function that runs `task` within a `Subtasks`. It has the same id in every process."""
     import ray
 
     function = task._function
@@ -443,7 +441,6 @@ def _check_sending(request: ServeRequest, assignment: Future[Any]) -> None:
 
 
 def _ask_replica(replica: Any, question: ReplicaQuestion, method: str) -> Any:
-    """Return a reference to the replica's answer."""
     asks_for_kind, counts_handlers = question is ReplicaQuestion.IS_ASYNC, question is ReplicaQuestion.IS_SETTLED
 
     def answer(actor: Any) -> bool:  # It is sent by value. Some releases of Ray run it in the replica's main loop.
@@ -505,7 +502,7 @@ def _has_request_ended(submission: _Submission) -> bool:
 
 
 class _Watcher:
-    """Follows abandoned work to its end, and applies rule 4. It has a thread, because that work can outlive its worker."""
+    """Follows abandoned work to its end, and kills it if need be. It has a thread, because that work can outlive its worker."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

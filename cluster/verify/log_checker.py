@@ -1,31 +1,19 @@
-"""Check one partition's frames on all of its stores against the guarantees: the pure part of `trilogue verify`.
+"""Checks one partition's frames on all of its stores against the guarantees: the pure part of `trilogue verify`.
 
-`verify` reads the frames and passes them to the checker, in index order for each store. The checks for each frame:
+It gets each store's frames in index order, and checks that:
 
-1. The frame's CRCs are valid, and it belongs to this log and partition. It has the next index, and its `prev_crc` is the
-   previous frame's CRC.
-2. Its epoch is not lower than the previous frame's, and its `committed_upto` is below its own index.
-3. All stores have the same frame at the same index.
-4. The frame's records can be decoded. A session's seqs are 1, 2, 3 and so on. Each sender's numbers in a session are also 1, 2,
-   3 …, counting skipped numbers. So each `(sender_id, n)` occurs once. Each session is in the partition that its name maps to.
-5. For trimmed messages a store may keep only the numbers (`TrimmedRun`), which are checked too. A trim record must cover those
-   messages. That record may come after the checked frames, because a running system can trim during the check.
-6. Within its lifetime, an idempotency key belongs to one message of its session. An alias (a deduplicated send) refers to such
-   a message and has the same body, as far as compaction has left the key and the body's digest. A deletion frees its keys, and
-   may itself be folded: a fold of the key's first message then stands for it.
-7. A session's revisions are 1, 2, 3 …, except where an import raises them, and a closed session gets no more messages. Unlike
-   a sender's numbers, mutation numbers may have a gap where an HTTP producer starts a new epoch of its own.
-8. Records may be missing only if a fold covers them. A span counts as all its frames.
+- Each frame is intact, belongs to this log, continues the CRC chain and the epochs, and is the same on all stores.
+- Each session is in its own partition. Its seqs, each sender's numbers and its revisions are 1, 2, 3 …, and a closed one gets
+  no more messages. An import may raise a revision, and an HTTP producer's new epoch leaves a gap in its mutation numbers.
+- Within its lifetime, an idempotency key belongs to one message of its session. An alias (a deduplicated send) refers to such a
+  message and has the same body, as far as compaction has left the key and the digest. A deletion frees its keys, and may itself
+  be folded: a fold of the key's first message then stands for it.
+- Trimmed messages, of which a store keeps only the numbers, are covered by a trim record. Omitted records are covered by a fold
+  (``protocol.format.folds``). Either may come after the checked frames, because a running system goes on. So once a frame has
+  omitted records, seq 9 after seq 3 is a problem only if no fold turns up for 4 to 8.
+- A session's folds follow each other without a gap, and agree with those that they supersede, and with each sender's first run.
 
-The checker keeps all sessions, senders and unexpired keys in memory. It also keeps each frame's CRC until all stores have
-delivered that frame.
-
-Checks that folds account for the records that are missing from a log (``protocol.format.folds``). Pure. Rules:
-
-1. Once a frame has omitted records, a gap in a session's seqs, numbers or revisions is not yet a problem. A fold must cover it,
-   and that fold may come after the checked frames.
-2. A session's folds follow each other without a gap, and a fold agrees with the one that it supersedes.
-3. A fold agrees with the first run of each sender that the log has had since the previous fold.
+It keeps all sessions, senders and unexpired keys in memory, and each frame's CRC until all stores have delivered that frame.
 """
 
 import contextlib
@@ -71,7 +59,7 @@ from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER
 from trilogue.actors.protocol.timing.log_clock import Times, ago
 
 COMPARED_SENDERS_MAX: Final = 16
-"""Rules 2 and 3 are checked for this many senders of a fold, because each takes a pass over it."""
+"""So many of a fold's senders are compared with the log, because each takes a pass over it."""
 
 
 class UnfoldedGap(NamedTuple):
@@ -109,12 +97,10 @@ class FoldChecker:
             self._report(gap.kind, gap.where, gap.text)
 
     def is_in_gap(self, session: str, seq: int) -> bool:
-        """Return whether this message, or a later one, is missing."""
         gap = self._gaps.get((session, "seq-gap"))
         return gap is not None and seq < gap.before
 
     def run(self, session: str, sender_id: str, n: int, seq: int) -> None:
-        """Note the first number and seq of a run."""
         self._runs.setdefault((session, sender_id), (n, seq))
 
     def fold(self, where: str, fold: Fold) -> None:
@@ -243,11 +229,9 @@ class PartitionChecker:
         self._trims = TrimChecker(findings)
 
     def next_index(self, store: str) -> int:
-        """Return the index of the next frame expected from `store`."""
         return self._copies[store].index + 1
 
     def take(self, store: str, frames: Sequence[bytes]) -> None:
-        """Check the next frames of `store`."""
         for frame in frames:
             self._take_one(store, frame)
 

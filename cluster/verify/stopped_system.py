@@ -39,8 +39,6 @@ class ChainEntry(NamedTuple):
 
 
 class ScannedStore(NamedTuple):
-    """One store's log and the result of scanning it."""
-
     name: str
     medium: Medium
     held: StoreContents

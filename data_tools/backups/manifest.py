@@ -89,7 +89,7 @@ class BackupManifest(NamedTuple):
         keep_s: How long the place keeps earlier states, or 0 if this run has kept none.
         earlier: Those states, the oldest first.
         store_urls: Where the system kept its stores, or () for its data directory.
-        addresses, home, taken_from: Which copy of the system has written the state (``succession``).
+        addresses, home, taken_from: Which copy of the system has written the state (``writing``).
     """
 
     made_at: str
@@ -188,12 +188,10 @@ def _kind_of(path: str) -> str:
 
 
 def manifests_in(paths: Iterable[str]) -> list[str]:
-    """Return the paths of the manifests, the newest first."""
     return sorted((path for path in paths if _kind_of(path) == "manifest"), reverse=True)
 
 
 def newest_manifest(paths: Iterable[str]) -> str:
-    """Return the path of the newest manifest, or "" if there is none."""
     return max(manifests_in(paths), default="")
 
 

@@ -136,7 +136,6 @@ def _is_content(path: str) -> bool:
 
 
 def read_file(place: BackupPlace, path: str) -> bytes | None:
-    """Return the content of a file, or None if it is missing."""
     try:
         return b"".join(place.blocks(path))
     except FileNotFoundError:

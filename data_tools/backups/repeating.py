@@ -85,7 +85,6 @@ def group_of(name: str) -> str:
 
 
 def seqs_of(run: list[Any]) -> range:
-    """Return the seqs of a record whose kind is in `RUNS`."""
     messages = TrimmedRun._make(run).messages if run[KIND] == GONE else len(run[BODIES])
     return range(run[FIRST_SEQ], run[FIRST_SEQ] + messages)
 
@@ -371,7 +370,6 @@ class Repetition:
                 yield [(RUN, name, WRITER, seq, seq, self._last_us, [self._last_us], [commits[name]])]
 
     def _applied(self, mutation: Mutation, session: _RestoredSession) -> list[Any]:
-        """Apply the mutation to the session, and return its records."""
         mutation = mutation._replace(sent_at_us=self._last_us)
         result, records = decide(mutation, session.head, mutation.n - 1, session.properties, self._last_us)
         assert records, result
@@ -379,7 +377,6 @@ class Repetition:
         return records
 
     def _mutations_of(self, name: str, session: _RestoredSession) -> list[Mutation]:
-        """Return a session's revocations or erasures."""
         if name.startswith(GRANTS):
             changes = self._grants[name].taken_from(session.grants) if name in self._grants else {}
             changes |= dict.fromkeys(session.grants.levels().keys() & self._forgettings.keys())

@@ -240,7 +240,6 @@ class _BackupRun:
 def _earlier_states(
     destination: Destination, succession: Succession, cut: Cut, keep_s: int, states_max: int, logs: Sequence[LogCopy] = ()
 ) -> tuple[KeptState, ...]:
-    """Return the states that stay beside a new one with this cut and these logs."""
     if destination.previous is None:
         return ()
     now_ms = _record_of(cut).backed_up_ms

@@ -399,7 +399,6 @@ def _with_stored_bodies(rows: pa.Table) -> pa.Table:
 
 
 def _within(rows: pa.Table, bounds: dict[str, Bounds]) -> pa.Table:
-    """Return only the rows that the stores still have."""
     if not bounds or not rows.num_rows:
         return rows
     codes = rows["session"].combine_chunks()

@@ -88,11 +88,9 @@ class ExportScope:
 
     @property
     def is_everything(self) -> bool:
-        """Whether the scope has all partitions of some layout."""
         return any(all((one, count) in self.partitions for one in range(count)) for _, count in self.partitions)
 
     def predicate(self) -> Callable[[str], bool]:
-        """Return a function that tests whether a session is in the scope."""
         names = {*self.names}
         return lambda session: (
             session in names
@@ -246,7 +244,6 @@ class ExportManifest:
         return replace(self, files=tuple(file if one.path == file.path else one for one in self.files))
 
     def mark_of(self, partition: int) -> Mark:
-        """Return the partition's mark, which is `NO_MARK` if it has none."""
         return Mark(*self.marks.get(partition, ()))
 
     def marked(self, partition: int, mark: Mark) -> ExportManifest:
@@ -271,7 +268,6 @@ class ExportManifest:
 
     @property
     def names(self) -> set[str]:
-        """The paths of all files in the manifest."""
         notes = {*self.grant_files, *self.session_files, *self.key_files, *self.state_files}
         return {name for file in self.files for name in (file.path, file.ranges)} | notes
 
@@ -394,7 +390,6 @@ def per_row(rows: pa.Table, seqs: Mapping[str, int]) -> pa.ChunkedArray:
 
 
 def rows_in[Rows: (pa.Table, pa.RecordBatch)](rows: Rows, partition: int, partitions: int) -> Rows:
-    """Return the rows whose sessions are in the partition."""
     sessions = rows["session"].cast(pa.string())
     names = [name for name in pc.unique(sessions).to_pylist() if name and partition_of(name, partitions) == partition]
     selected: Rows = rows.filter(pc.is_in(sessions, pa.array(names, pa.string())))

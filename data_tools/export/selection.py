@@ -112,7 +112,6 @@ class Selector:
         return ExportScope(partitions=((0, 1) if partition is None else (partition, self._first_layout.partitions),))
 
     def partitions(self, layout: Layout) -> list[int]:
-        """Return the partitions that may have selected sessions."""
         if self._names and not self._patterns:
             return sorted({partition_of(name, layout.partitions) for name in self._names})
         count = self._first_layout.partitions

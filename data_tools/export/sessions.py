@@ -57,15 +57,11 @@ class ExportedEdit(NamedTuple):
 
 
 class SessionPage(NamedTuple):
-    """The content of one file."""
-
     sessions: list[ExportedSession]
     edits: list[ExportedEdit]
 
 
 class WrittenSessions(NamedTuple):
-    """The result of `write_sessions_of`."""
-
     paths: tuple[str, ...]
     unknown_creators: int
     is_unchanged: bool = False  # No session has changed since the earlier survey.
@@ -77,7 +73,6 @@ _SHAPE: Final = TypeAdapter(SessionPage)
 
 
 def crc_of_body(body: bytes | None) -> int:
-    """Return the `ExportedEdit.body_crc` of a body, which is None if it is erased."""
     return ERASED_CRC if body is None else zlib.crc32(body)
 
 
@@ -158,7 +153,6 @@ async def _earlier(
 
 
 async def _changed_ones(parts: ClientParts, stores: PartitionStores, changed: list[SessionBounds]) -> list[Described]:
-    """Return the descriptions and edits of these sessions."""
     found: list[Described] = []
     for some in batched(changed, parts.links.limits.records_sessions_max, strict=False):
         found += await _describe(stores, {one.session: one.first_seq for one in some})

@@ -361,7 +361,6 @@ class StateExport:
         return await retry_until(self._deadline(), once)
 
     async def _sessions_of(self, access: PartitionAccess, names: GroupSessionNames, commits: dict[str, int]) -> list[str]:
-        """Return the selected sessions that have these commits."""
         owners = [*map(described_by, commits)]
         if digests := {owner for owner in owners if owner.startswith(RESERVED)}:
             owners += (one.session for one in await self._listing(access, "") if plain_name(one.session) in digests)

@@ -200,7 +200,6 @@ _OF_ONE_SESSION: Final = prefixes_in(Reach.SESSION)
 
 
 def kind_of(session: str) -> str:
-    """Return the key in `KINDS` of an internal session."""
     kind = stored_kind_of(session)
     return "other" if kind is None or kind is GRANT_KIND else kind.left_behind
 

@@ -66,8 +66,6 @@ def file_system_at(url: str) -> tuple[Any, str]:
 
 
 class ObjectStoreRequests:
-    """The requests to the object store at one URL."""
-
     def __init__(
         self, url: str, outage_s: float = OUTAGE_S, first_response_s: float = FIRST_RESPONSE_S, pause_s_min: float = PAUSE_S_MIN
     ) -> None:
@@ -297,7 +295,6 @@ class FileTree:
             self.request(lambda: self.system.create_dir(self._at(folder), recursive=True))
 
     def _list(self, folder: str, *, recursive: bool = False) -> list[tuple[str, bool]]:
-        """Return the folder's entries as (name, is_folder)."""
         return [(name, info.type == fs.FileType.Directory) for name, info in self.entries(folder, recursive=recursive).items()]
 
     def entries(self, folder: str, *, recursive: bool = False) -> dict[str, Any]:

@@ -40,8 +40,6 @@ type _Convert = Callable[[Any], Any]
 
 
 class ValueReader:
-    """Converts the scalars of one column."""
-
     def __init__(self, field: pa.Field) -> None:
         self._name = field.name
         self._convert = self._of_field(field)
@@ -212,7 +210,6 @@ class _Table(NamedTuple):
 
 
 def typed_format(start: bytes) -> str | None:
-    """Return the format of a file that starts with these bytes, or None if it is none of the typed ones."""
     if start.startswith(b"ORC") and min(start) < ord("\t"):  # A CSV file may start with these letters.
         return ORC
     return PARQUET if start.startswith(b"PAR1") else ARROW if start.startswith((_IPC_FILE, _IPC_STREAM)) else None

@@ -38,7 +38,6 @@ class NestedKeys:
         self._by_object: dict[int, dict[str, Any]] = {}
 
     def key_in(self, value: dict[Any, Any], name: str) -> Any:
-        """Return the key that matches the name, or None."""
         if name in value:
             return name
         if (keys := self._by_object.get(id(value))) is None:
@@ -94,7 +93,6 @@ class RecordLayout(NamedTuple):
 
     @property
     def is_flat(self) -> bool:
-        """Whether each field is a whole column."""
         return not any(place.path for place in self.places.values())
 
 
@@ -147,11 +145,9 @@ class Columns:
         return [field for field in REQUIRED if field not in found and (field != "body" or not has_body)]
 
     def body_among(self, fields: Iterable[str]) -> list[str]:
-        """Return those of the fields that are the body, or its members."""
         return [field for field in fields if field in ("body", "body_base64") or field.startswith(MEMBER)]
 
     def columns_of_body(self, names: tuple[str, ...]) -> set[str]:
-        """Return those of the columns that hold the body, or its members."""
         found = self._match(names)
         return {found[field].column for field in self.body_among(found)}
 

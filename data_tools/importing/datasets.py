@@ -141,7 +141,6 @@ def facts_of(table: pa.Table, fields: Fields, kept: Kept) -> pa.Table:
 
 
 def _applied(write: Callable[[Any], Any], dataset: Any, fields: Fields, kept: Kept) -> Any:
-    """Return the dataset of the results of `write` for each table."""
     from ray.data.context import ShuffleStrategy
 
     if fields.order is None:

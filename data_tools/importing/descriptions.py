@@ -73,7 +73,6 @@ class Descriptions(TemporaryDatabase):
         return self._has("SELECT 1 FROM edits")
 
     def edited(self) -> list[str]:
-        """Return the sessions that have edits."""
         return [name for (name,) in self._database.execute("SELECT DISTINCT session FROM edits")]
 
     def replaced(self, session: str, first_seq: int, last_seq: int) -> list[int]:

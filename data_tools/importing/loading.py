@@ -87,7 +87,7 @@ def revised(seq: int, origin: Origin) -> str:
 
 
 def edited(seq: int, body_crc: int) -> str:
-    """An import has replaced this message with a body that has this checksum (``moving``)."""
+    """An import has replaced this message with a body that has this checksum."""
     return _derived(b"edited %d %d" % (seq, body_crc))
 
 
@@ -116,7 +116,6 @@ _SENT: Final = (
 
 
 def has_calls(staging: Staging, session: str) -> bool:
-    """Return whether the input has calls for an actor in this session."""
     return "/" in session and any(map(_call_in, staging.messages(session, 0)))
 
 

@@ -155,7 +155,6 @@ _OR_MESSAGES: Final = "To add only the export's messages to a live system, pass 
 
 
 def system_of(client: Client) -> LocatedSystem:
-    """Return the system that an open client has reached."""
     routes = parts_of(client).links.routes
     return LocatedSystem([*routes.addresses], routes.trust.token, None, routes.trust.token_file, routes.trust.tls)
 

@@ -11,7 +11,6 @@ from trilogue.data_tools.export.manifest import ExportManifest
 
 
 def is_whole(manifest: ExportManifest) -> bool:
-    """Return whether the export has all that a move needs."""
     return bool(manifest.export_id)
 
 

@@ -3,9 +3,9 @@
 The fingerprints (``staging``) hash this *former* text, so that an import by any release recognizes the imports of the others. A
 stored message matches a row if it has either text. The former one differs from that of ``json_text`` in these ways:
 
-1. A `Map` is a list of pairs, unless it is a whole column. `RepeatedKeys` are an object with the last value of each key.
-2. A `SpelledFloat` is the rounded number, a decimal may have an exponent, and a time of day has no nanoseconds.
-3. NaN and the infinities are written as Python writes them.
+- A `Map` is a list of pairs, unless it is a whole column. `RepeatedKeys` are an object with the last value of each key.
+- A `SpelledFloat` is the rounded number, a decimal may have an exponent, and a time of day has no nanoseconds.
+- NaN and the infinities are written as Python writes them.
 """
 
 from datetime import time

@@ -69,8 +69,6 @@ def in_blocks(entries: Entries) -> Iterator[tuple[list[int], list[Any], list[tup
 
 @dataclass(slots=True)
 class Reading:
-    """The reading of one file."""
-
     columns: Columns
     findings: InputFindings
     name: str  # The file's name, or its path within a folder.

@@ -60,7 +60,6 @@ class Requests:
                     yield message
 
     async def has_upto(self, session: str, seq: int) -> bool:
-        """Return whether the session has a readable message with at most this seq."""
         head = (await patiently(partial(self._client.heads, [session])))[session]
         return await self.first_seq(session) <= min(seq, head)
 
@@ -76,7 +75,6 @@ class Requests:
         await patiently(partial(self._client.trim, session, before=before))
 
     async def edits(self, session: str) -> AsyncIterator[Edit]:
-        """Yield the session's edits that are in effect."""
         bulk = self._parts.tables
         after: tuple[str, int] | None = session, 0
         while after is not None:

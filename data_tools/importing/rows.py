@@ -69,7 +69,6 @@ class FieldColumns:
         return self.values.get(field) or [None] * len(self.positions)
 
     def records(self) -> list[dict[str, Any]]:
-        """Return {field: value} for each record."""
         return records_of(self.values) or [{}] * len(self.positions)
 
     def keep(self, wanted: Sequence[bool], column: Sequence[Any]) -> list[Any]:
@@ -234,7 +233,6 @@ class RowParser:
         return [field for field, are_floats in self._are_floats.items() if are_floats]
 
     def is_wanted(self, session: str) -> bool:
-        """Return whether the session is not excluded."""
         matching = [pattern for pattern in self._excluded if fnmatchcase(session, pattern)]
         for pattern in matching:
             self.unmatched.pop(pattern, None)

@@ -256,7 +256,6 @@ class Staging(TemporaryDatabase):
             self._database.execute(query, (self._pack(dated), session, page[-1].seq))
 
     def _pages(self, session: str, after: int) -> Iterator[list[StagedMessage]]:
-        """Yield the pages that end after this seq."""
         query = "SELECT data FROM pages WHERE session = ? AND last_seq > ? ORDER BY last_seq"
         return (_page(data) for (data,) in self._database.execute(query, (session, after)))
 
@@ -275,7 +274,6 @@ class Staging(TemporaryDatabase):
         return next(self.messages(session, seq - 1))
 
     def messages(self, session: str, after: int) -> Iterator[StagedMessage]:
-        """Yield the session's messages after the seq `after`, in order."""
         return chain.from_iterable(page[max(after + 1 - page[0].seq, 0) :] for page in self._pages(session, after))
 
     def large_arguments(self, message: StagedMessage) -> bytes | None:

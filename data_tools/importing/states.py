@@ -233,7 +233,6 @@ class StateImport:
 
     @property
     def changed(self) -> int:
-        """The number of states that are placed."""
         return sum(map(len, self._changing.values()))
 
     def has(self, session: str) -> bool:

@@ -71,13 +71,11 @@ def name_of(field: str, value: Any) -> str:
 
 
 def number_of(value: object) -> Decimal | None:
-    """Return the value as a number that is not negative, or None if it is none."""
     is_number = type(value) in (int, float, str, Decimal) and NUMBER.fullmatch(text := str(value).strip())
     return Decimal(text) if is_number else None
 
 
 def seq_of(value: object) -> int | None:
-    """Return a row's seq, or None if it has none."""
     if type(value) is int and 1 <= value < PLACED_SEQ_MAX:
         return value
     if is_null(value) or value == "":

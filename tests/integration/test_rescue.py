@@ -15,8 +15,7 @@ from trilogue.actors.protocol.register.voter_set import ERA, founders_of
 from trilogue.actors.protocol.replication.partition_record import decode_record, record_key
 from trilogue.actors.replication.register_client import RegisterClient
 from trilogue.client.reading.cursors import cursor_text, parse_cursor
-from trilogue.cluster.rescue.rescue import Rescue, RescueFacts, RescueSettings
-from trilogue.cluster.rescue.rescue_plan import is_vacant
+from trilogue.cluster.rescue.rescue import Rescue, RescueFacts, RescueSettings, is_vacant
 from trilogue.cluster.running.locate import connection_to
 
 from .conftest import read, run, send

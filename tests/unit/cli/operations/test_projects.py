@@ -7,11 +7,20 @@ import os
 import socket
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from trilogue.actors.protocol.errors import DirectoryInUse, Unavailable, UsageError
-from trilogue.cli.operations.project_records import claiming_data, data_of_this_project, record_up, recorded, yield_to_up
+from trilogue.cli import main
+from trilogue.cli.operations.project_records import (
+    claiming_data,
+    data_of_this_project,
+    default_data_of_up,
+    record_up,
+    recorded,
+    yield_to_up,
+)
 from trilogue.client.connection import discovery
 from trilogue.client.connection.projects import run_file
 from trilogue.cluster.config.settings import open_data, settings_of
@@ -170,6 +179,20 @@ def test_the_first_project_keeps_the_default_data_and_others_learn_where_it_is()
     new, said = claim("moved")
     assert len({data, own, new}) == 3
     assert f"--data {own}" in said
+
+
+def test_up_without_data_starts_no_empty_system_beside_the_users_own(tmp_path: Path, capsys) -> None:
+    open_data(settings_of(name="shop"))
+    record_up(settings_of(name="shop").data)
+    assert default_data_of_up() == data_home()
+    open_data(settings_of(data="a/data"))
+    record_up(tmp_path / "a/data")
+    with mock.patch("trilogue.cli.operations.up_down.up", side_effect=AssertionError), contextlib.chdir("b"):
+        assert main.run(["up"]) == 2
+    assert f"`trilogue up --data {tmp_path / 'a/data'}`, or a second, empty one with" in capsys.readouterr().err
+    assert not data_home().exists()
+    open_data(settings_of())
+    assert default_data_of_up() == data_home()
 
 
 def test_a_start_that_fails_claims_nothing() -> None:

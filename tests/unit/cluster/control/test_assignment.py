@@ -1,4 +1,4 @@
-"""Partition assignment: every partition recovers (G11) with one writer (G9), whichever actor or Supervisor fails."""
+"""Partition assignment keeps "Automatic recovery" and "One writer", whichever actor or Supervisor fails."""
 
 from collections.abc import Iterable
 

@@ -1,4 +1,4 @@
-"""When a voter of the register is replaced (at once, after a timeout, or never), and by which store (G11)."""
+"""When a voter of the register is replaced (at once, after a timeout, or never), and by which store."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The recovery plan that a rescue derives from the surviving stores, rule by rule (G2, G8, G11)."""
+"""The plan that a rescue derives from the surviving stores keeps "No loss", or says what it gives up."""
 
 import asyncio
 from typing import Any
@@ -13,8 +13,16 @@ from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.format.records import RUN, pack_records
 from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Range, Replica, decode_record, encode_record
 from trilogue.cluster.rescue import rescue
-from trilogue.cluster.rescue.rescue import Rescue, RescueSettings
-from trilogue.cluster.rescue.rescue_plan import VACANT, Recovery, SurvivingLog, is_vacant, least_ensemble, recover
+from trilogue.cluster.rescue.rescue import (
+    VACANT,
+    Recovery,
+    Rescue,
+    RescueSettings,
+    SurvivingLog,
+    is_vacant,
+    least_ensemble,
+    recover,
+)
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.wire import FenceResponse, TailEntry
 

@@ -1,4 +1,4 @@
-"""The checker behind `trilogue verify` accepts correct logs and reports each kind of violation (G1-G7)."""
+"""The checker behind `trilogue verify` accepts correct logs and reports each kind of violation."""
 
 from collections.abc import Sequence
 from hashlib import blake2b
@@ -197,7 +197,7 @@ def test_a_payload_that_is_not_an_array_of_records_is_reported() -> None:
     ],
 )
 def test_gaps_and_duplicates_in_seqs_and_sender_numbers_are_reported(records: list[list[Any]], kind: str) -> None:
-    """G3, G4, G5: seqs and sender numbers are contiguous, and each (sender_id, n) occurs once."""
+    """Seqs and sender numbers are contiguous, and each (sender_id, n) occurs once."""
     assert kinds(judged(chain(records))) == [kind]
 
 

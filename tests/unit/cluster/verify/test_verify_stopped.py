@@ -1,4 +1,4 @@
-"""`trilogue verify` on a stopped system reports damaged frames, lost frames and unreadable stores (G2, G8)."""
+"""`trilogue verify` on a stopped system reports damaged frames, lost frames and unreadable stores."""
 
 from pathlib import Path
 from typing import Any

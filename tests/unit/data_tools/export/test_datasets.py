@@ -1,4 +1,4 @@
-"""A dataset's read task yields the same blocks on every attempt, however slowly they are consumed (G3, G7)."""
+"""A dataset's read task yields the same blocks on every attempt, however slowly they are consumed."""
 
 import asyncio
 import threading

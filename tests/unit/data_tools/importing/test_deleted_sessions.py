@@ -1,4 +1,4 @@
-"""A deleted session stays deleted, and its name can be used for a corrected file (G16)."""
+"""A deleted session stays deleted, and its name can be used for a corrected file."""
 
 import asyncio
 import json

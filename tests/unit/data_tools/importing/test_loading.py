@@ -1,4 +1,4 @@
-"""An import gives each message its seq once, or refuses the session by name (G16)."""
+"""An import gives each message its seq once, or refuses the session by name."""
 
 import asyncio
 import json

@@ -26,11 +26,10 @@ from trilogue.actors.runtime.green_threads import require_real_threads
 from trilogue.actors.runtime.loop_thread import LoopThread
 from trilogue.client import Client, SyncClient
 from trilogue.client.calls.caller import Caller
-from trilogue.client.calls.causes import cause_of
-from trilogue.client.calls.choices import Choice, choice_of
 from trilogue.client.connection import discovery
 from trilogue.client.connection.queries import check_count
 from trilogue.cluster.app import App
+from trilogue.commits.calls.call_messages import cause_of
 from trilogue.commits.calls.continuations import Choice, choice_of
 from trilogue.durable.handlers.context import LATER_S_MAX
 from trilogue.durable.handlers.group import Group

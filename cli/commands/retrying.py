@@ -22,10 +22,10 @@ from trilogue.cli.commands.options import Address, Data, Json, Yes, option
 from trilogue.cli.commands.output import end_with, print_lines
 from trilogue.cli.operations import handler_groups
 from trilogue.cli.operations.handler_groups import ParkedSeqs
-from trilogue.client.calls.choices import Choice
 from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.cluster.running.locate import LocatedSystem, locate
 from trilogue.cluster.terminal import reporting_interruption, run, size
+from trilogue.commits.calls.continuations import Choice
 from trilogue.durable.management.failures.failed_calls import OpenFailedCall
 from trilogue.durable.management.failures.failure_counts import kinds_among
 from trilogue.durable.management.failures.resuming import Included, LeftOutCounts, left_out_counts

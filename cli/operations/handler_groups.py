@@ -18,13 +18,10 @@ from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.cli.operations.user_code import import_module_of
 from trilogue.client import Client
-from trilogue.client.calls.choices import Choice
 from trilogue.client.client import parts_of
-from trilogue.client.commits.commits import GroupSessionNames
-from trilogue.client.commits.failures.kept import failures_of
-from trilogue.client.commits.failures.notes import ActorFailures
-from trilogue.client.commits.failures.resuming import parked_run
-from trilogue.client.commits.partition_io import with_partition_for
+from trilogue.client.commit_io.kept_failures import failures_of
+from trilogue.client.commit_io.partition_io import with_partition_for
+from trilogue.client.commit_io.resuming import parked_run
 from trilogue.client.connection.discovery import own_namespace
 from trilogue.cluster.app import App
 from trilogue.cluster.health.kinds import HealthProblem
@@ -33,6 +30,9 @@ from trilogue.cluster.on_ray.worker_homes import join_system
 from trilogue.cluster.running.locate import LocatedSystem, client_of, stop_workers
 from trilogue.cluster.running.status import gather
 from trilogue.cluster.terminal import run, write_lines
+from trilogue.commits.calls.continuations import Choice
+from trilogue.commits.commit import GroupSessionNames
+from trilogue.commits.failures import ActorFailures
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.management import deploy_check, group_status, listing, operator_commands, rebuilding
 from trilogue.durable.management.failures import discarding

@@ -72,6 +72,8 @@ from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.protocol.sequencing.mutations import APPEND, DELETE, REPLACE, Mutation, decide
 from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.client.direct.mutation_requests import forgetter_id
+from trilogue.commits.commit import WRITER, GroupSessionNames, HandlerCommit
+from trilogue.commits.commit_codec import pack_commit
 from trilogue.data_tools.backups.manifest import ChainEnd, LogCopy
 from trilogue.data_tools.portions import in_portions
 

@@ -38,17 +38,17 @@ from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, RESERVED, sender_id_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.restricted_calls import is_call
-from trilogue.client.commits.chunked_log import manifest_of, states_of
-from trilogue.client.commits.commit_codec import commit_of, pack_commit
-from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, HandlerCommit, RecordLogs, Send, pack, unpack
-from trilogue.client.commits.failures.kept import entries_in
-from trilogue.client.commits.failures.notes import Shelf, all_lists, notes_of, shelf_of, unpack_note, work_of
-from trilogue.client.commits.moves import ARRIVALS_MAX, Arrivals, SenderKind
-from trilogue.client.commits.partition_io import PartitionAccess
-from trilogue.client.commits.timers import first_due_us
+from trilogue.client.commit_io.kept_failures import entries_in
+from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.client.direct.value_store import ValueNote, ValueUse, header_at
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange, SessionBounds
+from trilogue.commits.chunked_log import manifest_of, states_of
+from trilogue.commits.commit import NO_LOGS, GroupSessionNames, HandlerCommit, RecordLogs, Send, pack, unpack
+from trilogue.commits.commit_codec import commit_of, pack_commit
+from trilogue.commits.failures import Shelf, all_lists, notes_of, shelf_of, unpack_note, work_of
+from trilogue.commits.origins import ARRIVALS_MAX, Arrivals, SenderKind
+from trilogue.commits.timers import first_due_us
 from trilogue.data_tools.export.manifest import ExportedGroup, ExportedStates, ExportManifest, ExportScope
 from trilogue.data_tools.export.state_files import (
     BUSY,
@@ -214,7 +214,7 @@ class StateRecordReader:
         return [body for body in _bodies(runs) if max(archived_results(body), default=end) < end]
 
     async def _failures(self, session: str) -> tuple[dict[str, list[bytes]], dict[str, dict[int, bytes]]]:
-        """Return the notes and the work, without the chains that are forgotten (``erasing``)."""
+        """Return the notes and the work, without the chains that are forgotten (``commit_io.erased_failures``)."""
         names, notes, work = self._names, {}, {}
         for shelf in Shelf:
             if not (found := {body: unpack_note(body) for body in _bodies(await self._all(notes_of(names, session, shelf)))}):

@@ -45,9 +45,8 @@ from trilogue.actors.protocol.sequencing.placements import (
     placed_messages,
 )
 from trilogue.actors.runtime.tasks import for_each
-from trilogue.client.calls.call_messages import CALL, SCHEDULE, CallMessage, unpack_call
-from trilogue.client.calls.large_values import PACKED_NAME, LargeValue, ValueRef, ref_of_body
 from trilogue.client.client import Client, parts_of
+from trilogue.commits.calls.call_messages import CALL, SCHEDULE, CallMessage, unpack_call
 from trilogue.commits.calls.large_values import PACKED_NAME, LargeValue, ValueRef, ref_of_body
 from trilogue.data_tools.export.sessions import crc_of_body
 from trilogue.data_tools.importing.descriptions import Descriptions

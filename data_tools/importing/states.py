@@ -6,7 +6,7 @@ find the alarms, whenever they start and whatever their `begin`.
 
 `RecordWriter` then deletes what an interrupted attempt has written, and writes the state's logs, which get new seqs. Large
 values precede the archive, because a review looks for their outcomes from the time of their notes on. The commit comes last. It
-records where it came from (``commits.moves``), by which a repeated import recognizes it.
+records where it came from (``commits.origins``), by which a repeated import recognizes it.
 
 A state that may not continue correctly is placed as paused, and named. One that lacks handled messages stays held.
 """
@@ -26,11 +26,15 @@ from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, partition_of, sen
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER, PLACED_RECORD_BYTES
 from trilogue.actors.runtime.clocks import wall_us
-from trilogue.client.calls.large_values import large_value
 from trilogue.client.client import Client, parts_of
-from trilogue.client.commits.chunked_log import manifest_of, states_of
-from trilogue.client.commits.commit_codec import commit_of, pack_commit
-from trilogue.client.commits.commits import (
+from trilogue.client.commit_io.kept_failures import entries_in, log_time_us
+from trilogue.client.commit_io.partition_io import Partition, PartitionAccess, with_all_partitions, with_partition_for
+from trilogue.client.commit_io.value_review import review_for
+from trilogue.client.direct.value_store import ValueNote
+from trilogue.client.reading.bulk import SeqRange
+from trilogue.commits.calls.large_values import large_value
+from trilogue.commits.chunked_log import manifest_of, states_of
+from trilogue.commits.commit import (
     AT_ONCE,
     REMOVED,
     SPAN_US,
@@ -42,8 +46,8 @@ from trilogue.client.commits.commits import (
     Send,
     pack,
 )
-from trilogue.client.commits.failures.kept import entries_in, log_time_us
-from trilogue.client.commits.failures.notes import (
+from trilogue.commits.commit_codec import commit_of, pack_commit
+from trilogue.commits.failures import (
     FailureNote,
     Shelf,
     all_lists,
@@ -53,14 +57,6 @@ from trilogue.client.commits.failures.notes import (
     unpack_note,
     work_of,
 )
-from trilogue.client.commits.moves import Moved
-from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions, with_partition_for
-from trilogue.client.commits.value_review import review_for
-from trilogue.client.direct.value_store import ValueNote
-from trilogue.client.reading.bulk import SeqRange
-from trilogue.commits.commit import AT_ONCE, REMOVED, SPAN_US, GroupSessionNames, HandlerCommit, ParkCause, Parked, pack
-from trilogue.commits.commit_codec import commit_of, pack_commit
-from trilogue.commits.failures import Shelf, all_lists, unpack_listed
 from trilogue.commits.origins import Moved
 from trilogue.data_tools.export.formats import DAMAGED
 from trilogue.data_tools.export.manifest import ExportedGroup, ExportedStates

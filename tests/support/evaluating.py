@@ -22,10 +22,10 @@ IMPORT_INTERNALS = """\
 from trilogue.client.client import parts_of
 from trilogue.durable.management import operator_commands
 try:  # The release's path comes first, because an editable install would add the current module to a release.
-    from trilogue.client.durable.partition_io import partition_for
+    from trilogue.client.commit_io.partition_io import partition_for
 except ImportError:
     try:
-        from trilogue.client.commits.partition_io import partition_for
+        from trilogue.client.commit_io.partition_io import partition_for
     except ImportError:
         from trilogue.client.commit_io.partition_io import partition_for
 """

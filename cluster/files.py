@@ -18,6 +18,7 @@ import json
 import operator
 import os
 import secrets
+import time
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -619,3 +620,8 @@ def _read_json(path: Path, newest: int) -> tuple[int, dict[str, Any]] | None:
         advice = f"upgrade trilogue to {writer}, which wrote it" if writer else "upgrade trilogue"
         raise NewerFormat(f"{path} has format {version}, this trilogue reads {newest}: {advice}")
     return version, fields
+
+
+def time_of(unix_ms: int) -> str:
+    """Format a time as records and manifests store it."""
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(unix_ms // 1000))

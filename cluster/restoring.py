@@ -19,7 +19,6 @@ import json
 import os
 import re
 import shutil
-import time
 import uuid
 from pathlib import Path
 from typing import Final
@@ -34,7 +33,7 @@ from trilogue.actors.journal.medium import JournalBroken, JournalFull
 from trilogue.actors.protocol.errors import DirectoryInUse, DirectoryUnusable, ServerUnusable, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.retention_policy import RetentionRule
-from trilogue.actors.runtime.clocks import wall_us
+from trilogue.actors.runtime.clocks import time_of, wall_us
 from trilogue.actors.runtime.private_files import copy_file
 from trilogue.actors.runtime.system_calls import sync_path
 from trilogue.cluster.config.keep_rules import options_text
@@ -54,11 +53,6 @@ RUN_FILE: Final = re.compile(
 """The files that only a backup has (``backups.manifest``)."""
 _FORMATS_IN_A_BACKUP: Final = 8, BACKUP_FORMAT  # A manifest of format 1 or 2 has a record of format 8 beside it.
 FORMER_STORE_ADVICE: Final = "a restored system must never meet its former stores, so move them away, or name others"
-
-
-def time_of(unix_ms: int) -> str:
-    """Format a time as records and manifests store it."""
-    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(unix_ms // 1000))
 
 
 def backed_up_cluster(content: bytes | None) -> str | None:

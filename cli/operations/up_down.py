@@ -64,7 +64,7 @@ from trilogue.cluster.on_ray.startup import (
 )
 from trilogue.cluster.ray_support.former_ray import move_advice
 from trilogue.cluster.running.changes import add_copies, grow, request_supervisor
-from trilogue.cluster.running.local_nodes import forget_witnesses, head_of, node_data
+from trilogue.cluster.running.local_nodes import forget_peers, head_of, node_data
 from trilogue.cluster.running.locate import LocatedSystem, local_run_file, locate, run_file_behind, wait_for
 from trilogue.cluster.running.status import gather_running, is_change_complete, record_in
 from trilogue.cluster.status_types import SystemStatus
@@ -349,7 +349,7 @@ def down(address: str | None, data: Path | None, progress: Progress) -> RunFile 
     run_file = _find_run_file_to_stop(address, data)
     stopped = _stop(run_file, progress) if run_file is not None else None
     if directory := (Path(run_file.data) if run_file is not None else data):
-        forget_witnesses(directory)
+        forget_peers(directory)
     return stopped
 
 

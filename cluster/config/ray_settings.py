@@ -9,7 +9,7 @@ HEAD_WAIT_S_MIN: Final = 3_600
 TABLES: Final = "RAY_gcs_storage"
 TABLES_PATH: Final = "RAY_gcs_storage_path"
 NODE_MARK: Final = "RAY_STARTED_BY_TRILOGUE"
-WITNESSES_MIN: Final = 2
+PEERS_MIN: Final = 2
 """With only one other machine, a head cannot tell its own isolation from the loss of that machine."""
 GUARD_REPORT_S: Final = 30
 GUARD_REPORT_AGE_S_MAX: Final = 4 * GUARD_REPORT_S

@@ -27,6 +27,7 @@ from trilogue.actors.protocol.limits import COPIES_MAX, STORES_MAX
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.protocol.retention_policy import RetentionRule, rules_of
 from trilogue.actors.runtime import system_calls
+from trilogue.actors.runtime.clocks import time_of
 from trilogue.actors.text_files import read_text
 from trilogue.client.addresses import host_problem, shown_address
 from trilogue.client.paths import absolute_data_path
@@ -300,7 +301,7 @@ def _create(settings: Settings) -> ClusterRecord:
         partitions=settings.partitions or partitions_for(1, system_calls.usable_cores()),
         copies=copies,
         stores=stores,
-        created=time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
+        created=time_of(int(1000 * time.time())),
         first_stores=stores,
         min_copies=copies,
         spare_sessions=SPARE_SESSIONS_DEFAULT,

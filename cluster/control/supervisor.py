@@ -24,7 +24,7 @@ from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.replication.store_queries import where
-from trilogue.actors.runtime.clocks import wall_us
+from trilogue.actors.runtime.clocks import time_of, wall_us
 from trilogue.actors.runtime.process import aligned_delay_s, guarded, settle_process, spawn
 from trilogue.actors.text_files import read_text
 from trilogue.cluster.config.settings import changed
@@ -245,7 +245,7 @@ class Supervisor:
                     "actor": one.owner or None,
                     "epoch": one.epoch,
                     "state": one.state,
-                    "since": _utc(time.time() - state.clock() + one.since_ms / 1000),
+                    "since": time_of(int(1000 * (time.time() - state.clock())) + one.since_ms),
                     "failovers": one.failovers,
                 }
                 for number, one in enumerate(serving)
@@ -261,8 +261,4 @@ class Supervisor:
 
 
 def _backup_status(at_ms: int) -> BackupStatus | None:
-    return {"at": _utc(at_ms / 1000), "age_s": max(0, wall_us() // 1000 - at_ms) / 1000} if at_ms else None
-
-
-def _utc(unix_s: float) -> str:
-    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(unix_s))
+    return {"at": time_of(at_ms), "age_s": max(0, wall_us() // 1000 - at_ms) / 1000} if at_ms else None

@@ -31,8 +31,8 @@ from trilogue.cluster.config.ray_settings import (
     CUT_COST,
     GUARD_REPORT_AGE_S_MAX,
     NODE_MARK,
+    PEERS_MIN,
     TABLES,
-    WITNESSES_MIN,
     Lack,
     keeps_tables,
     lacks_without_head,
@@ -210,7 +210,7 @@ def of_head_loss(status: RunFacts, machines: Mapping[str, Mapping[str, Any]]) ->
 
 def _of_guarded_head(head: str, others: int) -> Iterator[Finding]:
     yield _check(kinds.HEAD_UNPROTECTED, head, "a head that has lost its tables waits until the former nodes have stopped")
-    if others >= WITNESSES_MIN:
+    if others >= PEERS_MIN:
         yield _check(kinds.HEAD_UNPROTECTED, head, "the head stops itself while it is cut off")
     else:
         yield _check(

@@ -3,7 +3,7 @@
 - A head that is cut off declares the other nodes dead. They abort when they hear of that, after the network has recovered.
 - A head without its tables is a new cluster. The nodes of the former one abort when it refuses them.
 
-A head is cut off if it reaches none of its *witnesses*: the other machines with stores. A thread of its ``node_process`` reads
+A head is cut off if it reaches none of its *peers*: the other machines with stores. A thread of its ``node_process`` reads
 them from Ray's tables into a file, so the guard also has them before Ray starts. Ray's public calls would need a driver, so
 this uses the GCS client of `ray start`. A report in Ray's key-value store tells `doctor` that the guard is in force.
 """
@@ -21,14 +21,14 @@ from trilogue.actors.net.addresses import split_address
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.cluster.config.addresses import is_own_host
 from trilogue.cluster.config.placement import machine_name, machine_of
-from trilogue.cluster.config.ray_settings import GUARD_REPORT_S, WITNESSES_MIN
+from trilogue.cluster.config.ray_settings import GUARD_REPORT_S, PEERS_MIN
 from trilogue.cluster.files import find_run_file, write_whole
 from trilogue.cluster.health.guard_reports import GUARD_KEY, gcs_client
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.running.status import gather
 from trilogue.cluster.terminal import one_line, run, shell_command_line, write_lines
 
-WITNESSES_MAX: Final = 32
+PEERS_MAX: Final = 32
 CONNECT_S_MAX: Final = 1.5
 LISTEN_S: Final = 10.0
 """A running `trilogue node` connects to its head's address every few seconds."""
@@ -37,13 +37,13 @@ HAS_RAY: Final = b"Ray is running here\n"
 GREETING_S_MAX: Final = 0.5
 
 
-def choose_witnesses(machines: Mapping[str, int], with_stores: Collection[str]) -> dict[str, int]:
-    """Choose the witnesses among the other `machines` ({host: port}). There are none if no store runs elsewhere."""
-    if not with_stores or len(machines) < WITNESSES_MIN:
+def choose_peers(machines: Mapping[str, int], with_stores: Collection[str]) -> dict[str, int]:
+    """Choose the peers among the other `machines` ({host: port}). There are none if no store runs elsewhere."""
+    if not with_stores or len(machines) < PEERS_MIN:
         return {}
-    hosts = with_stores if len(with_stores) >= WITNESSES_MIN else machines
+    hosts = with_stores if len(with_stores) >= PEERS_MIN else machines
     ordered = sorted(hosts, key=lambda host: (host not in with_stores, host))
-    return {host: machines[host] for host in ordered[:WITNESSES_MAX]}
+    return {host: machines[host] for host in ordered[:PEERS_MAX]}
 
 
 def recorded_machines(data: Path) -> dict[str, int]:
@@ -55,29 +55,29 @@ def recorded_machines(data: Path) -> dict[str, int]:
     return {}
 
 
-def _read_witnesses(path: Path) -> dict[str, int] | None:
+def _read_peers(path: Path) -> dict[str, int] | None:
     with contextlib.suppress(OSError, ValueError, TypeError, AttributeError):
         return {host: int(port) for host, port in json.loads(path.read_bytes()).items()}
     return None
 
 
-async def keep_witnesses(path: Path, witnesses: dict[str, int]) -> None:
-    """Store the witnesses. Those that `down` has removed return only if one responds: Ray lists lost machines for a while."""
-    known = _read_witnesses(path)
-    if known != witnesses and (known is not None or await _reaches_any(witnesses)):
-        write_whole(path, json.dumps(witnesses).encode())
+async def keep_peers(path: Path, peers: dict[str, int]) -> None:
+    """Store the peers. Those that `down` has removed return only if one responds: Ray lists lost machines for a while."""
+    known = _read_peers(path)
+    if known != peers and (known is not None or await _reaches_any(peers)):
+        write_whole(path, json.dumps(peers).encode())
 
 
-def isolation(witness_file: Path, data: Path) -> str:
+def isolation(peer_file: Path, data: Path) -> str:
     """Return a description if this machine is cut off, and an empty string otherwise.
 
     If the metadata quorum of the system in `data` is on this machine, this side is the one that still serves.
     """
-    witnesses = _read_witnesses(witness_file)
-    if not witnesses or run(_reaches_any(witnesses)) or run(_has_quorum(data)):
+    peers = _read_peers(peer_file)
+    if not peers or run(_reaches_any(peers)) or run(_has_quorum(data)):
         return ""
     return (
-        f"this machine reaches none of {', '.join(sorted(witnesses))}, and Ray's head would declare them dead. If they are "
+        f"this machine reaches none of {', '.join(sorted(peers))}, and Ray's head would declare them dead. If they are "
         f"permanently lost or have new addresses, run `{shell_command_line('down', '--data', data)}` here, as this node's user"
     )
 
@@ -160,7 +160,7 @@ ANSWER_S_MAX: Final = 10
 STORE_CLASS: Final = "StoreActor"
 
 
-async def watch_tables(witness_file: Path, data: Path) -> None:
+async def watch_tables(peer_file: Path, data: Path) -> None:
     """Keep the file and the report up to date for ever. Ray must have been imported."""
     reported, said = b"", ""
     while True:
@@ -170,13 +170,13 @@ async def watch_tables(witness_file: Path, data: Path) -> None:
         try:
             nodes, with_stores = await _other_machines(gcs)
             machines = recorded_machines(data) | nodes
-            await keep_witnesses(witness_file, choose_witnesses(machines, with_stores))
+            await keep_peers(peer_file, choose_peers(machines, with_stores))
             # The time is rounded, because each new report is a write to the head's disk.
             report = json.dumps({"at_s": time.time() // GUARD_REPORT_S * GUARD_REPORT_S, "others": len(machines)}).encode()
             if report != reported:
                 gcs.internal_kv_put(GUARD_KEY, report, True, None, timeout=ANSWER_S_MAX)
             reported, said = report, ""
-        except Exception as error:  # The guard continues with its last witnesses, and the report expires.
+        except Exception as error:  # The guard continues with its last peers, and the report expires.
             if said != one_line(error):
                 said = one_line(error)
                 write_lines(f"trilogue: the head cannot record which machines have stores: {said}", stderr=True)

@@ -32,7 +32,7 @@ from trilogue.cluster.on_ray.head import NOT_FOR_RAY, QUIET, boot_mark, end_sess
 from trilogue.cluster.on_ray.ray_start import BAD_OPTION, REFUSED, StartFailure
 from trilogue.cluster.ray_support.ray_auth import installed_ray
 from trilogue.cluster.running import ray_tls
-from trilogue.cluster.running.local_nodes import only_node_of, witness_file
+from trilogue.cluster.running.local_nodes import only_node_of, peer_file
 from trilogue.cluster.terminal import Progress
 
 RAY_WITH_TABLES: Final = (2, 61)
@@ -96,7 +96,7 @@ class _Node:
         self._host, self._port, self._data, self._ray_options = host, port, data, ray_options
         self._say, self._said = say, ""
         self._is_head = False
-        self._witnesses = witness_file(self.address)
+        self._peers = peer_file(self.address)
         # Tables belong to one address and one version of Ray and Python, like the nodes that they list.
         python = "{}.{}".format(*sys.version_info)
         self._tables = Path.home() / ".ray" / f"tables-{host}-{port}-ray{version('ray')}-python{python}"
@@ -130,7 +130,7 @@ class _Node:
         if not is_free(self._host, self._port):
             return f"another program listens on {self.address}: if that is a Ray, stop it"
         has_tables = self._tables.is_dir() and any(self._tables.iterdir())
-        isolation = head_guards.isolation(self._witnesses, self._data)
+        isolation = head_guards.isolation(self._peers, self._data)
         return isolation or ("" if has_tables else head_guards.earlier_nodes(self._host, self._port))
 
     def _prepare_tls(self) -> dict[str, str]:
@@ -156,7 +156,7 @@ class _Node:
         if self._is_head:
             make_directory(self._tables)
             environment |= {TABLES: "rocksdb", TABLES_PATH: str(self._tables)}
-            own = ["--watch", str(self._witnesses), str(self._data)]
+            own = ["--watch", str(self._peers), str(self._data)]
             options = ["--head", f"--port={self._port}", f"--node-ip-address={self._host}", NO_DASHBOARD, *self._ray_options]
         environment = {name: value for name, value in environment.items() if name not in NOT_FOR_RAY}
         with tempfile.TemporaryFile("w+", errors="replace") as reasons:
@@ -195,7 +195,7 @@ class _Node:
                 return f"its {ended[0]} has exited"
             if not self._is_head:
                 head_guards.probe_head(self._host, self._port, has_ray=RAYLET in servers)
-            elif not (isolation := head_guards.isolation(self._witnesses, self._data)):
+            elif not (isolation := head_guards.isolation(self._peers, self._data)):
                 connected_s = time.monotonic()
             elif time.monotonic() - connected_s >= ISOLATED_S_MAX:
                 return isolation

@@ -21,8 +21,8 @@ from trilogue.cluster.ray_support.ray_auth import read_settings_again
 SOCKET_PREFIX: Final = "trilogue node "
 
 
-def witness_file(head: str) -> Path:
-    """Return the file in which the head at this address keeps its witnesses (``on_ray.head_guards``)."""
+def peer_file(head: str) -> Path:
+    """Return the file in which the head at this address keeps its peers (``on_ray.head_guards``)."""
     return Path.home() / ".ray" / f"witnesses-{head}.json"
 
 
@@ -82,10 +82,10 @@ def head_of(data: Path) -> str | None:
     return heads[0] if heads else None
 
 
-def forget_witnesses(data: Path) -> None:
+def forget_peers(data: Path) -> None:
     """Let a head on this machine start although it reaches no other machine of the system in `data`."""
     for head in _heads_of(data):
-        witness_file(head).unlink(missing_ok=True)
+        peer_file(head).unlink(missing_ok=True)
 
 
 def prepare_for_node(address: str) -> str:

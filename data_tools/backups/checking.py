@@ -1,4 +1,4 @@
-"""`trilogue verify` for a backup: check the files of all states against their manifests, and the newest logs like a store's."""
+"""`trilogue verify` for a backup: check all snapshots' files against their manifests, and the newest logs like a store's."""
 
 import time
 from typing import Any, Final
@@ -6,7 +6,8 @@ from typing import Any, Final
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.layout import partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.cluster.restoring import FOLDER, time_of
+from trilogue.cluster.files import time_of
+from trilogue.cluster.restoring import FOLDER
 from trilogue.cluster.terminal import Bars
 from trilogue.cluster.verify.log_checker import Findings, PartitionChecker
 from trilogue.data_tools.backups.destination import unexpired
@@ -27,13 +28,14 @@ THE_BACKUP: Final = "the backup"
 def verify_backup(place: BackupPlace, bars: Bars) -> dict[str, Any]:
     """Return a report with the keys of that for a stopped system, and two more.
 
-    `backup` is the time of the newest state, or "" if that is unknown. `states` lists all readable states, the oldest first.
+    `backup` is the time of the newest snapshot, or "" if that is unknown. `states` lists all readable snapshots, the oldest
+    first.
     """
     started = time.monotonic()
     check = _BackupCheck(place, bars)
     findings = check.findings
     facts = {"cluster": "", "data": place.name, "partitions": 0, "stores": [FOLDER], "backup": ""}
-    states = []
+    snapshots = []
     paths = manifests_in(check.files)
     for number, path in enumerate(paths or [""]):
         try:
@@ -46,14 +48,14 @@ def verify_backup(place: BackupPlace, bars: Bars) -> dict[str, Any]:
             check.newest(manifest)
         else:
             bars.advance("earlier snapshots", number, len(paths) - 1)
-        states.append({"at": manifest.made_at, "bytes": manifest.size, "ok": check.is_whole(manifest)})
+        snapshots.append({"at": manifest.made_at, "bytes": manifest.size, "ok": check.is_whole(manifest)})
     counts = {key: getattr(findings, key) for key in ("frames", "bytes", "messages", "skips", "sessions", "senders")}
     report = findings.report(time.monotonic() - started, **facts, counts=counts)
-    return report | {"offline": True, "damaged_files": {}, "mendable": False, "states": states[::-1]}
+    return report | {"offline": True, "damaged_files": {}, "mendable": False, "states": snapshots[::-1]}
 
 
 class _BackupCheck:
-    """Reads each piece once, however many states share it."""
+    """Reads each piece once, however many snapshots share it."""
 
     def __init__(self, place: BackupPlace, bars: Bars) -> None:
         self.findings = Findings()
@@ -63,15 +65,15 @@ class _BackupCheck:
         self._is_sound: dict[str, bool] = {}  # by the path of a piece
 
     def newest(self, manifest: BackupManifest) -> None:
-        """Check the copies, the list of earlier states, and each log up to its first bad piece."""
+        """Check the copies, the list of earlier snapshots, and each log up to its first bad piece."""
         if manifest.doubt:
             self.findings.add("doubtful", THE_BACKUP, manifest.doubt)
         for path, problem in bad_copies(self._place, manifest):
             self._add(path, problem)
-        # A run removes the expired states before it writes its manifest.
-        for state in unexpired(manifest.earlier, manifest.keep_s, manifest.made_ms, int(1000 * time.time())):
-            if state.manifest not in self.files:
-                self._add(state.manifest, f"is missing, and with it the snapshot of {time_of(state.made_ms)}")
+        # A run removes the expired snapshots before it writes its manifest.
+        for snapshot in unexpired(manifest.earlier, manifest.keep_s, manifest.made_ms, int(1000 * time.time())):
+            if snapshot.manifest not in self.files:
+                self._add(snapshot.manifest, f"is missing, and with it the snapshot of {time_of(snapshot.made_ms)}")
         self._check_sizes(manifest)
         record = manifest.record
         for log in manifest.logs:
@@ -87,7 +89,7 @@ class _BackupCheck:
                 checker.finish(log.end.frame)
 
     def is_whole(self, manifest: BackupManifest) -> bool:
-        """Check the pieces that have not been read yet, and return whether the state can be restored."""
+        """Check the pieces that have not been read yet, and return whether the snapshot can be restored."""
         self._check_sizes(manifest)
         for piece in manifest.pieces:
             if piece.path not in self._is_sound:

@@ -1,11 +1,11 @@
-"""Copies the logs of a running system into pieces, or adds what is new to those of the previous state.
+"""Copies the logs of a running system into pieces, or adds what is new to those of the previous snapshot.
 
 The logs are copied in *rounds*, each up to a fresh *cut* (``protocol.replication.cuts``). Each frame must continue the CRC
 chain. A compacted frame may lack what a frame after the cut has superseded, such as an actor's state, so a round that has read
 one, in any log, is followed by another round. The logs that a division creates are copied from their start.
 
-The previous state is continued only if the system still has its last frames. Otherwise the system was set back, and the backup
-has messages that exist nowhere else.
+The previous snapshot is continued only if the system still has its last frames. Otherwise the system was set back, and the
+backup has messages that exist nowhere else.
 
 Suppose that a message was erased since the last run. The store first removes its body, and reports that it has rewritten that
 frame. The piece with the frame is copied again, so the backup holds nothing that the store has freed. New frames come first,

@@ -1,4 +1,4 @@
-"""Adds a state to a place, and removes what no kept state needs, without renames, appends or locks.
+"""Adds a snapshot to a place, and removes what no kept snapshot needs, without renames, appends or locks.
 
 **Claims.** Run 7 first writes its *claim*, under a name that is higher than all that it sees. Only then does it read the newest
 manifest. It adds pieces under its own name, and then its manifest, so a kill before that changes nothing that is in use. Then
@@ -6,16 +6,16 @@ it lists the place. Unless run 8 has begun, it removes the files of all runs tha
 later, it builds on manifest 7 or a later one, and needs none of those files. So concurrent runs leave the highest manifest
 whole.
 
-Where there is a lock, the second run is refused instead, and a run can remove leftovers and expired states before it needs
+Where there is a lock, the second run is refused instead, and a run can remove leftovers and expired snapshots before it needs
 their space. Without a lock, the next run uses the intact pieces of an unfinished one. It takes only those of runs above the
 newest manifest, because nobody is removing these.
 
-**Expiry.** A state serves every moment until the next one, so it is kept for `keep_s` from then on: with a period of a day,
-Monday's state goes a day after Tuesday's was made. The newest one never expires, and a state can also be *held* until a fixed
-time (``writing``). The period belongs to the place. A place without one keeps every state, because any of them may be the last
-copy of something. A period of 0 applies to its own run only.
+**Expiry.** A snapshot serves every moment until the next one, so it is kept for `keep_s` from then on: with a period of a day,
+Monday's snapshot goes a day after Tuesday's was made. The newest one never expires, and a snapshot can also be *held* until a
+fixed time (``writing``). The period belongs to the place. A place without one keeps every snapshot, because any of them may be
+the last copy of something. A period of 0 applies to its own run only.
 
-The states that share a piece are consecutive. The newest manifest lists the piece with the last of them, so a run reads no
+The snapshots that share a piece are consecutive. The newest manifest lists the piece with the last of them, so a run reads no
 other manifest.
 """
 
@@ -35,7 +35,7 @@ from trilogue.data_tools.backups.manifest import (
     FOREVER_S,
     BackupManifest,
     ChainEnd,
-    KeptState,
+    KeptSnapshot,
     Piece,
     checksum,
     is_backup,
@@ -45,8 +45,8 @@ from trilogue.data_tools.backups.manifest import (
 from trilogue.data_tools.backups.places import BackupPlace, read_file
 from trilogue.data_tools.backups.unpacking import OF_A_REFUSED_START
 
-STATES_MAX: Final = 2_500
-"""Every manifest lists the earlier states. This bound allows a run every five minutes for a week."""
+SNAPSHOTS_MAX: Final = 2_500
+"""Every manifest lists the earlier snapshots. This bound allows a run every five minutes for a week."""
 
 
 def period_s(asked_s: int | None, previous: BackupManifest | None) -> int:
@@ -55,72 +55,75 @@ def period_s(asked_s: int | None, previous: BackupManifest | None) -> int:
     return previous.keep_s if previous is not None and previous.keep_s else FOREVER_S
 
 
-def as_earlier(path: str, manifest: BackupManifest, shared: Collection[str], held_until_ms: int = 0) -> list[KeptState]:
-    """Return all states of a place whose newest manifest is `manifest`, once a state with the pieces `shared` follows.
+def as_earlier(path: str, manifest: BackupManifest, shared: Collection[str], held_until_ms: int = 0) -> list[KeptSnapshot]:
+    """Return all snapshots of a place whose newest manifest is `manifest`, once a snapshot with the pieces `shared` follows.
 
-    If the newest state is held, the others are held for as long as they would have been kept.
+    If the newest snapshot is held, the others are held for as long as they would have been kept.
     """
     earlier = list(manifest.earlier)
     if held_until_ms:
         ends = period_ends(earlier, manifest.keep_s, manifest.made_ms)
         earlier = [one._replace(held_until_ms=max(one.held_until_ms, ends[one.manifest])) for one in earlier]
     own = tuple(piece.path for piece in manifest.pieces if piece.path not in shared)
-    return [*earlier, KeptState(path, manifest.made_ms, held_until_ms, own)]
+    return [*earlier, KeptSnapshot(path, manifest.made_ms, held_until_ms, own)]
 
 
-def period_ends(states: Sequence[KeptState], keep_s: int, newest_ms: int) -> dict[str, int]:
-    """Return the Unix time in ms at which each state's period ends, by its manifest. A state of `newest_ms` follows them."""
-    times = [*(state.made_ms for state in states), newest_ms]
-    return {state.manifest: next_ms + 1000 * keep_s if keep_s else 0 for state, next_ms in zip(states, times[1:], strict=True)}
+def period_ends(snapshots: Sequence[KeptSnapshot], keep_s: int, newest_ms: int) -> dict[str, int]:
+    """Return when each snapshot's period ends, in Unix ms, by its manifest. A snapshot of `newest_ms` follows them."""
+    times = [*(snapshot.made_ms for snapshot in snapshots), newest_ms]
+    return {
+        snapshot.manifest: next_ms + 1000 * keep_s if keep_s else 0
+        for snapshot, next_ms in zip(snapshots, times[1:], strict=True)
+    }
 
 
-def unexpired(states: Sequence[KeptState], keep_s: int, newest_ms: int, now_ms: int) -> list[KeptState]:
-    ends = period_ends(states, keep_s, newest_ms)
-    return [state for state in states if now_ms < max(ends[state.manifest], state.held_until_ms)]
+def unexpired(snapshots: Sequence[KeptSnapshot], keep_s: int, newest_ms: int, now_ms: int) -> list[KeptSnapshot]:
+    ends = period_ends(snapshots, keep_s, newest_ms)
+    return [snapshot for snapshot in snapshots if now_ms < max(ends[snapshot.manifest], snapshot.held_until_ms)]
 
 
-def _thinned(states: Sequence[KeptState], now_ms: int, states_max: int) -> list[KeptState]:
-    """Drop the states that leave the smallest gaps, so that the rest still cover the whole period.
+def _thinned(snapshots: Sequence[KeptSnapshot], now_ms: int, snapshots_max: int) -> list[KeptSnapshot]:
+    """Drop the snapshots that leave the smallest gaps, so that the rest still cover the whole period.
 
-    A state stays if it is the first to cover the period, or is held for longer than the next one.
+    A snapshot stays if it is the first to cover the period, or is held for longer than the next one.
     """
-    left = list(states)
+    left = list(snapshots)
 
     def gap_ms(index: int) -> float:
-        state, following = left[index], left[index + 1]
-        if state.held_until_ms > max(now_ms, following.held_until_ms):
+        snapshot, following = left[index], left[index + 1]
+        if snapshot.held_until_ms > max(now_ms, following.held_until_ms):
             return math.inf
         if index == 0:
-            return math.inf if state.made_ms < following.made_ms else 0
+            return math.inf if snapshot.made_ms < following.made_ms else 0
         return following.made_ms - left[index - 1].made_ms
 
-    while len(left) > states_max:
+    while len(left) > snapshots_max:
         del left[min(range(len(left) - 1), key=gap_ms)]
     return left
 
 
-def kept_states(
-    states: Sequence[KeptState], keep_s: int, now_ms: int, files: Collection[str], states_max: int = STATES_MAX
-) -> tuple[KeptState, ...]:
-    """Return the states that stay, with the pieces that they need. A state whose manifest is not in `files` is gone."""
-    present = [state for state in states if state.manifest in files]
+def kept_snapshots(
+    snapshots: Sequence[KeptSnapshot], keep_s: int, now_ms: int, files: Collection[str], snapshots_max: int = SNAPSHOTS_MAX
+) -> tuple[KeptSnapshot, ...]:
+    """Return the snapshots that stay, with the pieces that they need. A snapshot whose manifest is not in `files` is gone."""
+    present = [snapshot for snapshot in snapshots if snapshot.manifest in files]
     if keep_s < FOREVER_S:
-        present = _thinned(unexpired(present, keep_s, now_ms, now_ms), now_ms, states_max)
-    staying = {state.manifest for state in present}
-    kept: list[KeptState] = []
-    for state in states:
-        if state.manifest in staying:
-            kept.append(state)
+        present = _thinned(unexpired(present, keep_s, now_ms, now_ms), now_ms, snapshots_max)
+    staying = {snapshot.manifest for snapshot in present}
+    kept: list[KeptSnapshot] = []
+    for snapshot in snapshots:
+        if snapshot.manifest in staying:
+            kept.append(snapshot)
         elif kept:
             last = kept[-1]
-            older = (path for path in state.pieces if run_of(path) <= run_of(last.manifest))
+            older = (path for path in snapshot.pieces if run_of(path) <= run_of(last.manifest))
             kept[-1] = last._replace(pieces=(*last.pieces, *older))
     return tuple(kept)
 
 
-def files_of(states: Sequence[KeptState]) -> set[str]:
-    """Return the files that these states need beyond those of the newest state."""
-    return {path for state in states for path in (state.manifest, *state.pieces)}
+def files_of(snapshots: Sequence[KeptSnapshot]) -> set[str]:
+    """Return the files that these snapshots need beyond those of the newest snapshot."""
+    return {path for snapshot in snapshots for path in (snapshot.manifest, *snapshot.pieces)}
 
 
 IGNORE_FILES: Final = ".gitignore", ".rayignore"
@@ -184,8 +187,8 @@ class Destination:
         self._check_cluster(previous.record.cluster)
         return previous
 
-    def make_room(self, earlier: Sequence[KeptState]) -> None:
-        """Remove all but the newest state and `earlier`, if that is safe before the new manifest."""
+    def make_room(self, earlier: Sequence[KeptSnapshot]) -> None:
+        """Remove all but the newest snapshot and `earlier`, if that is safe before the new manifest."""
         if self._is_locked:
             pieces = {piece.path for piece in self.previous.pieces} if self.previous is not None else set()
             self._remove_all_but(self.files, {names.claim_path(self._run), self.previous_path} | pieces | files_of(earlier))
@@ -205,7 +208,7 @@ class Destination:
         digest = checksum(content)
         if replaced is not None and replaced.sha256 == digest:
             if not self.has(replaced) and self._fits(content):
-                self._write(replaced.path, content)  # With the same name, it repairs the earlier states too.
+                self._write(replaced.path, content)  # With the same name, it repairs the earlier snapshots too.
             return replaced
         leftover_run = run_of(self.leftovers.get((log, end.frame), ""))
         piece = Piece(names.piece_path(leftover_run, log, end.frame, digest), len(content), digest, end)

@@ -2,13 +2,13 @@
 
 ::
 
-    store-1/manifest-RUN.json                the manifest of one *state*. That of the highest run is the newest
+    store-1/manifest-RUN.json                the manifest of one *snapshot*. That of the highest run is the newest
     store-1/journal-RUN-LOG-END-HASH.frames  a *piece*: one log's consecutive frames up to END. It never changes
     store-1/claim-RUN                        empty: this run has begun (``destination``)
     cluster.json, token, apps.json           *copies* from the newest manifest, for commands that read a data directory
 
 RUN is a counter and a random suffix, so no two runs write the same piece or manifest. Writing the manifest is the one step
-that adds a state. In format 1, a piece has a number in place of LOG-END-HASH.
+that adds a snapshot. In format 1, a piece has a number in place of LOG-END-HASH.
 """
 
 import json
@@ -29,7 +29,7 @@ from trilogue.data_tools.backups.places import BackupPlace, read_file
 
 FORMAT: Final = 3
 FOREVER_S: Final = KEEP_S_MAX
-"""The period of a place that keeps every state."""
+"""The period of a place that keeps every snapshot."""
 
 
 class ChainEnd(NamedTuple):
@@ -69,8 +69,10 @@ class LogCopy(NamedTuple):
         return self.pieces[-1].end if self.pieces else ChainEnd()
 
 
-class KeptState(NamedTuple):
-    """An earlier state that the place keeps (``history``). `pieces` are those that no later state has. Times are Unix times."""
+class KeptSnapshot(NamedTuple):
+    """An earlier snapshot that the place keeps (``history``). `pieces` are those that no later snapshot has. Times are Unix
+    times.
+    """
 
     manifest: str
     made_ms: int
@@ -79,17 +81,17 @@ class KeptState(NamedTuple):
 
 
 class BackupManifest(NamedTuple):
-    """One state of the system.
+    """One snapshot of the system.
 
     Attributes:
         files: The text of the data directory's record, token and apps.
         copies: The checksums that each copy may have: a run that is killed after its manifest leaves the previous copies.
         voter_set: The number of the system's voter set.
         doubt: Why the logs may end at different moments, or "".
-        keep_s: How long the place keeps earlier states, or 0 if this run has kept none.
-        earlier: Those states, the oldest first.
+        keep_s: How long the place keeps earlier snapshots, or 0 if this run has kept none.
+        earlier: Those snapshots, the oldest first.
         store_urls: Where the system kept its stores, or () for its data directory.
-        addresses, home, taken_from: Which copy of the system has written the state (``writing``).
+        addresses, home, taken_from: Which copy of the system has written the snapshot (``writing``).
     """
 
     made_at: str
@@ -99,7 +101,7 @@ class BackupManifest(NamedTuple):
     doubt: str
     logs: tuple[LogCopy, ...]
     keep_s: int = 0
-    earlier: tuple[KeptState, ...] = ()
+    earlier: tuple[KeptSnapshot, ...] = ()
     store_urls: tuple[str, ...] = ()
     addresses: tuple[str, ...] = ()
     home: str = ""
@@ -115,7 +117,7 @@ class BackupManifest(NamedTuple):
 
     @property
     def made_ms(self) -> int:
-        """The Unix time of the state."""
+        """The Unix time of the snapshot."""
         return self.record.backed_up_ms
 
     @property
@@ -144,7 +146,7 @@ def decode_manifest(content: bytes, name: str) -> BackupManifest:
             raise Corrupt(f"{name} is damaged: its checksum is wrong")
         if fields["format"] > FORMAT:
             raise NewerFormat(f"{name} has format {fields['format']}: upgrade trilogue to {fields['written_by']}")
-        earlier = tuple(KeptState(*map(_frozen, state)) for state in fields.get("earlier", ()))
+        earlier = tuple(KeptSnapshot(*map(_frozen, snapshot)) for snapshot in fields.get("earlier", ()))
         known = {key: _frozen(fields[key]) for key in BackupManifest._fields if key in fields}
         return BackupManifest(**known)._replace(logs=tuple(map(_log_of, fields["logs"])), earlier=earlier)
     except ValueError, KeyError, TypeError, AttributeError, RecursionError:

@@ -1,16 +1,16 @@
 """Repeats later erasures, revocations and forgettings in the frames that a restore writes. Pure.
 
-Suppose that seq 5 was erased on Tuesday, and Monday's state is restored. `LaterRemovals` reads the erasure from Tuesday's
-state. `Repetition` removes the body before Monday's frame is written, so the restored directory never has it. Further frames at
-the end of the log have the erasure as an ordinary record. Their epoch is that of a restore (``marks``), so no reader takes them
-for the lost frames at those indexes.
+Suppose that seq 5 was erased on Tuesday, and Monday's snapshot is restored. `LaterRemovals` reads the erasure from Tuesday's
+snapshot. `Repetition` removes the body before Monday's frame is written, so the restored directory never has it. Further frames
+at the end of the log have the erasure as an ordinary record. Their epoch is that of a restore (``marks``), so no reader takes
+them for the lost frames at those indexes.
 
-- A later state may continue another history, in which seq 5 is another message. So times identify messages as well.
-- A member's grants are compared with the newest state that knows the member. No grant is added or raised.
+- A later snapshot may continue another history, in which seq 5 is another message. So times identify messages as well.
+- A member's grants are compared with the newest snapshot that knows the member. No grant is added or raised.
 - Deletions are only reported, because undoing one is what a restore is for.
 - `Client.forget` leaves a sender id in the session. It also deletes each group's commits, as `ctx.forget` does for its own
   group, and nothing else does. A repeated forgetting leaves the same records, so that later restores recognize it. It cannot be
-  refused: work that the restored state has begun in that session ends without a compensation.
+  refused: work that the restored snapshot has begun in that session ends without a compensation.
 """
 
 import secrets
@@ -129,7 +129,7 @@ class StoredGrants:
         return table.levels
 
     def taken_from(self, earlier: StoredGrants) -> dict[str, Grant | None]:
-        """Return the changes that have revoked, lowered or shortened grants since an earlier state."""
+        """Return the changes that have revoked, lowered or shortened grants since an earlier snapshot."""
         levels = self.levels(with_endings=False)
         since = [body for at_us, body in self._messages.values() if at_us > earlier.last_us and not is_ending(body)]
         changed = {session for body in since for session in changes_in(body)}
@@ -142,10 +142,10 @@ class StoredGrants:
 
 
 class LaterRemovals:
-    """What one later state knows. Pass each log's frames to `take`, the newest first.
+    """What one later snapshot knows. Pass each log's frames to `take`, the newest first.
 
     Attributes:
-        erased: {session: {seq: when that message was stored, or None if the state no longer knows}}.
+        erased: {session: {seq: when that message was stored, or None if the snapshot no longer knows}}.
         deleted: The last deleted seq of each session.
         grants: By the name of each grants session.
     """
@@ -213,17 +213,17 @@ class Forgetting(NamedTuple):
 
 
 def forgotten_since(restored: LaterRemovals, later: Sequence[LaterRemovals]) -> dict[str, Forgetting]:
-    """Return the forgettings that the later states know, and the restored one does not."""
+    """Return the forgettings that the later snapshots know, and the restored one does not."""
     known = restored.forgettings()
     found: dict[str, Forgetting] = {}
-    for state in later:
-        for (session, group), number in state.forgettings().items():
+    for snapshot in later:
+        for (session, group), number in snapshot.forgettings().items():
             if number > known.get((session, group), 0):
                 upto, groups, is_whole = found.get(session) or (0, frozenset[str](), False)
                 if group is None:
                     found[session] = Forgetting(SEQ_MAX, groups, is_whole=True)
                 else:
-                    found[session] = Forgetting(max(upto, state.deleted[session]), groups | {group}, is_whole)
+                    found[session] = Forgetting(max(upto, snapshot.deleted[session]), groups | {group}, is_whole)
     return found
 
 
@@ -234,7 +234,7 @@ _OF_A_SESSION: Final = frozenset({*RUNS, EDIT, REVISED, CLEARED, TRIM, FOLD})
 
 @dataclass(slots=True)
 class _RestoredSession:
-    """What the restored state has of a session that a later state has changed."""
+    """What the restored snapshot has of a session that a later snapshot has changed."""
 
     head: int = 0
     properties: Properties = field(default_factory=Properties)
@@ -254,7 +254,7 @@ class Repetition:
     """
 
     def __init__(self, later: Sequence[LaterRemovals], forgotten: Mapping[str, Forgetting], layout: Layout) -> None:
-        """`later` has the newest state first. `layout` is that of the restored state."""
+        """`later` has the newest snapshot first. `layout` is that of the restored snapshot."""
         self.forgotten: list[str] = []
         self._forgettings = forgotten
         self._layout = layout
@@ -266,10 +266,10 @@ class Repetition:
         self._erasures: dict[str, dict[int, set[int | None]]] = {}
         self._deleted: dict[str, int] = {}
         self._grants: dict[str, StoredGrants] = {}
-        for state in reversed(later):
-            self._deleted |= state.deleted
-            self._grants |= state.grants
-            for session, erased in state.erased.items():
+        for snapshot in reversed(later):
+            self._deleted |= snapshot.deleted
+            self._grants |= snapshot.grants
+            for session, erased in snapshot.erased.items():
                 for seq, stored_at_us in erased.items():
                     self._erasures.setdefault(session, {}).setdefault(seq, set()).add(stored_at_us)
         self._changed = {*self._erasures, *self._deleted, *self._grants, *forgotten}

@@ -1,9 +1,9 @@
 """`trilogue restore`: check a backup, and build a data directory from it. The backup is only read.
 
-To repeat later erasures (``repeating``), it reads the *later states*: those in the backup itself, in the data directory from
-which it was made, and in the places that the operator names. A log never loses an erasure, so the newest whole state of each
-copy of the system stands for its others. A state that cannot be read is passed over with a warning, because its damage may be
-the reason for the restore. A data directory is read without a lock, because its system may be running.
+To repeat later erasures (``repeating``), it reads the *later snapshots*: those in the backup itself, in the data directory from
+which it was made, and in the places that the operator names. A log never loses an erasure, so the newest whole snapshot of each
+copy of the system stands for its others. A snapshot that cannot be read is passed over with a warning, because its damage may
+be the reason for the restore. A data directory is read without a lock, because its system may be running.
 
 The token that was changed most often is the present one. A drill has a token of its own, which does not count.
 """
@@ -32,9 +32,9 @@ from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.layout import Layout
 from trilogue.cluster.config.settings import FILE
 from trilogue.cluster.file_owners import other_owner, refuse_root, user_word
-from trilogue.cluster.files import APPS, RECORD, TOKEN, ClusterRecord, read_record, store_name, store_names
+from trilogue.cluster.files import APPS, RECORD, TOKEN, ClusterRecord, read_record, store_name, store_names, time_of
 from trilogue.cluster.machines import system_in
-from trilogue.cluster.restoring import FOLDER, finish_move, retention_danger, time_of
+from trilogue.cluster.restoring import FOLDER, finish_move, retention_danger
 from trilogue.cluster.terminal import Bars, shell_word
 from trilogue.cluster.verify.stopped_system import ScannedStore, chain_of, copies_of, scan_store
 from trilogue.data_tools.backups import old_backups
@@ -56,17 +56,17 @@ _UNREADABLE = DataError, Unavailable, ProtocolError, OSError
 
 
 class RotatedToken(NamedTuple):
-    """The text of a later state's token file, the number of changes to that file, and the name of the state."""
+    """The text of a later snapshot's token file, the number of changes to that file, and the name of the snapshot."""
 
     text: str
     changes: int
-    state: str
+    snapshot: str
 
 
-class LaterStates:
-    """Reads the later states for one restore.
+class LaterSnapshots:
+    """Reads the later snapshots for one restore.
 
-    `warnings` says what could not be read. `token` is the present token, if it was rotated after the restored state.
+    `warnings` says what could not be read. `token` is the present token, if it was rotated after the restored snapshot.
     """
 
     def __init__(self, restored: BackupManifest, bars: Bars) -> None:
@@ -77,30 +77,30 @@ class LaterStates:
         self._bars = bars
 
     def read(self, own: BackupPlace, named: Sequence[BackupPlace], data: Path) -> list[LaterRemovals]:
-        """Return what they know, the newest first. Raises `UsageError` if a named place has no later state."""
+        """Return what they know, the newest first. Raises `UsageError` if a named place has no later snapshot."""
         found = [*self._in_backup(own)]
         for place in named:
             if isinstance(place, Directory) and not is_backup(place, place.files()):
-                states = [*self._in_directory(place.path)]
+                snapshots = [*self._in_directory(place.path)]
             else:
-                states = [*self._in_backup(place)]
-            if not states:
+                snapshots = [*self._in_backup(place)]
+            if not snapshots:
                 why = f" ({self.warnings[-1]})" if self.warnings else ""
                 raise UsageError(f"{place.name} has no later snapshot of this system{why}: nothing was restored")
-            found += states
+            found += snapshots
         host, _, home = self._restored.home.partition(":")
         known = {data.resolve(), *(place.path.resolve() for place in named if isinstance(place, Directory))}
         if host == socket.gethostname() and home and Path(home).resolve() not in known:
             found += self._in_directory(Path(home))
-        return [state for _, state in sorted(found, key=lambda one: -one[0])]
+        return [snapshot for _, snapshot in sorted(found, key=lambda one: -one[0])]
 
-    def forgotten(self, own: BackupPlace, states: Sequence[LaterRemovals]) -> dict[str, Forgetting]:
-        """Return the sessions that were forgotten after the restored state. The result of `read` says which ever were."""
+    def forgotten(self, own: BackupPlace, snapshots: Sequence[LaterRemovals]) -> dict[str, Forgetting]:
+        """Return the sessions that were forgotten after the restored snapshot. The result of `read` says which ever were."""
         restored = LaterRemovals("the restored snapshot")
-        if not forgotten_since(restored, states):
+        if not forgotten_since(restored, snapshots):
             return {}
         self._read_pieces(own, self._restored, restored)  # If it is damaged, the restore fails later.
-        return forgotten_since(restored, states)
+        return forgotten_since(restored, snapshots)
 
     def _in_backup(self, place: BackupPlace) -> Iterator[tuple[int, LaterRemovals]]:
         copies: set[str] = set()
@@ -116,58 +116,58 @@ class LaterStates:
             name = f"the snapshot of {time_of(manifest.made_ms)} in {place.name}"
             self._note_token(record, manifest.files.get(TOKEN, ""), name)
             if record.restore_id not in copies:
-                state = LaterRemovals(name)
-                if self._read_pieces(place, manifest, state):
+                snapshot = LaterRemovals(name)
+                if self._read_pieces(place, manifest, snapshot):
                     copies.add(record.restore_id)
                 else:
-                    state.grants.clear()  # A part of a member's changes proves nothing.
-                yield manifest.made_ms, state
+                    snapshot.grants.clear()  # A part of a member's changes proves nothing.
+                yield manifest.made_ms, snapshot
 
-    def _note_token(self, record: ClusterRecord, text: str, state: str) -> None:
+    def _note_token(self, record: ClusterRecord, text: str, snapshot: str) -> None:
         restored = self._restored.record
         known_changes = restored.token_changes if self.token is None else self.token.changes
         if text.strip() and record.token_changes > known_changes and record.drill_id == restored.drill_id:
-            self.token = RotatedToken(text.strip() + "\n", record.token_changes, state)
+            self.token = RotatedToken(text.strip() + "\n", record.token_changes, snapshot)
 
-    def _read_pieces(self, place: BackupPlace, manifest: BackupManifest, state: LaterRemovals) -> bool:
+    def _read_pieces(self, place: BackupPlace, manifest: BackupManifest, snapshot: LaterRemovals) -> bool:
         """Return whether all pieces are intact."""
         problem = None
         for done, piece in enumerate(reversed(manifest.pieces), 1):
             try:
                 for frame in reversed(read_piece(place, piece)):
-                    state.take(frame)
+                    snapshot.take(frame)
             except (Corrupt, ProtocolError) as error:
                 problem = problem or error
             self._bars.advance("reading later erasures", done, len(manifest.pieces))
         if problem is not None:
             self.warnings.append(
-                f"{state.name} was read only in part, so its erasures and revocations may be missing: {problem}"
+                f"{snapshot.name} was read only in part, so its erasures and revocations may be missing: {problem}"
             )
         return problem is None
 
     def _in_directory(self, data: Path) -> Iterator[tuple[int, LaterRemovals]]:
-        state = LaterRemovals(f"the data directory {data}")
+        snapshot = LaterRemovals(f"the data directory {data}")
         with ExitStack() as opened:
             try:
                 if (record := read_record(data)) is None or record.cluster != self._cluster:
                     return
             except _UNREADABLE as error:
-                self.warnings.append(f"{state.name} was passed over: {error}")
+                self.warnings.append(f"{snapshot.name} was passed over: {error}")
                 return
             try:
                 if (system := system_in(str(data))) is not None:
-                    self._note_token(record, system.token, state.name)
+                    self._note_token(record, system.token, snapshot.name)
             except _UNREADABLE as error:
-                self.warnings.append(f"the token of {state.name} was passed over: {error}")
+                self.warnings.append(f"the token of {snapshot.name} was passed over: {error}")
             if not (stores := [*self._stores_in(data, record, opened)]):
                 return
             held = {log for store in stores for log in store.held.partitions()}
             is_whole = True
             for log in record.layouts.serving.logs:
-                is_whole &= log in held and self._read_log(log, stores, state)
+                is_whole &= log in held and self._read_log(log, stores, snapshot)
         if not is_whole:
-            self.warnings.append(f"{state.name} lacks some of the data, so its erasures and revocations may be missing")
-        yield int(1000 * time.time()), state
+            self.warnings.append(f"{snapshot.name} lacks some of the data, so its erasures and revocations may be missing")
+        yield int(1000 * time.time()), snapshot
 
     def _stores_in(self, data: Path, record: ClusterRecord, opened: ExitStack) -> Iterator[ScannedStore]:
         for name in store_names(record):
@@ -177,20 +177,20 @@ class LaterStates:
             except _UNREADABLE as error:
                 self.warnings.append(f"{name} of {data} was passed over: {error}")
 
-    def _read_log(self, log: int, stores: list[ScannedStore], state: LaterRemovals) -> bool:
+    def _read_log(self, log: int, stores: list[ScannedStore], snapshot: LaterRemovals) -> bool:
         """Return whether all frames are readable."""
-        chain, members, is_whole = chain_of(log, stores), {*state.grants}, True
+        chain, members, is_whole = chain_of(log, stores), {*snapshot.grants}, True
         for done, (index, crc) in enumerate(reversed(chain), 1):
             try:
                 if crc is None or (frame := next(copies_of(log, index, crc, stores), None)) is None:
                     is_whole = False
                 else:
-                    state.take(frame)
+                    snapshot.take(frame)
             except _UNREADABLE:
                 is_whole = False
             self._bars.advance("reading later erasures", done, len(chain))
-        for name in () if is_whole else state.grants.keys() - members:
-            del state.grants[name]
+        for name in () if is_whole else snapshot.grants.keys() - members:
+            del snapshot.grants[name]
         return is_whole
 
 
@@ -209,11 +209,11 @@ def restore_backup(
     later: Sequence[BackupPlace] = (),
     revive: Sequence[str] = (),
 ) -> dict[str, Any]:
-    """Restore the newest state up to `at` into the new or empty directory `data`. Return the `--json` report.
+    """Restore the newest snapshot up to `at` into the new or empty directory `data`. Return the `--json` report.
 
     Later erasures, revocations, forgettings and rotations are repeated. `later` has further places that know
     them. `revive` has patterns of the sessions whose forgetting is undone.
-    If `data` has just that state, from an attempt that was killed at its end, this succeeds too. Raises `DataError`.
+    If `data` has just that snapshot, from an attempt that was killed at its end, this succeeds too. Raises `DataError`.
     """
     files = place.files()
     if isinstance(place, Directory) and data.resolve().is_relative_to(place.path.resolve()):
@@ -221,10 +221,10 @@ def restore_backup(
     if not (has_manifest := is_backup(place, files)):
         old_backups.check_restore(place, files, "--at" if at is not None else "--later" if later else "")
     warnings = [_check_user(place, data)]
-    path, manifest = _chosen_state(place, files, at, warnings) if has_manifest else ("", None)
+    path, manifest = _chosen_snapshot(place, files, at, warnings) if has_manifest else ("", None)
     size = manifest.size if manifest is not None else old_backups.size_of(files)
     target = Directory(data)
-    states: list[LaterRemovals] = []
+    snapshots: list[LaterRemovals] = []
     forgotten: dict[str, Forgetting] = {}
     token: RotatedToken | None = None
     with target.lock():
@@ -235,15 +235,15 @@ def restore_backup(
         if not is_restored:
             _check_empty(target)
         if manifest is not None:
-            reader = LaterStates(manifest, bars)
-            states = reader.read(place, later, data)
-            forgotten = reader.forgotten(place, states)
+            reader = LaterSnapshots(manifest, bars)
+            snapshots = reader.read(place, later, data)
+            forgotten = reader.forgotten(place, snapshots)
             warnings += (warning for warning in reader.warnings if warning not in warnings)
             if (token := reader.token) is not None:
                 manifest = _with_token(manifest, token)
         layout = manifest.record.layouts.serving if manifest is not None else Layout(1)
-        repetition = Repetition(states, _without_revived(forgotten, revive), layout)
-        if states or token or not is_restored:  # They may know more than at the earlier attempt.
+        repetition = Repetition(snapshots, _without_revived(forgotten, revive), layout)
+        if snapshots or token or not is_restored:  # They may know more than at the earlier attempt.
             with building(data) as directory:
                 if manifest is None:
                     old_backups.copy(place, files, directory, bars)
@@ -259,11 +259,11 @@ def restore_backup(
         "made_at": manifest.made_at if manifest is not None else None,
         "bytes": size,
         "has_apps": (data / APPS).exists(),
-        "later_states": [state.name for state in states],
+        "later_states": [snapshot.name for snapshot in snapshots],
         "erased": repetition.erased,
         "revoked": repetition.revoked,
         "forgotten": sorted(repetition.forgotten),
-        "token_from": token.state if token is not None else None,
+        "token_from": token.snapshot if token is not None else None,
         "undeleted": sorted(repetition.undeleted),
         "may_run_twice": [*MAY_RUN_TWICE],
         "warnings": [*filter(None, warnings)],
@@ -329,13 +329,13 @@ def _check_user(place: BackupPlace, data: Path) -> str:
     return f"{data} belongs to root, and the backup to {user}: before that user starts it, change its owner with `chown -RH`"
 
 
-def _chosen_state(
+def _chosen_snapshot(
     place: BackupPlace, files: dict[str, int], at: datetime | None, warnings: list[str]
 ) -> tuple[str, BackupManifest]:
-    """Return the path and the manifest of the newest state up to `at`, if all its pieces exist. Raises `DataError`."""
+    """Return the path and the manifest of the newest snapshot up to `at`, if all its pieces exist. Raises `DataError`."""
     paths = manifests_in(files)
     made_ms: dict[str, int] = {}
-    # States are listed in whole seconds, and a listed time must select its state.
+    # Snapshots are listed in whole seconds, and a listed time must select its snapshot.
     until_ms = None if at is None else int(1000 * at.timestamp()) + (0 if at.microsecond else 999)
     for path in paths or [""]:
         if until_ms is not None and path in made_ms and made_ms[path] > until_ms:
@@ -348,7 +348,7 @@ def _chosen_state(
                 raise not_whole(place, [str(error), *advice]) from None
             warnings.append(f"a later snapshot was passed over: {error}")
             continue
-        made_ms |= {state.manifest: state.made_ms for state in manifest.earlier} | {path: manifest.made_ms}
+        made_ms |= {snapshot.manifest: snapshot.made_ms for snapshot in manifest.earlier} | {path: manifest.made_ms}
         if until_ms is None or manifest.made_ms <= until_ms:
             if problems := [f"{one} {problem}" for one, problem in bad_pieces(manifest, files)]:
                 raise not_whole(place, problems)
@@ -362,7 +362,9 @@ def _chosen_state(
 
 
 def _check_past(at: datetime | None, newest: BackupManifest) -> None:
-    """A wrong time zone must not select the state after a mistake. A state's own time is valid, even if its clock was ahead."""
+    """A wrong time zone must not select the snapshot after a mistake. A snapshot's own time is valid, even if its clock was
+    ahead.
+    """
     if at is not None and at > datetime.now(UTC) and int(at.timestamp()) > newest.made_ms // 1000:
         raise UsageError(
             f"--at {at.isoformat()} is in the future: check its time zone, or leave it out for the newest snapshot"
@@ -370,7 +372,7 @@ def _check_past(at: datetime | None, newest: BackupManifest) -> None:
 
 
 def _with_token(manifest: BackupManifest, token: RotatedToken) -> BackupManifest:
-    """Return the state with the present token, because a retired one must not become valid again."""
+    """Return the snapshot with the present token, because a retired one must not become valid again."""
     record = json.dumps(json.loads(manifest.files[RECORD]) | {"token_changes": token.changes})
     return manifest._replace(files=manifest.files | {RECORD: record, TOKEN: token.text})
 

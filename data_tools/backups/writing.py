@@ -1,15 +1,15 @@
-"""`trilogue backup`: add the state of a running system to a place.
+"""`trilogue backup`: add the snapshot of a running system to a place.
 
 A run that meets the switch of a division begins again. One that has no room to replace all stale pieces proceeds in *passes*:
-each writes a whole state, and so frees the pieces that it has replaced. If the place keeps them for earlier states, later runs
-replace the rest as space becomes free. A *doubtful* run stores its state, because the system may need that most, but fails,
-displaces no other state, and is not recorded as a backup.
+each writes a whole snapshot, and so frees the pieces that it has replaced. If the place keeps them for earlier snapshots, later
+runs replace the rest as space becomes free. A *doubtful* run stores its snapshot, because the system may need that most, but
+fails, displaces no other snapshot, and is not recorded as a backup.
 
 **Succession.** A restored system is a new *copy*, which its restore id identifies. It may be the original's successor, or a
 drill, which must never replace a real backup. So copy B may continue the place of copy A only if A no longer responds, B was
 first started with A's token, and B has all the frames there. Unless B has taken over A's *home*, its machine and data
-directory, A's last state is held for `HOLD_S`. A may take the place back: it starts from nothing, and B's last state is held in
-turn. A copy that was set back to an earlier state in the same home does the same, if the place keeps states.
+directory, A's last snapshot is held for `HOLD_S`. A may take the place back: it starts from nothing, and B's last snapshot is
+held in turn. A copy that was set back to an earlier snapshot in the same home does the same, if the place keeps snapshots.
 """
 
 import asyncio
@@ -25,15 +25,21 @@ from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import DirectoryInUse, TrilogueError, Unavailable
 from trilogue.actors.protocol.layout import partition_number
 from trilogue.cluster.file_owners import refuse_root
-from trilogue.cluster.files import APPS, MEMORY_DEFAULT, RECORD, TOKEN, ClusterRecord, record_text
-from trilogue.cluster.restoring import time_of
+from trilogue.cluster.files import APPS, MEMORY_DEFAULT, RECORD, TOKEN, ClusterRecord, record_text, time_of
 from trilogue.cluster.running.changes import request_supervisor
 from trilogue.cluster.running.locate import LocatedSystem, connection_to
 from trilogue.cluster.running.status import leading
 from trilogue.cluster.terminal import Bars, duration, size
 from trilogue.data_tools.backups.copying import SPARED_SHARE, Cut, LogCopier, LogDivided, read_cut
-from trilogue.data_tools.backups.destination import STATES_MAX, Destination, as_earlier, kept_states, period_ends, period_s
-from trilogue.data_tools.backups.manifest import FOREVER_S, BackupManifest, KeptState, LogCopy, Piece
+from trilogue.data_tools.backups.destination import (
+    SNAPSHOTS_MAX,
+    Destination,
+    as_earlier,
+    kept_snapshots,
+    period_ends,
+    period_s,
+)
+from trilogue.data_tools.backups.manifest import FOREVER_S, BackupManifest, KeptSnapshot, LogCopy, Piece
 from trilogue.data_tools.backups.places import BackupPlace, Directory, read_file
 from trilogue.data_tools.external_files.destinations import check_destination
 
@@ -42,7 +48,7 @@ PROBE_WAIT_S: Final = 5.0
 
 
 class Succession(NamedTuple):
-    """How a run follows the newest state. `taken_from` is the restore id of the copy that may take the place back."""
+    """How a run follows the newest snapshot. `taken_from` is the restore id of the copy that may take the place back."""
 
     shares_pieces: bool = True
     holds_previous: bool = False
@@ -55,7 +61,7 @@ def home_of(cut: Cut) -> str:
 
 
 async def succession_of(previous: BackupManifest | None, system: LocatedSystem, cut: Cut, place: str) -> Succession:
-    """Decide how this system follows the newest state of the place with this name. Raises `DirectoryInUse`."""
+    """Decide how this system follows the newest snapshot of the place with this name. Raises `DirectoryInUse`."""
     if previous is None:
         return Succession()
     other, own = previous.record, cut.record
@@ -108,16 +114,16 @@ async def note_backup(system: LocatedSystem, cut: Cut) -> str:
 
 
 async def write_backup(
-    system: LocatedSystem, place: BackupPlace, bars: Bars, keep_s: int | None = None, states_max: int = STATES_MAX
+    system: LocatedSystem, place: BackupPlace, bars: Bars, keep_s: int | None = None, snapshots_max: int = SNAPSHOTS_MAX
 ) -> dict[str, Any]:
     """Write a backup to `place`. Return the `--json` report. Raises `Unavailable` or `DataError`.
 
-    The place keeps the states that cover the last `keep_s` seconds. With None, its period stays as it is, or it keeps all.
+    The place keeps the snapshots that cover the last `keep_s` seconds. With None, its period stays as it is, or it keeps all.
     The report's `problems` say why the run is doubtful.
     """
     if isinstance(place, Directory):
         refuse_root(place.path, source=system.data)
-    run = _BackupRun(system, await read_cut(system), bars, keep_s, states_max)
+    run = _BackupRun(system, await read_cut(system), bars, keep_s, snapshots_max)
     if isinstance(place, Directory):
         run.warnings += check_destination(place.path, run.cut.record.cluster, run.cut.record)
     with place.lock() as is_locked:
@@ -130,14 +136,14 @@ async def write_backup(
                 break
             owed = left
     keeps_all = manifest.keep_s == FOREVER_S
-    if owed:  # In a place that keeps every state, the rewriting would remove nothing.
+    if owed:  # In a place that keeps every snapshot, the rewriting would remove nothing.
         (run.warnings if keeps_all else run.problems).append(_shortage(manifest, place))
     ends = period_ends(manifest.earlier, manifest.keep_s, manifest.made_ms)
     if held := [one for one in manifest.earlier if ends[one.manifest] <= manifest.made_ms < one.held_until_ms]:
         until = time_of(max(one.held_until_ms for one in held))
         run.warnings.append(f"the snapshots of a former copy of this system stay until {until}, with any text erased since")
-    if len(manifest.earlier) >= states_max:
-        limit = f"a place is meant for {states_max:,} earlier snapshots"
+    if len(manifest.earlier) >= snapshots_max:
+        limit = f"a place is meant for {snapshots_max:,} earlier snapshots"
         if keeps_all:
             run.problems.append(f"{limit}, and this one keeps all: give it a period with --keep-for, or use another place")
         else:
@@ -151,7 +157,7 @@ async def write_backup(
         "bytes": run.bytes_written,
         "bytes_in_all": manifest.size,
         "keep_s": manifest.keep_s,
-        "states": [*(time_of(state.made_ms) for state in manifest.earlier), manifest.made_at],
+        "states": [*(time_of(snapshot.made_ms) for snapshot in manifest.earlier), manifest.made_at],
         "problems": problems,
         "warnings": [*dict.fromkeys(filter(None, run.warnings))],
     }
@@ -174,17 +180,17 @@ def _shortage(manifest: BackupManifest, place: BackupPlace) -> str:
 class _BackupRun:
     """One execution of `trilogue backup`. `cut` is that of the last pass."""
 
-    def __init__(self, system: LocatedSystem, cut: Cut, bars: Bars, keep_s: int | None, states_max: int) -> None:
+    def __init__(self, system: LocatedSystem, cut: Cut, bars: Bars, keep_s: int | None, snapshots_max: int) -> None:
         self.cut = cut
         self.bytes_written = 0
         self.warnings: list[str] = []
         self.problems: list[str] = []
         self._system = system
         self._bars = bars
-        self._keep_s, self._states_max = keep_s, states_max
+        self._keep_s, self._snapshots_max = keep_s, snapshots_max
 
     async def make_pass(self, place: BackupPlace, only: set[str] | None, *, is_locked: bool) -> BackupManifest:
-        """Add one state, and return its manifest. A later pass replaces `only` these pieces."""
+        """Add one snapshot, and return its manifest. A later pass replaces `only` these pieces."""
         # Only pieces are written in a thread. Any other step would continue there after a cancellation, beside the cleanup.
         destination = Destination(place, _record_of(self.cut), is_locked=is_locked)
         with destination.cleaning_up():
@@ -210,7 +216,7 @@ class _BackupRun:
         one = LogCopier(self._system, cut, destination, previous if succession.shares_pieces else None, self._bars)
         async with contextlib.aclosing(one):
             await one.compare()
-            destination.make_room(_earlier_states(destination, succession, cut, keep_s, self._states_max))
+            destination.make_room(_earlier_snapshots(destination, succession, cut, keep_s, self._snapshots_max))
             await one.copy(keeps_replaced=keep_s > 0, only=only)
         if late := " and ".join(one.late_stores):
             self.problems.append(
@@ -229,7 +235,7 @@ class _BackupRun:
             doubt=cut.doubt,
             logs=one.logs,
             keep_s=keep_s,
-            earlier=_earlier_states(destination, succession, cut, keep_s, self._states_max, one.logs),
+            earlier=_earlier_snapshots(destination, succession, cut, keep_s, self._snapshots_max, one.logs),
             store_urls=cut.record.urls,
             addresses=tuple(cut.status["addresses"]),
             home=home_of(cut),
@@ -237,16 +243,16 @@ class _BackupRun:
         )
 
 
-def _earlier_states(
-    destination: Destination, succession: Succession, cut: Cut, keep_s: int, states_max: int, logs: Sequence[LogCopy] = ()
-) -> tuple[KeptState, ...]:
+def _earlier_snapshots(
+    destination: Destination, succession: Succession, cut: Cut, keep_s: int, snapshots_max: int, logs: Sequence[LogCopy] = ()
+) -> tuple[KeptSnapshot, ...]:
     if destination.previous is None:
         return ()
     now_ms = _record_of(cut).backed_up_ms
     shared = {piece.path for log in logs for piece in log.pieces}
     held_until_ms = now_ms + 1000 * HOLD_S if succession.holds_previous else 0
-    states = as_earlier(destination.previous_path, destination.previous, shared, held_until_ms)
-    return kept_states(states, FOREVER_S if cut.doubt else keep_s, now_ms, destination.files, states_max)
+    snapshots = as_earlier(destination.previous_path, destination.previous, shared, held_until_ms)
+    return kept_snapshots(snapshots, FOREVER_S if cut.doubt else keep_s, now_ms, destination.files, snapshots_max)
 
 
 def _record_of(cut: Cut) -> ClusterRecord:

@@ -58,7 +58,7 @@ def test_each_kept_state_is_restored_by_its_time_and_omitting_the_option_loses_n
 
 def test_default_runs_keep_the_last_copy_of_a_deleted_session_for_good(trilogue, back_up, monkeypatch):
     """That also holds after a run with `none`, beyond the usual number of states, and years later."""
-    monkeypatch.setattr(writing, "write_backup", partial(writing.write_backup, states_max=3))
+    monkeypatch.setattr(writing, "write_backup", partial(writing.write_backup, snapshots_max=3))
     with started("data") as client:
         back_up(keep_for="none")
         sent = fill(client, "room", 3)

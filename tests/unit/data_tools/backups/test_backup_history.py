@@ -4,7 +4,7 @@ from itertools import pairwise
 from random import Random
 
 from trilogue.data_tools.backups import destination
-from trilogue.data_tools.backups.manifest import KeptState, manifest_path, piece_path
+from trilogue.data_tools.backups.manifest import KeptSnapshot, manifest_path, piece_path
 
 
 def test_a_place_has_exactly_the_files_of_the_states_that_have_not_expired():
@@ -21,8 +21,8 @@ def test_a_place_has_exactly_the_files_of_the_states_that_have_not_expired():
                 if earlier and dice.random() < 0.1:  # The user removes a manifest.
                     files.remove(removed := dice.choice(earlier).manifest)
                     del model[removed]
-                states = [*earlier, KeptState(newest, made_ms, held_ms, tuple(before - pieces))]
-                earlier = destination.kept_states(states, keep_s, now_ms, files)
+                states = [*earlier, KeptSnapshot(newest, made_ms, held_ms, tuple(before - pieces))]
+                earlier = destination.kept_snapshots(states, keep_s, now_ms, files)
             start_ms = now_ms - 1000 * keep_s
             at_start = [path for path, one in model.items() if keep_s and one[0] <= start_ms][-1:]
             model = {path: one for path, one in model.items() if one[0] > start_ms or path in at_start or now_ms < one[1]}
@@ -33,15 +33,19 @@ def test_a_place_has_exactly_the_files_of_the_states_that_have_not_expired():
 
 
 def test_the_first_states_of_one_moment_go_when_there_are_too_many():
-    states = [KeptState(manifest_path(f"{number:010d}-00000000"), 0, 0, ()) for number in range(destination.STATES_MAX + 2)]
-    assert destination.kept_states(states, 1, 0, {state.manifest for state in states}) == tuple(states[2:])
+    states = [
+        KeptSnapshot(manifest_path(f"{number:010d}-00000000"), 0, 0, ()) for number in range(destination.SNAPSHOTS_MAX + 2)
+    ]
+    assert destination.kept_snapshots(states, 1, 0, {state.manifest for state in states}) == tuple(states[2:])
 
 
 def test_too_many_states_are_thinned_and_still_cover_the_period():
     states = ()
     for second in range(500):
-        states = [*states, KeptState(manifest_path(f"{second:010d}-00000000"), 1000 * second, 0, ())]
-        states = destination.kept_states(states, 100, 1000 * (second + 1), {state.manifest for state in states}, states_max=20)
+        states = [*states, KeptSnapshot(manifest_path(f"{second:010d}-00000000"), 1000 * second, 0, ())]
+        states = destination.kept_snapshots(
+            states, 100, 1000 * (second + 1), {state.manifest for state in states}, snapshots_max=20
+        )
         assert len(states) <= 20
         assert states[0].made_ms <= 1000 * max(0, second + 1 - 100)
         assert all(later.made_ms - one.made_ms <= 15_000 for one, later in pairwise(states))

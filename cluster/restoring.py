@@ -33,13 +33,13 @@ from trilogue.actors.journal.medium import JournalBroken, JournalFull
 from trilogue.actors.protocol.errors import DirectoryInUse, DirectoryUnusable, ServerUnusable, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.retention_policy import RetentionRule
-from trilogue.actors.runtime.clocks import time_of, wall_us
+from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.private_files import copy_file
 from trilogue.actors.runtime.system_calls import sync_path
 from trilogue.cluster.config.keep_rules import options_text
 from trilogue.cluster.config.placement import own_directory
 from trilogue.cluster.config.quantities import FOREVER, time_text
-from trilogue.cluster.files import APPS, BACKUP_FORMAT, RECORD, ClusterRecord, store_name, store_names
+from trilogue.cluster.files import APPS, BACKUP_FORMAT, RECORD, ClusterRecord, store_name, store_names, time_of
 from trilogue.cluster.terminal import shell_command_line
 
 FOLDER: Final = store_name(1)

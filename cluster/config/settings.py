@@ -27,7 +27,6 @@ from trilogue.actors.protocol.limits import COPIES_MAX, STORES_MAX
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.protocol.retention_policy import RetentionRule, rules_of
 from trilogue.actors.runtime import system_calls
-from trilogue.actors.runtime.clocks import time_of
 from trilogue.actors.text_files import read_text
 from trilogue.client.addresses import host_problem, shown_address
 from trilogue.client.paths import absolute_data_path
@@ -42,7 +41,16 @@ from trilogue.cluster.config.quantities import (
     size_of,
     time_text,
 )
-from trilogue.cluster.files import ClusterRecord, data_home, make_directory, read_record, store_name, write_record, write_whole
+from trilogue.cluster.files import (
+    ClusterRecord,
+    data_home,
+    make_directory,
+    read_record,
+    store_name,
+    time_of,
+    write_record,
+    write_whole,
+)
 from trilogue.cluster.terminal import shell_word
 
 COPIES_DEFAULT: Final = 3

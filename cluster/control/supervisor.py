@@ -24,7 +24,7 @@ from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.replication.store_queries import where
-from trilogue.actors.runtime.clocks import time_of, wall_us
+from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.process import aligned_delay_s, guarded, settle_process, spawn
 from trilogue.actors.text_files import read_text
 from trilogue.cluster.config.settings import changed
@@ -34,7 +34,7 @@ from trilogue.cluster.control.coordinator import ActorWatcher, Coordinator
 from trilogue.cluster.control.divider import Divider
 from trilogue.cluster.control.reconfiguration import Growth, Reconfigurer
 from trilogue.cluster.control.state import Deployment, Leadership, RunFileUpdater, SupervisorState
-from trilogue.cluster.files import APPS, SUPERVISOR, Desired, fields_of, record_of
+from trilogue.cluster.files import APPS, SUPERVISOR, Desired, fields_of, record_of, time_of
 from trilogue.cluster.metrics.gateway_reports import GatewayList
 from trilogue.cluster.ray_support.former_ray import former_addresses
 from trilogue.cluster.ray_support.ray_auth import ray_has_token

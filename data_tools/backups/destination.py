@@ -28,7 +28,7 @@ from typing import Final
 
 from trilogue.actors.protocol.errors import Corrupt, DirectoryInUse, DirectoryUnusable, TrilogueError, WrongCluster
 from trilogue.cluster.files import APPS, PRIVATE_FILES, RECORD, TOKEN, ClusterRecord, record_text
-from trilogue.cluster.restoring import BUILT
+from trilogue.cluster.restoring import BUILT, backed_up_cluster
 from trilogue.cluster.terminal import size
 from trilogue.data_tools.backups import manifest as names
 from trilogue.data_tools.backups.manifest import (
@@ -167,7 +167,7 @@ class Destination:
         if foreign := [path for path in present if not (run_of(path) or path in _OWN or path in OF_A_REFUSED_START)]:
             raise DirectoryInUse(f"{name} holds {min(foreign)}, which is no part of a backup: move it, or use another place")
         if RECORD in present:
-            self._check_cluster(names.backed_up_cluster(read_file(self.place, RECORD)) or self._cluster)
+            self._check_cluster(backed_up_cluster(read_file(self.place, RECORD)) or self._cluster)
 
     def _check_cluster(self, cluster: str) -> None:
         if cluster != self._cluster:

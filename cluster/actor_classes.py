@@ -33,7 +33,8 @@ from trilogue.cluster.files import Desired
 from trilogue.cluster.machines import host_of_unstarted, this_host
 from trilogue.cluster.metrics.definitions import MetricSample, RayExport, samples_of, system_labels
 from trilogue.cluster.ray_support.former_ray import BookWithFormerRay, refuse_if_moved
-from trilogue.cluster.ray_support.node_tasks import RUNTIME_ENV, setup_failure, setup_s
+from trilogue.cluster.ray_support.node_tasks import setup_s
+from trilogue.cluster.ray_support.runtime_envs import RUNTIME_ENV, setup_failure
 from trilogue.cluster.status_types import AnyActorStatus
 
 if TYPE_CHECKING:

@@ -30,22 +30,20 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from trilogue.actors.protocol.errors import LaunchError, counted
+from trilogue.actors.protocol.errors import LaunchError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.process import aligned_delay_s
 from trilogue.client.connection.ray_calls import call_ray
-from trilogue.cluster.config.placement import RayNode, homes_for, lacking
+from trilogue.cluster.config.placement import CHOOSE_NODES, GROUP_LABEL, RayNode, crowding_in_words, homes_for, lacking
 from trilogue.cluster.config.settings import Settings, open_data
 from trilogue.cluster.files import WORKERS, ClusterRecord, session_names
 from trilogue.cluster.machines import draining_nodes, free_resources, living_nodes
 from trilogue.cluster.ray_support.ray_internals import private_name
 from trilogue.cluster.terminal import one_line, warn
 
-GROUP_LABEL: Final = "ray.io/node-group"
 ID_LABEL: Final = "ray.io/node-id"
 HEAD_RESOURCE: Final = "node:__internal_head__"
 _NO_NODE: Final = {"trilogue/no-node": "true"}
-CHOOSE_NODES: Final = f"choose the lasting nodes with `--on` (`on=` in Python), such as `--on {GROUP_LABEL}=NAME`"
 _LABEL_VALUE: Final = re.compile(r"[A-Za-z0-9]([\w.-]{0,61}[A-Za-z0-9])?", re.ASCII)  # What Ray accepts in a selector.
 
 type Selector = dict[str, list[str]]
@@ -175,17 +173,6 @@ def supervisor_options(record: ClusterRecord, nodes: Sequence[RayNode], scaling:
     """Return a Supervisor's `ray_options`. If they include the head, they suffice, because nothing restarts without it."""
     can_use_head = any(map(_LABEL_VALUE.fullmatch, head_groups(nodes) & scaling.fixed_groups))
     return ray_options(preferences(record, nodes, scaling), or_any=not can_use_head)
-
-
-def crowding_in_words(record: ClusterRecord, hosts: Iterable[str]) -> str:
-    """Warn if the machines of the stores are too few to separate the copies, on a cluster whose autoscaler releases nodes."""
-    machines = sorted(set(hosts))
-    if record.on or len(machines) >= record.copies:
-        return ""
-    return (
-        f"the {record.copies} copies of each message share {counted(len(machines), 'machine')} ({', '.join(machines)}), "
-        f"because stores stay off the nodes that Ray's autoscaler may release: {CHOOSE_NODES}"
-    )
 
 
 DOUBT_S_MAX: Final = 60.0

@@ -14,6 +14,8 @@ from trilogue.cluster.files import STANDBY, SUPERVISOR, ClusterRecord, store_nam
 
 SPOT: Final = "ray.io/market-type=spot"
 ZONE: Final = "ray.io/availability-zone="
+GROUP_LABEL: Final = "ray.io/node-group"
+CHOOSE_NODES: Final = f"choose the lasting nodes with `--on` (`on=` in Python), such as `--on {GROUP_LABEL}=NAME`"
 NO_ZONES: Final[Mapping[str, str]] = MappingProxyType({})
 
 
@@ -282,3 +284,14 @@ def machine_name(host: str) -> str:
 def machine_of(address: str) -> str:
     """Return the `machine_name` of an actor's "host:port"."""
     return machine_name(address.rpartition(":")[0])
+
+
+def crowding_in_words(record: ClusterRecord, hosts: Iterable[str]) -> str:
+    """Warn if the machines of the stores are too few to separate the copies, on a cluster whose autoscaler releases nodes."""
+    machines = sorted(set(hosts))
+    if record.on or len(machines) >= record.copies:
+        return ""
+    return (
+        f"the {record.copies} copies of each message share {counted(len(machines), 'machine')} ({', '.join(machines)}), "
+        f"because stores stay off the nodes that Ray's autoscaler may release: {CHOOSE_NODES}"
+    )

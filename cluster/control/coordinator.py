@@ -33,7 +33,7 @@ from trilogue.cluster.control import assignment
 from trilogue.cluster.control.assignment import ActorDisconnectedEvent
 from trilogue.cluster.control.register_keeper import RegisterKeeper
 from trilogue.cluster.control.state import Leadership, NoResponseYet, RunFileUpdater, SupervisorState, WatchedActor
-from trilogue.cluster.ray_support.node_tasks import RUNTIME_ENV
+from trilogue.cluster.ray_support.runtime_envs import RUNTIME_ENV
 from trilogue.cluster.terminal import one_line
 
 logger = logging.getLogger(__name__)

@@ -28,7 +28,8 @@ from trilogue.cluster.directory_owners import other_system_in, unless_taken
 from trilogue.cluster.files import STANDBY, SUPERVISOR, ClusterRecord, Desired, Places, session_names, store_names
 from trilogue.cluster.machines import System, living_nodes, on_each
 from trilogue.cluster.ray_support.former_ray import HAS_MOVED
-from trilogue.cluster.ray_support.node_tasks import RUNTIME_ENV, NodeTasks, setup_s
+from trilogue.cluster.ray_support.node_tasks import NodeTasks, setup_s
+from trilogue.cluster.ray_support.runtime_envs import RUNTIME_ENV
 
 logger = logging.getLogger(__name__)
 

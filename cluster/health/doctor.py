@@ -24,9 +24,8 @@ from trilogue.actors.net.expiry import CERTIFICATE_NOTICE_DAYS
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.clocks import wall_us
-from trilogue.cluster.autoscaling import CHOOSE_NODES, crowding_in_words
 from trilogue.cluster.config.addresses import is_same_host
-from trilogue.cluster.config.placement import machine_of
+from trilogue.cluster.config.placement import CHOOSE_NODES, crowding_in_words, machine_of
 from trilogue.cluster.config.ray_settings import (
     CUT_COST,
     GUARD_REPORT_AGE_S_MAX,

@@ -30,7 +30,7 @@ from trilogue.cluster.control.ray_deployment import ACTOR_OPTIONS
 from trilogue.cluster.files import GATEWAYS, WORKERS
 from trilogue.cluster.machines import host_of_unstarted, node_of_unstarted
 from trilogue.cluster.on_ray.holds import Hold
-from trilogue.cluster.ray_support.node_tasks import setup_failure
+from trilogue.cluster.ray_support.runtime_envs import setup_failure
 
 type Resources = Mapping[str, float]
 _PRECISION: Final = 1e-4  # Ray rounds amounts to this.

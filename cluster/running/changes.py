@@ -13,7 +13,7 @@ from trilogue.actors.protocol.errors import LaunchError, Unavailable, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster.config.settings import REDUNDANCY, Settings, changes, leaves_one_copy
 from trilogue.cluster.files import session_names
-from trilogue.cluster.ray_support.node_tasks import INSTALLING
+from trilogue.cluster.ray_support.runtime_envs import INSTALLING
 from trilogue.cluster.running.locate import LocatedSystem, check_system_responds, connection_to, wait_for
 from trilogue.cluster.running.status import (
     StatusPoller,

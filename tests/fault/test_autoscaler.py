@@ -121,7 +121,9 @@ def test_a_worker_gets_the_added_node_that_it_needs_and_doctor_names_that_node(m
         report("the worker has stopped")
 
         # Ray must pass over a selector whose nodes are dead, as they are after their machines have restarted.
-        from trilogue.cluster.autoscaling import GROUP_LABEL, ID_LABEL, ray_options
+        from trilogue.cluster.config.placement import GROUP_LABEL
+        from trilogue.cluster.autoscaling import ID_LABEL
+        from trilogue.cluster.autoscaling import ray_options
 
         dead = [node["NodeID"] for node in ray.nodes() if not node["Alive"]]
         options = ray_options([{ID_LABEL: dead}, {GROUP_LABEL: ["ray.head.default"]}], or_any=False)

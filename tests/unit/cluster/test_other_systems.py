@@ -15,7 +15,7 @@ from trilogue.cluster.config.placement import RayNode
 from trilogue.cluster.files import ClusterRecord, Places, write_record
 from trilogue.cluster.machines import System, keep, possible_holders
 from trilogue.cluster.on_ray import startup
-from trilogue.cluster.ray_support.node_tasks import setup_s_of
+from trilogue.cluster.ray_support.runtime_envs import setup_s_of
 
 RECORD = ClusterRecord("own", 1, 1, 1, 2, "", 2, 1, 0, places=Places({"store-1": "a", "store-2": "b"}, {}), on=("disk",))
 OTHERS_STORE = json.loads(encode_identity(Identity("store", 1, "other", 1)))

@@ -11,7 +11,6 @@ from trilogue.cluster.autoscaling import (
     Scaling,
     avoidances,
     avoiding_options,
-    crowding_in_words,
     marked,
     preferences,
     ray_options,
@@ -19,7 +18,7 @@ from trilogue.cluster.autoscaling import (
     scaling_in,
     supervisor_options,
 )
-from trilogue.cluster.config.placement import RayNode, plan
+from trilogue.cluster.config.placement import RayNode, crowding_in_words, plan
 from trilogue.cluster.config.settings import settings_of
 from trilogue.cluster.files import ClusterRecord, Places, fields_of
 from trilogue.cluster.health.doctor import kept_nodes_in_words

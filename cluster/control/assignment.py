@@ -161,10 +161,8 @@ class Assignment:
         self._partitions = {log: _PartitionAssignment(now_ms) for log in range(partitions)}
         self._limits = limits
         self._awake = AwakeTime(now_ms, limits.supervisor_ping_ms // 2)  # The `Coordinator` ticks at this interval.
-        self._awaited = {
-            *sessions,
-            *stores,
-        }  # actors that have not responded yet        self._leaving: frozenset[str] = frozenset()
+        self._awaited = {*sessions, *stores}  # actors that have not responded yet
+        self._leaving: frozenset[str] = frozenset()
         self._stopped_ms: dict[str, int] = {}  # leaving actor -> when it was ordered to stop
         self.leads = True  # False on the standby Supervisor, which neither orders takeovers nor stops actors.
         self.machines: dict[str, str] = {}  # by SessionActor, where known

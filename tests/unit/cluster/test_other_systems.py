@@ -116,6 +116,5 @@ def test_a_start_does_not_believe_a_silence_that_was_counted_before_the_stores_w
     register = {"lost": True, "stores": ["store-1"], "gone": {"store-1": "it does not answer"}}
     answers = [[{"partitions": {0: {"state": state}}, "register": register}] for state in ("waiting", "open")]
     monkeypatch.setattr(startup, "call_actor", lambda *_: answers.pop(0))
-    monkeypatch.setattr(startup, "wait_for", lambda poll, _: poll() or poll())
-    startup._wait_for_partitions(SimpleNamespace(data="data"), None, 0, lambda _: None, [])
+    startup._wait_for_partitions(SimpleNamespace(data="data"), None, math.inf, lambda _: None, [])
     assert not answers

@@ -4,10 +4,13 @@ import asyncio
 import concurrent.futures
 import contextlib
 import math
+import os
+import secrets
 import sys
 import threading
 import traceback
 import warnings
+from collections import Counter
 from collections.abc import Callable, Coroutine, Mapping
 from datetime import UTC, datetime
 from functools import partial
@@ -26,20 +29,36 @@ from trilogue.client.calls.caller import Caller
 from trilogue.client.connection import discovery
 from trilogue.client.connection.queries import check_count
 from trilogue.cluster.app import App
+from trilogue.commits.calls.call_messages import cause_of
 from trilogue.commits.calls.continuations import Choice, choice_of
 from trilogue.durable.handlers.context import LATER_S_MAX
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.resources import name_of, test_replacements
 from trilogue.durable.management import operator_commands
-from trilogue.testing.crashes import CrashPlan, CrashPoint, Moment, Order
-from trilogue.testing.failures import Failure, HandlerFailed, NotSettled
+from trilogue.testing.crashes import CrashPlan, CrashPoint, Failure, HandlerFailed, Moment, NotSettled, Order
 from trilogue.testing.in_process import MemoryBackend
 from trilogue.testing.loops import WorkerLoop
-from trilogue.testing.salts import new_salt
 from trilogue.testing.workers import VirtualClock, WorkerRunner
 
 if TYPE_CHECKING:
     from trilogue.testing.on_ray import RayBackend
+
+_systems = Counter[str]()  # Those of the running test.
+
+
+def new_salt() -> int:
+    """Return the salt that sets a new system's draws apart from those of others, whose virtual clocks may show the same time.
+
+    Under pytest, each run of a test gets the same series, so that a failure repeats.
+    """
+    test = os.environ.get("PYTEST_CURRENT_TEST") if "pytest" in sys.modules else None
+    if test is None:
+        return cause_of(secrets.token_bytes())
+    if test not in _systems:
+        _systems.clear()
+    _systems[test] += 1
+    return cause_of(test, _systems[test])
+
 
 LAST_START: Final = datetime(2200, 1, 1, tzinfo=UTC)
 SENDER: Final = "test"

@@ -10,12 +10,10 @@ import typer
 
 from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.actors.runtime.process import rare_collections
-from trilogue.cli.commands.app_sessions import AppOrActor, app_and_sessions
-from trilogue.cli.commands.check_text import check_in_words
-from trilogue.cli.commands.declaring import Commands
-from trilogue.cli.commands.failures import discarding
-from trilogue.cli.commands.failures.failed_calls import (
+from trilogue.cli.commands import retrying
+from trilogue.cli.commands.failed_calls import (
     CallOptions,
+    ClassName,
     Confirmation,
     ErrorType,
     Method,
@@ -24,11 +22,11 @@ from trilogue.cli.commands.failures.failed_calls import (
     need_failed_status,
     resumed_in_words,
 )
-from trilogue.cli.commands.failures.retrying import RetryCommand
-from trilogue.cli.commands.handlers_text import print_groups
-from trilogue.cli.commands.options import Address, Data, Json, flag, named_by, option
+from trilogue.cli.commands.handlers_text import check_in_words, print_groups
+from trilogue.cli.commands.options import Address, Commands, Data, Json, Yes, flag, named_by, option
 from trilogue.cli.commands.output import PROBLEMS_SHOWN, end_with, print_lines
-from trilogue.cli.operations import handler_groups, resuming
+from trilogue.cli.commands.retrying import AppOrActor, RetryCommand, app_and_sessions
+from trilogue.cli.operations import handler_groups
 from trilogue.cli.operations.user_code import print_handler_logs
 from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.cluster.app import start_workers
@@ -156,7 +154,7 @@ def _point_to_failed_calls(
     """An operator who has retried or unpaused an actor in vain may have meant its failed calls."""
     if unchanged := [session for session, is_changed in done.items() if not is_changed]:
         with reporting_interruption("looking for failed calls"):
-            failed = run(resuming.having_failures(locate(address, data), group, unchanged[:PROBLEMS_SHOWN]))
+            failed = run(handler_groups.having_failures(locate(address, data), group, unchanged[:PROBLEMS_SHOWN]))
         for session in failed:
             words = "handlers", "retry", *named_by(address, data), "--status", "failed"
             chosen = [] if choice is None else [f"--{choice.name.lower()}"]
@@ -176,9 +174,8 @@ def _order(
 
 
 def _changes_in_words(done: dict[str, bool], changed: str, same: str) -> list[str]:
-    return [f"{session} {changed if is_changed else same}" for session, is_changed in done.items()] or [
-        "no session is eligible"
-    ]
+    lines = [f"{session} {changed if is_changed else same}" for session, is_changed in done.items()]
+    return lines or ["no session is eligible"]
 
 
 @app.command(help=ORDERS["retry"][0])
@@ -192,7 +189,7 @@ def retry(
     seq: Annotated[
         int | None, option("SEQ", "Resume this failed or parked call. Name exactly one actor.", min=1, max=SEQ_MAX)
     ] = None,
-    class_name: Annotated[str | None, option("CLASS", "Only failed calls of this class.", "--class")] = None,
+    class_name: ClassName = None,
     method: Method = None,
     error_type: ErrorType = None,
     since: Since = None,
@@ -201,7 +198,7 @@ def retry(
     include_refusals: Annotated[bool, flag("Also resume refusals. --error-type implies this.", "--include-refusals")] = False,
     anyway: Annotated[bool, flag("Let each call continue, although its recorded past may no longer hold.", "--anyway")] = False,
     afresh: Annotated[bool, flag("Run each call from its first line under a new key. Its steps repeat.", "--afresh")] = False,
-    yes: Annotated[bool, flag("Skip the confirmation prompt.", "--yes")] = False,
+    yes: Yes = False,
     address: Address = None,
     data: Data = None,
     json: Json = False,
@@ -238,19 +235,8 @@ def retry(
         end_with({"group": group, "changed": changed, "refused": refused}, json, lines, not refused)
     included = Included(include_closed, include_refusals or error_type is not None)
     done = command.resume_selected(sessions, selection, included) if seq is None else command.resume_one(sessions[0], seq)
-    end_with(
-        {
-            "group": group,
-            "kinds": done.kinds,
-            "made_by_actors": done.made_by_actors,
-            "resumed": done.resumed,
-            "refused": done.refused,
-            "left_out": done.left_out,
-        },
-        json,
-        resumed_in_words(done.resumed, done.refused, done.left_out),
-        not done.refused,
-    )
+    lines = resumed_in_words(done["resumed"], done["refused"], done["left_out"])
+    end_with({"group": group, **done}, json, lines, not done["refused"])
 
 
 @app.command(help=ORDERS["skip"][0])
@@ -277,7 +263,7 @@ def skip(
 
 _add_order("pause", "pause")
 _add_order("unpause", "resume")
-app.command(help=discarding.HELP)(discarding.discard)
+app.command(help=retrying.DISCARD_HELP)(retrying.discard)
 
 
 @app.command(hidden=True, add_help_option=False, context_settings={"ignore_unknown_options": True, "allow_extra_args": True})

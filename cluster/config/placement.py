@@ -14,6 +14,8 @@ from trilogue.cluster.files import STANDBY, SUPERVISOR, ClusterRecord, store_nam
 
 SPOT: Final = "ray.io/market-type=spot"
 ZONE: Final = "ray.io/availability-zone="
+GROUP_LABEL: Final = "ray.io/node-group"
+CHOOSE_NODES: Final = f"choose the lasting nodes with `--on` (`on=` in Python), such as `--on {GROUP_LABEL}=NAME`"
 NO_ZONES: Final[Mapping[str, str]] = MappingProxyType({})
 
 
@@ -22,7 +24,7 @@ class RayNode(NamedTuple):
 
     `host` is the address of the node's machine. In a simulated cluster, several nodes share that address. `has` holds the
     node's labels (KEY=VALUE) and resource names. `cpus` is the CPU count that the node declares to Ray. `is_releasable`
-    says that Ray's autoscaler may remove the node, and is set only by ``lasting_nodes``.
+    says that Ray's autoscaler may remove the node, and is set only by ``autoscaling``.
     """
 
     node_id: str
@@ -51,7 +53,6 @@ def zones_of(nodes: Iterable[RayNode]) -> dict[str, str]:
 
 
 def in_zone_of(machine: str, others: Iterable[str], zones: Mapping[str, str]) -> int:
-    """Count the entries of `others` that are in the zone of `machine`."""
     return sum(zones.get(other, other) == zones.get(machine, machine) for other in others)
 
 
@@ -81,7 +82,6 @@ def homes_for(record: ClusterRecord, nodes: Iterable[RayNode]) -> list[RayNode]:
 
 
 def spot_warning(record: ClusterRecord, hosts: Mapping[str, str], nodes: Iterable[RayNode]) -> str:
-    """Return a warning if stores are on spot nodes, and an empty string otherwise."""
     spot = {node.host for node in nodes if node.is_avoided(record)}
     exposed = [name for name, host in hosts.items() if host in spot]
     if not exposed:
@@ -284,3 +284,14 @@ def machine_name(host: str) -> str:
 def machine_of(address: str) -> str:
     """Return the `machine_name` of an actor's "host:port"."""
     return machine_name(address.rpartition(":")[0])
+
+
+def crowding_in_words(record: ClusterRecord, hosts: Iterable[str]) -> str:
+    """Warn if the machines of the stores are too few to separate the copies, on a cluster whose autoscaler releases nodes."""
+    machines = sorted(set(hosts))
+    if record.on or len(machines) >= record.copies:
+        return ""
+    return (
+        f"the {record.copies} copies of each message share {counted(len(machines), 'machine')} ({', '.join(machines)}), "
+        f"because stores stay off the nodes that Ray's autoscaler may release: {CHOOSE_NODES}"
+    )

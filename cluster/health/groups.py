@@ -9,10 +9,8 @@ from trilogue.actors.protocol.delivery.named_limits import LimitStatus
 from trilogue.actors.protocol.errors import TrilogueError, counted
 from trilogue.client import Client
 from trilogue.cluster.health import kinds
-from trilogue.cluster.health.deadlines import utc_minute
-from trilogue.cluster.health.failing_steps import persistently_failing
-from trilogue.cluster.health.kinds import BACKLOG_AGE_MINUTES_MAX, HealthProblem, worst_first
-from trilogue.cluster.health.problems import system_problems
+from trilogue.cluster.health.kinds import BACKLOG_AGE_MINUTES_MAX, HealthProblem, persistently_failing, worst_first
+from trilogue.cluster.health.problems import system_problems, utc_minute
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.running.status import session_actors_in
 from trilogue.cluster.status_types import StuckKind, StuckSessions, SystemStatus, UnservedGroup
@@ -230,7 +228,6 @@ def choices_in_words(names: Sequence[str], named: Sequence[object]) -> str:
 
 
 def limit_in_words(limit: LimitStatus) -> str:
-    """Describe a named limit that is in use."""
     spent = f"{limit['spent']:,.10g} of {limit['rate']:,.10g} per {limit['per_s']:g} s spent, " if limit["rate"] else ""
     running = f"{limit['running']:,} of {limit['concurrency']:,}" if limit["concurrency"] else f"{limit['running']:,}"
     since = f" for up to {duration(limit['longest_wait_s'])}" if limit["waiting"] else ""

@@ -1,9 +1,8 @@
-"""Runs within a step's Ray task, and keeps the task from ending before the work that it has submitted. Rules:
+"""Runs within a step's Ray task, and keeps the task from ending before the work that it has submitted.
 
-1. Ray passes a task's cancellation on to its subtasks and actor calls, but waits for none of them, and tells only the task
-   about them. So a cancelled task waits for them itself. A task that is not cancelled waits for nothing.
-2. A task kills the subtasks that still run after its `grace_s`, except those that it has submitted since, as a clean-up.
-3. That time shrinks with each level, so that a task sees its subtasks end before it is killed itself.
+Ray passes a task's cancellation on to its subtasks and actor calls, but waits for none of them, and tells only the task about
+them. So a cancelled task waits for them itself. It kills those that still run after its `grace_s`, except those that it has
+submitted since, as a clean-up. A task that is not cancelled waits for nothing.
 
 This module is sent by value, because a task's node may lack trilogue. So it imports only the standard library and Ray.
 """
@@ -22,7 +21,7 @@ POLL_S_PER_REFERENCE: Final = 0.000_1
 
 
 def shorter_grace_s(grace_s: float) -> float:
-    """Return the grace of the next level (rule 3)."""
+    """Return the grace of the next level. It shrinks, so that a task sees its subtasks end before it is killed itself."""
     return max(grace_s * GRACE_SHARE, min(grace_s, GRACE_S_MIN))
 
 
@@ -84,7 +83,7 @@ class Subtasks:
             time.sleep(POLL_S + POLL_S_PER_REFERENCE * len(self._unfinished))
 
     def _review(self) -> None:
-        """Apply rule 2. Also drop the references of finished work, which would keep its results in Ray's object store."""
+        """Kill overdue subtasks. Drop the references of finished ones, which would keep their results in Ray's object store."""
         import ray
 
         if not (references := self._references()):

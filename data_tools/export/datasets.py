@@ -1,18 +1,12 @@
-"""`read_sessions`: session histories as a Ray dataset, read in parallel on the stores' nodes.
+"""`read_sessions`: session histories as a Ray dataset, read in parallel on the stores' nodes. Only ``datasource`` imports Ray.
 
-Each partition is read by a single task, so a session's messages arrive once and in order. If possible, the task runs on a node
-that has a store of the partition. The tasks are balanced over those nodes.
+Each partition is read by a single task, so a session's messages arrive once and in order. The dataset ends at its `cursor`, a
+position in the logs. With an earlier cursor as `after`, the tasks read the frames between the two. Otherwise they read seq
+ranges from a listing of the sessions, which may include later messages, and is therefore cut back to the cursor. One client
+does all the planning: during a failover, two could reach different writers, and the listing would not match the cursor.
 
-The dataset has all messages that were acked before its creation, and no later ones. Its `cursor` is the log position at which
-it ends. If the caller passes an earlier cursor as `after`, the tasks read the frames between the two. Otherwise they read seq
-ranges that come from a listing of the sessions. The listing may include later messages, so the ranges are truncated at the
-cursor. One client does all the planning, because two could reach different writers during a failover, and the listing would
-then not match the cursor. If the partitions are divided during the planning, it starts again.
-
-Internal sessions are included only if they are named. A position in the log does not count their messages, so their seq ranges
-are always looked up in a store's index. Their trimmed messages are skipped, because the system trims them itself.
-
-This module does not import Ray; ``datasource`` does.
+A position in the log does not count the messages of internal sessions, so their seq ranges are looked up in a store's index.
+Their trimmed messages are skipped, because the system trims them itself.
 """
 
 import asyncio

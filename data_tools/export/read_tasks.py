@@ -1,16 +1,11 @@
 """A read task of `read_sessions`: it reads one partition's messages from a store, and cuts them into Ray Data blocks.
 
-The task's input names either seq ranges, or the frames that follow a cursor.
+A block ends after `part_rows_max` messages, or as soon as its bodies and headers reach `part_bytes`. A retried task therefore
+returns the same blocks, so Ray can keep those of the first attempt. For the same reason, a retried task fails if any of its
+messages is gone. A first attempt skips trimmed messages, unless it reads from a cursor without `skips_trimmed`.
 
-- **Fixed blocks.** A block ends after `part_rows_max` messages, or as soon as its bodies and headers reach `part_bytes`. A
-  retried task therefore returns the same blocks, so Ray can safely keep blocks from the first attempt.
-- **Trims.** Messages may be trimmed after the dataset's creation. A task that reads seq ranges skips them. A task that reads
-  from a cursor fails, unless `skips_trimmed` is set. A retried task fails if any of its messages is gone, because the new
-  blocks might not fit the blocks that Ray has kept.
-- **Own thread.** A task reads in an event loop on its own thread, so that connections stay open while Ray processes a block.
-  Meanwhile one finished block is buffered and the next is being read.
-- **Divisions.** If the partition has been divided, the task merges the messages of its descendants into the original order. If
-  that happens during the read, the task continues after its last message.
+If the partition has been divided, the task merges the messages of its descendants into the original order. If that happens
+during the read, the task continues after its last message.
 """
 
 import asyncio
@@ -242,7 +237,7 @@ class Cutter:
 
 
 def _prefetched(source: Callable[[], AsyncGenerator[pa.Table]]) -> Iterator[pa.Table]:
-    """Run an async generator on its own thread, and yield its blocks. The generator stays one block ahead."""
+    """Yield the blocks of an async generator. It runs one block ahead on its own thread, which keeps its connections open."""
     ready: SimpleQueue[pa.Table | BaseException | None] = SimpleQueue()
     taken = asyncio.Semaphore(1)
     runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)

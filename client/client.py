@@ -112,7 +112,7 @@ class Client:
 
     Args:
         sender: The default sender name for `send` and `post`.
-        outbox: A file that keeps unacked messages across crashes of this process (G10). By default they are kept in memory.
+        outbox: A file that keeps unacked messages across crashes of this process. By default they are kept in memory.
             The file belongs to the first system that it is used with, and refuses any other.
         outbox_moved_to: The id of the system to which the file's system has moved. The file then belongs to that system.
         address: "host:port", or several separated by commas. By default the client tries the environment, this process's Ray
@@ -184,7 +184,7 @@ class Client:
     ) -> asyncio.Future[Ack]:
         """Enqueue `body` for `session`, and immediately return a future for its `Ack`.
 
-        This client's messages to one session are stored in call order, across all senders (G4), each exactly once (G5).
+        This client's messages to one session are stored in call order, across all senders, each exactly once.
         Cancelling the future only stops the waiting. The future fails with `ConflictingRetry` if the message's number is
         already used, with `ProofOfLoss` if the system has lost acked messages, and with `ClientClosed` or `Unsent` if the
         client closes first. `body` is bytes; a bytearray or memoryview is copied. The program need not keep the future: a
@@ -336,7 +336,7 @@ class Client:
         sender: str | None = None,
         headers: BatchHeaders = None,
     ) -> list[Ack]:
-        """Store `bodies` under consecutive seqs, all or none (G19), and return an `Ack` for each.
+        """Store `bodies` under consecutive seqs, all or none, and return an `Ack` for each.
 
         A batch has 1 to 1,000 messages. All bodies and headers together, plus 16 bytes per message, must fit in
         `body_bytes_max`. `headers` is one mapping for all messages, or a list with one mapping per message. With
@@ -382,7 +382,7 @@ class Client:
         await self._outbox.drains.drain()
 
     async def saved(self) -> None:
-        """Wait until all messages posted so far are durable in the outbox file (G10). Raises `OutboxUnusable`."""
+        """Wait until all messages posted so far are durable in the outbox file. Raises `OutboxUnusable`."""
         self._owner.check_open()
         if self._file is None:
             raise UsageError("this client's outbox is in memory, so nothing is ever saved: use Client(outbox=FILE)")
@@ -526,7 +526,7 @@ class Client:
         """Permanently delete the session's messages below seq `before`, and return the first available seq.
 
         Once this returns, reading those messages raises `HistoryTrimmed`, even after failures. Seqs are not reused, and a retry
-        of a trimmed message still gets its original seq (G5). Disk space is reclaimed later. ``before=last_seq + 1`` deletes
+        of a trimmed message still gets its original seq. Disk space is reclaimed later. ``before=last_seq + 1`` deletes
         all messages. The result exceeds `before` if an earlier call deleted more.
 
         Raises `InvalidSession`, or `InvalidRange` if `before` exceeds the last seq + 1; nothing was changed. After

@@ -1,12 +1,12 @@
-"""The client for programs without an event loop: a `Client` that runs in its own thread. Rules:
+"""The client for programs without an event loop: a `Client` that runs in its own thread.
 
-1. Posts from one thread are enqueued in call order. When `post` returns, the message is in the client's outbox or in the queue
-   that leads to the outbox. The outbox's limits apply to the sum of both.
-2. A call can be interrupted at any moment, for example by Ctrl-C or by a signal handler that raises. An interrupt loses no
-   message: the client's thread buffers what it reads, and a call removes a message from that buffer only as its last step.
-   Closing also runs in the client's thread, so an interrupt cannot stop it halfway. The two threads share no lock
-   that an interrupt could leave taken (`_locked`, ``outbox.thread_future``).
-3. A forked child lacks the client's thread and must not use the sockets, so each call checks for a fork before it takes a lock.
+- Posts from one thread are enqueued in call order. When `post` returns, the message is in the client's outbox or in the queue
+  that leads to the outbox. The outbox's limits apply to the sum of both.
+- A call can be interrupted at any moment, for example by Ctrl-C or by a signal handler that raises. An interrupt loses no
+  message: the client's thread buffers what it reads, and a call removes a message from that buffer only as its last step.
+  Closing also runs in the client's thread, so an interrupt cannot stop it halfway. The two threads share no lock that an
+  interrupt could leave taken (`_locked`, ``outbox.thread_future``).
+- A forked child lacks the client's thread and must not use the sockets, so each call checks for a fork before it takes a lock.
 """
 
 import asyncio

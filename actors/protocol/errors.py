@@ -129,7 +129,7 @@ class ConflictingRetry(TrilogueError):
     """The message's number was already used for another message. This message was **not** stored.
 
     If `write` raises this, another call used the number first. If `send` raises it, the outbox file was copied or restored.
-    The client then sends later messages under a new sender id, with new numbers.
+    The client then sends later messages under a new sender id.
     """
 
 
@@ -287,7 +287,7 @@ class ProofOfLoss(TrilogueError):
     """The system has lost data that it had acked, or was restored from a backup while the client was open.
 
     After a restore, the client has closed itself: open a new one. If your outbox file is newer than the backup, a send raises
-    this once for each session and sender: send that message again.
+    this once for each partition: send that message again.
 
     If there was no restore, stop sending and run `trilogue verify`.
     """

@@ -1,12 +1,13 @@
-"""The caller's side of large arguments and results (``calls.large_values``). Rules:
+"""The caller's side of large arguments and results (``calls.large_values``).
 
-1. A call whose arguments do not fit a message enters the outbox at once, with a reference in its body and the value as its
-   `Attachment`. So it keeps its place in the order, and an outbox file saves both in one transaction.
-2. The value is written when the call is due to be submitted, whether or not its caller still waits. The call is submitted or
-   resubmitted only within `FRESH_US` after that. Later, the write is repeated, which renews the lease or restores the value.
-3. Calls with equal arguments share one copy of them in a process.
-4. A restricted caller cannot pass large arguments.
-5. A call's timeout does not interrupt the reading of its result, which a caller with short timeouts could never finish.
+A call whose arguments do not fit a message enters the outbox at once, with a reference in its body and the value as its
+`Attachment`. So it keeps its place in the order, and an outbox file saves both in one transaction. Calls with equal arguments
+share one copy of them in a process.
+
+The value is written when the call is due to be submitted, whether or not its caller still waits. The call is submitted or
+resubmitted only within `FRESH_US` after that. Later, the write is repeated, which renews the lease or restores the value.
+
+A call's timeout does not interrupt the reading of its result, which a caller with short timeouts could never finish.
 """
 
 import asyncio

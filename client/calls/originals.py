@@ -1,11 +1,9 @@
-"""Lets a repeated call join its *original*: an earlier call of this client with the same sender, key and body. Rules:
+"""Lets a repeated call join its *original*: an earlier call of this client with the same sender, key and body.
 
-1. Until the original is acked, all repeats share its message, and get its ack or its refusal.
-2. An acked original is kept only if a caller has given up on it, and until a caller has got its response. A repeat then needs
-   no message, and finds a result that has arrived in between.
-3. It is kept for `original_kept_ms` after it was last given up, because the client does not learn when another process
-   frees the key.
-4. Beyond `originals_kept_max` or `originals_bytes_max`, the oldest are dropped. The outbox bounds the unacked ones.
+Until the original is acked, all repeats share its message, and get its ack or its refusal. An acked original is kept only if a
+caller has given up on it, and until a caller has got its response. A repeat then needs no message, and finds a result that has
+arrived in between. It is kept for at most `original_kept_ms` after it was last given up, because the client does not learn when
+another process frees the key.
 
 A repeat that finds no original is sent, and the SessionActor recognizes it.
 """
@@ -152,7 +150,7 @@ class Originals:
             self.drop(*place)
 
     def shrink(self) -> None:
-        """Apply rules 3 and 4."""
+        """Drop the kept originals that are too old or too many. The outbox bounds the unacked ones."""
         over_us = wall_us() - self._kept_us
         while self.kept:
             place, oldest = next(iter(self.kept.items()))

@@ -1,15 +1,13 @@
-"""Notices that a client does bulk work, and makes it yield while light users share the system. Rules:
+"""Notices that a client does bulk work, and makes it yield while light users share the system.
 
-1. A client does bulk work while its outbox holds `BULK_BYTES`, or while it reads pages of that size. Shorter bursts than
-   `FIRST_LOOK_S` do not count.
-2. It then declares that to every partition at intervals, and learns whether any has a light user
-   (``protocol.delivery.light_users``). If one has, the client's submissions and its pages of history are each limited by a
-   `BulkWindow`. Otherwise nothing is limited.
-3. A SessionActor that does not respond counts as having no light user.
-4. Heavy clients that start together count as light users until they have declared their work. So the limit ends as soon as
-   each partition that reported a light user reports none.
-5. A partition without a light user notifies an open link when one appears. That declaration only needs renewing, every
-   `RENEW_S`. With many partitions, more frequent ones would outnumber the submissions.
+A client does bulk work while its outbox holds `BULK_BYTES`, or while it reads pages of that size, for longer than
+`FIRST_LOOK_S`. It then declares that to every partition at intervals, and learns whether any has a light user
+(``protocol.delivery.light_users``). If one has, the client's submissions and its pages of history are each limited by a
+`BulkWindow`. A SessionActor that does not respond counts as having none.
+
+Heavy clients that start together count as light users until they have declared their work. So the limit ends as soon as each
+partition that reported a light user reports none. A partition without a light user notifies an open link when one appears, so
+that declaration only needs renewing, every `RENEW_S`. With many partitions, more frequent ones would outnumber the submissions.
 """
 
 import asyncio
@@ -59,7 +57,7 @@ class BulkWork:
         self._page_turns = asyncio.Semaphore(PAGE_SHARES)
         self._is_watching = False
         self._asking: set[int] = set()  # The logs whose response to BULK is due.
-        self._renews_at: dict[Connection, float] = {}  # For the links of rule 5.
+        self._renews_at: dict[Connection, float] = {}  # For the links whose declarations only need renewing.
         self._read_at = -inf  # When the last large page arrived.
         self._yields_until: dict[int, float] = {}  # By log, for those whose last report was of a light user.
 

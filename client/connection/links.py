@@ -1,23 +1,24 @@
 """The connections to the partitions' SessionActors, and the requests that are sent over them.
 
 A *link* is one partition's connection, which is reopened whenever it is lost. It carries the client's messages to the writer,
-and delivered messages back to subscribers. Rules:
+and delivered messages back to subscribers.
 
-1. A link has at most one connection and one connection attempt. It ignores messages from an older connection.
-2. When its connection is lost, the link looks up the partition's writer at once, and then again with backoff. It connects as
-   soon as it learns of a newer writer. Another process may now listen at the old address, so the link retries that address only
-   if no newer writer appears for a while. A hanging connection attempt is abandoned when the partition has moved.
-3. A quiet connection is pinged, and is closed if there is no reply. This takes at most 6 s while a response is due, and at most
-   14 s on an idle connection. The timer restarts if this process was itself stopped or busy. A SessionActor that is too busy
-   to read the ping sends empty acks instead.
-4. While a response is due and nothing arrives, the link looks up the partition's writer every 300 ms. If the partition has
-   moved, the link closes the connection. While the SessionActor reports that it is waiting for a store, the link also looks up
-   the writer with each ping. The first look-up comes later if recent responses were slow (``protocol.timing.response_time``).
-5. A request is retried, at a new address if needed, until its deadline. A permanent refusal is raised immediately. An open
-   connection loses nothing, so a request is repeated there only after a refusal, and not because its response is slow.
-6. A client that has never reached the system still accepts messages. They wait until the partitions are known.
-7. A link belongs to one log (``protocol.layout``). A division ends all links, and moves the pending messages to new ones. A
-   request for a session follows it there. A request for a log, or under a given layout, raises `Divided` instead.
+- A link has at most one connection and one connection attempt. It ignores messages from an older connection.
+- *Reconnecting.* When its connection is lost, the link looks up the partition's writer at once, and then again with backoff. It
+  connects as soon as it learns of a newer writer. Another process may now listen at the old address, so the link retries that
+  address only if no newer writer appears for a while. A hanging connection attempt is abandoned when the partition has moved.
+- *Pings.* A quiet connection is pinged, and is closed if there is no reply. This takes at most 6 s while a response is due, and
+  at most 14 s on an idle connection. The timer restarts if this process was itself stopped or busy. A SessionActor that is too
+  busy to read the ping sends empty acks instead.
+- *Look-ups.* While a response is due and nothing arrives, the link looks up the partition's writer every 300 ms. If the
+  partition has moved, the link closes the connection. While the SessionActor reports that it is waiting for a store, the link
+  also looks up the writer with each ping. The first look-up comes later if recent responses were slow
+  (``protocol.timing.response_time``).
+- *Requests.* A request is retried, at a new address if needed, until its deadline. A permanent refusal is raised immediately.
+  An open connection loses nothing, so a request is repeated there only after a refusal, and not because its response is slow.
+- A client that has never reached the system still accepts messages. They wait until the partitions are known.
+- *Divisions.* A link belongs to one log (``protocol.layout``). A division ends all links, and moves the pending messages to new
+  ones. A request for a session follows it there. A request for a log, or under a given layout, raises `Divided` instead.
 """
 
 import asyncio
@@ -149,7 +150,7 @@ class PartitionLink:
         self._readable = asyncio.Event()
         self._end: TrilogueError | None = None  # Set when the client is closed, or the log has ended.
         self._draining = False
-        # Detection of unresponsive connections (rules 3 and 4).
+        # Detection of unresponsive connections.
         self._heard_at = self._pinged_at = 0.0
         self._retry_at = 0.0  # When to check next for messages that must be resent.
         self._check_at = 0.0  # When the timer fires.
@@ -381,7 +382,7 @@ class PartitionLink:
                 lost_at = self._loop.time()
 
     async def _next_route(self, lost_at: float) -> Route | None:
-        """Return the route to connect to, or None if the only known writer is the one that was just lost (rule 2)."""
+        """Return the route to connect to, or None if the only known writer is the one that was just lost."""
         if self._routes.writers.get(self.log) in (None, self._route):
             await self._routes.refresh()
         route = self._routes.writers.get(self.log)
@@ -595,7 +596,7 @@ class PartitionLink:
         self._is_watched = False
         if connection is None:
             return
-        if now - self._check_at > self._tick_s:  # This process was stopped or busy, so restart the timeout (rule 3).
+        if now - self._check_at > self._tick_s:  # This process was stopped or busy, so restart the timeout.
             self._heard_at = now
             self._pinged_at = 0.0
         if self._is_pinged:
@@ -782,7 +783,7 @@ class Links:
         """Retry a request until `read` accepts the response, and return the result of `read`.
 
         The request goes to the SessionActor of `where`, which is a session or a log. Pass `deadline` to keep the deadline of
-        earlier attempts. Pass `layout` if the request is valid only under that layout (rule 7).
+        earlier attempts. Pass `layout` if the request is valid only under that layout.
         """
         deadline = deadline or self.deadline()
 
@@ -867,7 +868,6 @@ class Links:
         self.pump()
 
     def _divide(self, layout: Layout) -> None:
-        """Apply rule 7."""
         if self._end is not None:
             return
         ended, self._links = self._links, {}

@@ -1,11 +1,11 @@
-"""Keeps an outbox file with its system. Rules:
+"""Keeps an outbox file with its system.
 
-1. A file records the id of the first system that its client reaches. If none responds, it records the id in the run file that
-   discovery has chosen, or else the addresses that were tried.
-2. A client with such a file uses no other system. `moved_to` makes the system with that id the file's own, once it responds.
-3. A file without an id may have waiting messages. They go to a system that the program names or
-   runs. They go to the machine's default system only if it has a recorded address, or if the file has none and the user has no
-   other system.
+A file records the id of the first system that its client reaches. If none responds, it records the id in the run file that
+discovery has chosen, or else the addresses that were tried. A client with such a file uses no other system, unless `moved_to`
+names it.
+
+A file without an id may have waiting messages. They go to a system that the program names or runs. They go to the machine's
+default system only if that has a recorded address, or if the file has none and the user has no other system.
 """
 
 from typing import Final

@@ -1,10 +1,8 @@
-"""Converts an Arrow table into the lists of `post_many`. Imported on first use, because Arrow is slow to load. Rules:
+"""Converts an Arrow table into the lists of `post_many`. Imported on first use, because Arrow is slow to load.
 
-1. A table has the columns `session` and `body`, and may have `sender`, `key` and `headers`. A null in one of these three means
-   the same as None in the list that the column stands for.
-2. The columns that the system adds to a message are ignored, so that a table which was read can be posted. Any other column is
-   refused, because its values would be lost.
-3. Sizes are checked before a column is expanded, because a dictionary or views can repeat a large value at no cost.
+The columns that the system adds to a message are ignored, so that a table which was read can be posted. Any other unknown
+column is refused, because its values would be lost. Sizes are checked before a column is expanded, because a dictionary or
+views can repeat a large value at no cost.
 """
 
 from itertools import islice, repeat

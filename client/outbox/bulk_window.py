@@ -1,16 +1,15 @@
 """Bounds a client's bulk work in flight by time, while light users share the system. Pure: the time is passed in.
 
 A light user's request waits behind whatever a heavy client has in flight, in every process that it crosses. The heavy client
-therefore keeps its backlog in its own process. Rules:
+therefore keeps its backlog in its own process, and sends only a *window* of it at a time. The window applies to all partitions
+together, because they share the stores. A request takes at most one *share* of it. Writes have a single share, because each
+request costs a sync. Reads have several, so that they overlap.
 
-1. The window applies to all partitions together, because they share the stores. A request takes at most one *share* of it.
-   Writes have a single share, because each request costs a sync. Reads have several, so that they overlap.
-2. The window shrinks while responses take longer than the target, and grows while they are faster. The target is `TARGET_S`.
-   Where even the fastest recent response was slow, as on a distant network or a slow disk, it is `SLOWDOWN` times that one.
-   The client's own work delays every response, so the window restarts from its minimum every `RESTART_S` to measure that.
-3. A share never falls below `SHARE_BYTES_MIN`, and a message of any size is sent once nothing else is in flight. So a heavy
-   client never starves.
-4. A message counts as at least `MESSAGE_BYTES_MIN`, because small messages cost time too.
+The window shrinks while responses take longer than the target, and grows while they are faster. The target is `TARGET_S`. Where
+even the fastest recent response was slow, as on a distant network or a slow disk, it is `SLOWDOWN` times that one. The client's
+own work delays every response, so the window restarts from its minimum every `RESTART_S` to measure that.
+
+A heavy client never starves: a share has a minimum, and a message of any size is sent once nothing else is in flight.
 """
 
 from math import inf
@@ -29,7 +28,7 @@ GAIN: Final = 0.1
 
 
 def cost_bytes(messages: int, size_bytes: int) -> int:
-    """Return how much of a window these messages take (rule 4)."""
+    """Return how much of a window these messages take. Small messages cost time too."""
     return max(size_bytes, messages * MESSAGE_BYTES_MIN)
 
 
@@ -62,7 +61,7 @@ class BulkWindow:
         return in_flight_bytes <= self.size_bytes - self.share_bytes // 2
 
     def responded(self, now: float, took_s: float, *, is_limiting: bool) -> None:
-        """Adapt the window to a response (rule 2). `is_limiting` is false if no work was waiting for the window."""
+        """Adapt the window to a response. `is_limiting` is false if no work was waiting for the window."""
         if now >= self._restarts_at:
             self._restarts_at = now + RESTART_S
             self.size_bytes = self._bytes_min

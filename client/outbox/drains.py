@@ -1,8 +1,8 @@
-"""The `drain` calls that wait for room in an outbox. Rules:
+"""The `drain` calls that wait for room in an outbox.
 
-1. Calls return in the order in which they began. A new call waits behind those that wait, even if there is room for it.
-2. A call that has to wait does so until the outbox is half empty, and has the room that this call wants.
-3. A woken call runs before a later one returns, because a program that posts while there is room never yields.
+Calls return in the order in which they began, so a new one waits behind the others even if there is room for it. A call that
+has to wait does so until the outbox is half empty. Once woken, it runs before a later one returns, because a program that posts
+while there is room never yields.
 """
 
 import asyncio

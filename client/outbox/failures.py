@@ -1,9 +1,10 @@
-"""Keeps the failures of posted messages until the program has seen them. Pure. Rules:
+"""Keeps the failures of posted messages until the program has seen them. Pure.
 
-1. A failure is *seen* once the program has retrieved the error from the message's future, or `take` has returned it. A
-   cancelled future, and a message of a previous process, can report nothing, so only `take` can.
-2. The caller of an actor's method always waits, and has been told if the outcome is unknown, so its failure is not kept.
-3. Memory is bounded by the futures that the program itself keeps: `sweep` drops the others, and keeps only their number.
+A failure is *seen* once the program has retrieved the error from the message's future, or `take` has returned it. A cancelled
+future, and a message of a previous process, can report nothing, so only `take` can. The failure of a call to an actor is not
+kept, because its caller always waits, and has been told if the outcome is unknown.
+
+Memory is bounded by the futures that the program itself keeps: `sweep` drops the others, and keeps only their number.
 """
 
 import asyncio

@@ -1,30 +1,25 @@
 """Adapts the size of a partition's submissions to the load. Pure: the time is passed in.
 
-For the client, the SessionActor and the stores, an extra submission costs far more than an extra message in a submission. So:
+For the client, the SessionActor and the stores, an extra submission costs far more than an extra message in a submission. So an
+idle client submits at once, but while a submission has no response, new messages accumulate. After the response, they keep
+accumulating until an iteration of the event loop adds none: an ack that wakes fifty callers gets their next fifty messages as
+one submission. The delay ends at most `post_linger_s` after the previous submission, and the flow ends it for one that is half
+full.
 
-1. An idle client submits at once.
-2. While a submission has no response, new messages accumulate.
-3. After the response, messages keep accumulating until an iteration of the event loop adds none. The ack wakes several callers,
-   and this lets their next messages share one submission. A program that posts without pause gets large submissions. Unless an
-   urgent message waits (rule 10), a message for any partition counts, because a program's posts are spread over all of them.
-4. The delay ends at most `post_linger_s` after the previous submission. If an urgent message is waiting, the limit is
-   `send_linger_s` instead.
-5. Callers of durable actors are woken by their results, not by the ack. So after a submission with such calls, rules 2 and 3
-   wait for the results instead. A method may be slow, so the wait for results lasts at most `RESULT_ROUND_TRIPS` times the
-   ack's latency, and at most `post_linger_s`.
-6. The messages of a `post_many` are a batch already. While they wait, only another such call extends the delay.
-7. While syncs are slow, acks carry the partition's pace (``protocol.timing.slow_syncs``). If sends keep arriving later than
-   that after a submission, their callers are *independent* of its response, and the pace ends their delay. Callers that send
-   again whenever they are woken stay in one submission, because two groups would wait for each other's syncs.
-8. Otherwise, `GROUP_CALLERS_MIN` waiting callers are worth a submission of their own, and twice as many are divided if nothing
-   is in flight. The client, the SessionActor and the worker then work on different groups at the same time.
-9. A client with `PIPELINE_MESSAGES_MIN` messages in its outbox is *pipelining*. With one submission to each partition per
-   `post_linger_s`, each further partition would make them all smaller. So the delay of a submission that is not full lasts
-   `post_linger_s` for each partition with waiting messages, up to `PARTITIONS_COUNTED_MAX`. This extension does not apply
-   while an urgent message waits, or to fewer than `EXTENDED_MESSAGES_MIN` messages, which are not part of the pipeline.
-   It ends once the submission grows at less than half its average rate, because waiting then adds little.
-10. A message is *urgent* if it comes from `send`, calls an actor, or has a deadline, or if a `flush` waits for it. It stays so
-    until it is submitted, even if other submissions leave while it is being saved. Its session is served before all others.
+- **Urgency.** A message is *urgent* if it comes from `send`, calls an actor, or has a deadline, or if a `flush` waits for it.
+  It shortens the limit to `send_linger_s`. Without one, a message for any partition counts as accumulating, because a program's
+  posts are spread over all of them. While a `post_many` waits, only another such call counts, because it is a batch already.
+- **Rounds.** Callers of durable actors are woken by their results, not by the ack, so the pacer waits for those. A method may
+  be slow, so that lasts at most `RESULT_ROUND_TRIPS` times the ack's latency.
+- **Pace.** While syncs are slow, acks carry the partition's pace (``protocol.timing.slow_syncs``). If sends keep arriving later
+  than that after a submission, their callers are *independent* of its response, and the pace ends their delay. Callers that
+  send again whenever they are woken stay in one submission, because two groups would wait for each other's syncs.
+- **Groups.** Otherwise, `GROUP_CALLERS_MIN` waiting callers are worth a submission of their own, and twice as many are divided
+  if nothing is in flight. The client, the SessionActor and the worker then work on different groups at the same time.
+- **Extension.** A client with `PIPELINE_MESSAGES_MIN` messages in its outbox is *pipelining*. With one submission to each
+  partition per `post_linger_s`, each further partition would make them all smaller. So unless a message is urgent, the delay
+  lasts `post_linger_s` for each partition with waiting messages, up to `PARTITIONS_COUNTED_MAX`. It ends once the submission
+  grows at less than half its average rate, because waiting then adds little.
 """
 
 from collections.abc import Callable
@@ -34,7 +29,7 @@ from typing import Final
 RESULT_ROUND_TRIPS: Final = 4
 GROUP_CALLERS_MIN: Final = 96
 PIPELINE_MESSAGES_MIN: Final = 256
-EXTENDED_MESSAGES_MIN: Final = 4
+EXTENDED_MESSAGES_MIN: Final = 4  # Fewer are no part of the pipeline.
 PARTITIONS_COUNTED_MAX: Final = 16
 INDEPENDENCE_MIN: Final = 8  # A submission with a late send adds two to the evidence, and any other subtracts one.
 
@@ -94,21 +89,21 @@ class Pacer:
         self._has_several_callers = False
         self._is_polled = False
         self._had_only_posts = False  # True if no caller of `send` waited for the last submission.
-        self._is_idle_for_sends = False  # True while only the posts to other partitions keep the delay from ending (rule 3).
+        self._is_idle_for_sends = False  # True while only the posts to other partitions keep the delay from ending.
         self.has_grown = False
         self.has_bulk = False
         self.has_urgent = False
         self.awaited = 0
-        self._round = 0  # A round is one submission with its results (rule 5).
+        self._round = 0  # A round is one submission with its results.
         self._results_due = 0
         self._results_seen = 0
         self._round_began = self._results_until = -inf
-        self.pace_s = 0.0  # That of the last ack, or 0 if it had none (rule 7).
+        self.pace_s = 0.0  # That of the last ack, or 0 if it had none.
         self._independence = 0
         self._has_late_send = False
         self.pipeline: Callable[[], tuple[int, int]] = lambda: (0, 1)
         self._counted = 0  # The waiting messages when the submission's growth was last checked.
-        self._extended_until = -inf  # When to check again whether rule 9 extends the delay.
+        self._extended_until = -inf  # When to check again whether the delay is extended.
 
     def messages_max(self, *, is_idle: bool) -> int | None:
         """Return the next submission's limit, if its callers form two groups. `is_idle` means that nothing is in flight."""
@@ -140,7 +135,7 @@ class Pacer:
         return True
 
     def _extended(self, now: float) -> float:
-        """Apply rule 9 to a delay that has otherwise ended. Counting is costly, so it happens once per `post_linger_s`."""
+        """Extend a delay that has otherwise ended. Counting is costly, so it happens once per `post_linger_s`."""
         if now >= self._extended_until:
             messages, partitions = self.pipeline()
             if 2 * (messages - self._counted) * (now - self._submitted_at) < messages * self._post_linger_s:

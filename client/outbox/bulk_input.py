@@ -20,7 +20,7 @@ from trilogue.actors.protocol.errors import (
     TrilogueError,
     UsageError,
 )
-from trilogue.actors.protocol.format.headers import BatchHeaders, Content, Headers, content_of, pack_headers, pack_plain_headers
+from trilogue.actors.protocol.format.headers import BatchHeaders, Content, HeadedBody, Headers, pack_headers, pack_plain_headers
 from trilogue.actors.protocol.ids import KEY_BYTES_MAX, are_plain, check_key, check_sender, plain_text
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client.outbox.parcels import MESSAGE_OVERHEAD_BYTES
@@ -77,7 +77,8 @@ def at_position(position: int, error: Exception) -> Exception:
 
 def with_headers(body: object, headers: Headers | None) -> Content:
     """Validate a body and its headers, and return them as one item. Raises `TypeError` or `InvalidHeaders`."""
-    return content_of(as_bytes(body), pack_headers(headers))
+    plain = body if type(body) is bytes else as_bytes(body)
+    return HeadedBody(plain, packed) if (packed := pack_headers(headers)) else plain
 
 
 def as_bytes(body: object) -> bytes:

@@ -11,8 +11,10 @@ number, because it may turn out to be stored.
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
-from itertools import count, repeat
+from functools import cache
+from itertools import compress, count, repeat
 from math import inf
+from operator import not_
 from typing import Any, Final
 
 from trilogue import wire
@@ -34,10 +36,12 @@ from trilogue.actors.protocol.ids import (
     RESERVED,
     SENDER_BYTES_MAX,
     SESSION_BYTES_MAX,
+    SLOTS,
     are_plain,
     check_sender,
     check_writable,
     plain_text,
+    slot_of,
 )
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import Limits
@@ -117,6 +121,8 @@ class Outbox:
         self.layout: Layout | None = None  # Known once the system has been reached.
         self.flows: dict[int, PartitionFlow] = {}  # By log.
         self._unrouted = PartitionFlow(-1, self)  # Has all messages while the layout is unknown.
+        self._flow_of_slot = cache(self._find_flow)
+        self._is_divided = False  # Whether the layout has several partitions.
         # Caches of the names that are known to be usable, each bounded by `lanes_max`.
         self._flows_by_session: dict[str, PartitionFlow] = {}
         self._senders: dict[str | None, str] = {}
@@ -154,7 +160,7 @@ class Outbox:
         except TypeError:  # `_admit` reports an unhashable name.
             name = flow = None
         if name is None or flow is None:
-            session, name, flow = self._admit(session, sender, name)
+            session, name, flow = self._admit(session, sender, name, flow)
         if type(body) is bytes:
             headers, size = b"", len(body)
         else:
@@ -196,7 +202,7 @@ class Outbox:
         self.bytes += many.size_bytes + MESSAGE_OVERHEAD_BYTES * len(tickets)
         senders, keys, headers = many.senders or repeat(many.sender), many.keys or repeat(None), many.headers or repeat(b"")
         rows: Any = zip(tickets, sessions, senders, repeat(now_us), many.bodies, keys, headers, many.sizes, repeat(post))
-        if self.layout is None or self.layout.partitions == 1:
+        if not self._is_divided:
             flow = self.flow_of(sessions[0])
             flow.rows += rows
             flow.urgent.update(sessions if is_urgent else ())
@@ -287,28 +293,31 @@ class Outbox:
             map(rights.write_refusal, repeat(sessions[0]), {*senders})
         )
 
-    def _check_usable(self, session: str, sender: str | None) -> str:
+    def _check_usable(self, session: str, sender: str | None) -> None:
         """Like `writer`, but also raise if the outbox or the session's flow accepts no more messages. Thread-safe."""
-        refusal = self.refusal
-        name = "" if refusal is not None else self.writer(session, sender)
-        if refusal is None and self._has_stopped and self.layout is not None:
-            flow = self.flows.get(self.layout.log_of(session))
+        if (refusal := self.refusal) is None:
+            self.writer(session, sender)
+            flow = self.flows.get(self.layout.log_of(session)) if self._has_stopped and self.layout is not None else None
             refusal = flow and flow.stopped
         if refusal is not None:
             raise type(refusal)(*refusal.args)
-        return name
 
-    def _admit(self, session: str, sender: str | None, name: str | None) -> tuple[str, str, PartitionFlow]:
-        """Check names that are not both cached, and cache them. `name` is the cached name of the sender, if it has one."""
-        if name is None or self._has_stopped or self.rights() is not None:
-            name = self._check_usable(session, sender)
+    def _admit(
+        self, session: str, sender: str | None, name: str | None, flow: PartitionFlow | None
+    ) -> tuple[str, str, PartitionFlow]:
+        """Check the names of which `enqueue` has found no cached `name` or `flow`, and cache them."""
+        if self.refusal is not None or self._has_stopped or self.rights() is not None:
+            self._check_usable(session, sender)
+        if flow is None:
+            session = check_writable(session)
+            if len(self._flows_by_session) >= self.limits.lanes_max:
+                self._flows_by_session.clear()
+            flow = self._flows_by_session[session] = self.flow_of(session)
+        if name is None:
+            name = self.name(sender)
             if len(self._senders) >= self.limits.lanes_max:
                 self._senders.clear()
             self._senders[None if sender is None else name] = name
-        session = check_writable(session)
-        if len(self._flows_by_session) >= self.limits.lanes_max:
-            self._flows_by_session.clear()
-        flow = self._flows_by_session[session] = self.flow_of(session)
         return session, name, flow
 
     def writer(self, session: str, sender: str | None) -> str:
@@ -381,6 +390,8 @@ class Outbox:
     def _reroute(self, layout: Layout | None) -> None:
         ended = self.all_flows
         self.layout, self.flows, self._unrouted = layout, {}, PartitionFlow(-1, self)
+        self._is_divided = layout is not None and layout.partitions > 1
+        self._flow_of_slot.cache_clear()
         self._flows_by_session.clear()
         parcels = sorted((one for flow in ended for one in flow.parcels), key=lambda one: one[1].columns.ns[0])
         for stream in {*self.streams.values(), *(stream for stream, _ in parcels)}:
@@ -414,7 +425,10 @@ class Outbox:
 
     def flow_of(self, session: str) -> PartitionFlow:
         """Return the flow of a valid session."""
-        return self._unrouted if self.layout is None else self.flow(self.layout.log_of(session))
+        return self._flow_of_slot(slot_of(session) if self._is_divided else 0)
+
+    def _find_flow(self, slot: int) -> PartitionFlow:
+        return self._unrouted if self.layout is None else self.flow(self.layout.logs[slot * self.layout.partitions // SLOTS])
 
     def _flows_of(self, sessions: Sequence[str]) -> list[PartitionFlow]:
         """Like `flow_of`, for usable sessions. Each distinct name is hashed once, unless it is cached."""
@@ -422,12 +436,11 @@ class Outbox:
         if len(known) + len(sessions) > self.limits.lanes_max:
             known.clear()
         flows: list[Any] = [*map(known.get, sessions)]
-        if None in flows:
-            for at, flow in enumerate(flows):
-                if flow is None:
-                    session = sessions[at]
-                    flows[at] = known.get(session) or known.setdefault(session, self.flow_of(session))
-        return flows
+        if all(flows):
+            return flows
+        new = {*compress(sessions, map(not_, flows))}
+        known.update(zip(new, map(self._flow_of_slot, map(slot_of, new)), strict=True))
+        return [*map(known.__getitem__, sessions)]
 
     def stream(self, role: int) -> Stream:
         """Return the stream that gets the new messages of this role, creating it on first use."""

@@ -69,24 +69,27 @@ def pack_headers(headers: Headers | None) -> bytes:
         raise InvalidHeaders(f"headers must be a mapping from str to str, not {type(headers).__name__}")
     if len(headers) > HEADERS_MAX:
         raise InvalidHeaders(f"a message has {len(headers)} headers, but may have {HEADERS_MAX} at most")
-    size, is_plain = 0, True
+    if type(headers) is dict and "" not in headers:
+        for name, value in headers.items():
+            if type(name) is not str or type(value) is not str:
+                break
+        else:
+            try:
+                if len(packed := _pack_checked(headers)) <= HEADER_NAME_BYTES_MAX:  # Then no part exceeds its limit.
+                    return packed if headers else b""
+            except UnicodeEncodeError:
+                pass
+    size = 0
     for name, value in headers.items():
-        if type(name) is str and name.isascii():
-            name_bytes = len(name)
-        else:
-            name_bytes, is_plain = _size_of(name, "a header's name"), False
-        if not 0 < name_bytes <= HEADER_NAME_BYTES_MAX:
+        if not 0 < (name_bytes := _size_of(name, "a header's name")) <= HEADER_NAME_BYTES_MAX:
             raise InvalidHeaders(f"the header name {name!r:.40} has {name_bytes} bytes: use 1 to {HEADER_NAME_BYTES_MAX}")
-        size += name_bytes
-        if type(value) is str and value.isascii():
-            size += len(value)
-        else:
-            size, is_plain = size + _size_of(value, f"the value of the header {name!r}"), False
+        size += name_bytes + (
+            len(value) if type(value) is str and value.isascii() else _size_of(value, f"the value of the header {name!r}")
+        )
     if size > HEADERS_BYTES_MAX:
         text = f"the headers' names and values have {size} bytes, but may have {HEADERS_BYTES_MAX} at most"
         raise InvalidHeaders(f"{text}: put large values into the body")
-    plain = dict(headers) if is_plain else {plain_text(name): plain_text(value) for name, value in headers.items()}
-    return _pack_checked(plain) if plain else b""
+    return _pack_checked({plain_text(name): plain_text(value) for name, value in headers.items()}) if headers else b""
 
 
 def pack_plain_headers(maps: Sequence[Any]) -> list[bytes] | None:

@@ -81,7 +81,7 @@ def _pending_messages(database: sqlite3.Connection) -> dict[_Name, tuple[Any, ..
         if crc32(payload) != crc:
             raise _DamagedError(f"batch {batch} fails its CRC")
         for session, sender, outbox_id, first_n, times, bodies, *more in msgpack.unpackb(payload):
-            keys, headers = *more, *(repeat(None), repeat(b""))[len(more) :]
+            keys, headers = more[0] if more else repeat(None), more[1] if more[1:] else repeat(b"")
             for n, *fields in zip(count(first_n), repeat(batch), times, bodies, keys, headers, strict=False):
                 if n >= next_ns.get((session, sender, outbox_id), 1):
                     pending.pop(name := (session, sender, outbox_id, n), None)

@@ -16,7 +16,7 @@ from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.client.outbox.bulk_posts import BulkPost, Waiter, future_of
 from trilogue.client.outbox.failures import mark_seen, post_future_of
 from trilogue.client.outbox.outbox import GIVEN_UP_BEFORE, Outbox
-from trilogue.client.outbox.parcels import PendingMessage, ticket_of, waiter_of
+from trilogue.client.outbox.parcels import OWNER, TICKET, WIDTH, PendingMessage
 
 DEADLINES_PRUNED_FROM = 1024
 CANCELLED = "was cancelled"
@@ -70,7 +70,7 @@ class Deadlines:
     def _pending(self, *, only_unsent: bool = False) -> list[tuple[int, Waiter | BulkPost | None]]:
         pending: list[tuple[int, Waiter | BulkPost | None]] = []
         for flow in self._outbox.all_flows:
-            pending += zip(map(ticket_of, flow.rows), map(waiter_of, flow.rows), strict=True)
+            pending += zip(flow.fields[TICKET::WIDTH], flow.fields[OWNER::WIDTH], strict=True)
             for _, parcel in flow.parcels:
                 if not (only_unsent and parcel.submissions):
                     pending += zip(parcel.columns.tickets, parcel.columns.owners, strict=True)
@@ -116,7 +116,7 @@ class Deadlines:
         given_up.messages = [one for flow in outbox.all_flows for one in flow.sealed_among(tickets, span)]
         for message, _ in given_up.messages:
             outbox.refusals[message.ticket] = given_up.error(message, may_be_stored=False)
-        for message in sorted(dropped, key=ticket_of):
+        for message in sorted(dropped):
             self._report(given_up, message, may_be_stored=False)
         outbox.forget(dropped)
         if not given_up.messages:

@@ -26,6 +26,9 @@ from trilogue.actors.protocol.limits import OUTBOX_DELETABLE_MAX, OUTBOX_DISK_TR
 from trilogue.client.outbox.outbox import GIVEN_UP_BEFORE, OnDurable, Outbox
 from trilogue.client.outbox.parcels import (
     MESSAGE_OVERHEAD_BYTES,
+    SIZE,
+    TICKET,
+    WIDTH,
     Attachment,
     Columns,
     Parcel,
@@ -33,8 +36,6 @@ from trilogue.client.outbox.parcels import (
     Stream,
     fitting,
     joined,
-    size_of,
-    ticket_of,
 )
 from trilogue.wire.batches import Batch
 
@@ -295,14 +296,14 @@ class FileOutbox(Outbox):
 
     def _seal(self) -> None:
         """Make the oldest open rows a new batch of about `outbox_commit_bytes_max`."""
-        flows = [flow for flow in self.all_flows if flow.rows]
+        flows = [flow for flow in self.all_flows if flow.fields]
         bytes_max = self.limits.outbox_commit_bytes_max
         self._sealed_ticket = self.last_ticket
-        if self.bytes > bytes_max:
-            messages = sum(len(flow.rows) for flow in flows)
-            if sum(sum(map(size_of, flow.rows)) for flow in flows) + MESSAGE_OVERHEAD_BYTES * messages > bytes_max:
-                rows = sorted(chain.from_iterable(flow.rows for flow in flows), key=ticket_of)
-                self._sealed_ticket = ticket_of(rows[fitting(map(size_of, rows), bytes_max, MESSAGE_OVERHEAD_BYTES) - 1])
+        sizes = [*chain.from_iterable(flow.fields[SIZE::WIDTH] for flow in flows)] if self.bytes > bytes_max else []
+        if sum(sizes) + MESSAGE_OVERHEAD_BYTES * len(sizes) > bytes_max:
+            tickets = [*chain.from_iterable(flow.fields[TICKET::WIDTH] for flow in flows)]
+            order = sorted(range(len(tickets)), key=tickets.__getitem__)
+            self._sealed_ticket = tickets[order[fitting(map(sizes.__getitem__, order), bytes_max, MESSAGE_OVERHEAD_BYTES) - 1]]
         first_n, streams = self.last_n + 1, len(self.streams)
         for flow in flows:
             flow.seal(self._sealed_ticket)
@@ -409,7 +410,7 @@ class FileOutbox(Outbox):
         for flow in self.all_flows:
             open_rows, parts = flow.drop_after(self._saved_n)
             unsaved += [*open_rows, *(message for _, columns in parts for message in columns.messages())]
-        self.refuse(sorted(unsaved, key=ticket_of), error)
+        self.refuse(sorted(unsaved), error)
         self._sealed_ticket, self._saved_n = self.last_ticket, self.last_n
         waiters = [*(notify for _, notify in self._savers), *self._changes.confirmers]
         self._savers.clear()

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import cache
-from itertools import compress, count, repeat
+from itertools import chain, compress, count, repeat
 from math import inf
 from operator import not_
 from typing import Any, Final
@@ -55,15 +55,15 @@ from trilogue.client.outbox.failures import AnyFuture, PostFailures, post_future
 from trilogue.client.outbox.heads import Heads
 from trilogue.client.outbox.parcels import (
     MESSAGE_OVERHEAD_BYTES,
+    OWNER,
+    WIDTH,
     Attachment,
     Columns,
     Parcel,
     PendingMessage,
     Prepare,
     Stream,
-    session_of,
-    ticket_of,
-    waiter_of,
+    messages_in,
 )
 from trilogue.client.outbox.partition_flow import Lane, PartitionFlow
 from trilogue.client.outbox.submit_pacing import Pacer
@@ -172,7 +172,7 @@ class Outbox:
             self.check_room(0, 0, size, key_bytes)
         self.messages, self.bytes = messages, all_bytes
         self.last_ticket = ticket = self.last_ticket + 1
-        flow.rows.append((ticket, session, name, now_us, body, key, headers, size + key_bytes, waiter))
+        flow.fields += (ticket, session, name, now_us, body, key, headers, size + key_bytes, waiter)
         if awaited:
             # Submit the outbox's only message directly, which skips an iteration of the event loop.
             if messages == 1 and not self.durable and flow.submit_now():
@@ -204,12 +204,12 @@ class Outbox:
         rows: Any = zip(tickets, sessions, senders, repeat(now_us), many.bodies, keys, headers, many.sizes, repeat(post))
         if not self._is_divided:
             flow = self.flow_of(sessions[0])
-            flow.rows += rows
+            flow.fields += chain.from_iterable(rows)
             flow.urgent.update(sessions if is_urgent else ())
         else:
             flows = self._flows_of(sessions)
             for flow, row in zip(flows, rows, strict=True):
-                flow.rows.append(row)
+                flow.fields += row
             for flow, session in zip(flows, sessions, strict=True) if is_urgent else ():
                 flow.urgent.add(session)
         for flow in self.flows.values():
@@ -298,7 +298,7 @@ class Outbox:
         if (refusal := self.refusal) is None:
             self.writer(session, sender)
             flow = self.flows.get(self.layout.log_of(session)) if self._has_stopped and self.layout is not None else None
-            refusal = flow and flow.stopped
+            refusal = flow.stopped if flow is not None else None
         if refusal is not None:
             raise type(refusal)(*refusal.args)
 
@@ -404,8 +404,8 @@ class Outbox:
                 rows.setdefault(flow, []).append(row)
             for flow, own in rows.items():
                 flow.add(stream, Parcel(parcel.columns.take(own), parcel.submissions))
-        for open_row in sorted((row for flow in ended for row in flow.rows), key=ticket_of):
-            self.flow_of(session_of(open_row)).rows.append(open_row)
+        for message in sorted(message for flow in ended for message in messages_in(flow.fields)):
+            self.flow_of(message.session).fields += message[:WIDTH]
         self._flows_by_session.clear()  # The messages of a previous process were not checked against this token's rights.
         for flow in ended:
             flow.closed()
@@ -512,7 +512,7 @@ class Outbox:
     def report_restore(self, flow: PartitionFlow, lane: Lane, text: str) -> None:
         """Give up the messages of the lane and the open rows that have waiters. The log has refused those in flight."""
         messages = [message for parcel in lane.parcels for message in parcel.columns.messages()]
-        messages += (PendingMessage(*row) for row in flow.rows)
+        messages += messages_in(flow.fields)
         refusal = ProofOfLoss(f"{text}: this message was not stored; send it again to continue without them")
         awaited = [one.ticket for one in messages if (waiter := one.waiter) is not None and not waiter.done()]
         self.refusals = dict.fromkeys(awaited, refusal) | self.refusals
@@ -614,7 +614,7 @@ class Outbox:
 
     def _owners(self) -> Iterable[Any]:
         for flow in self.all_flows:
-            yield from map(waiter_of, [*flow.rows])
+            yield from flow.fields[OWNER::WIDTH]
             for _, parcel in flow.parcels:
                 yield from parcel.columns.owners
 
@@ -643,7 +643,7 @@ class Outbox:
         self._flushes.clear()
         self._watchers.clear()
         for flow in self.all_flows:
-            flow.rows = [(*row[:-1], dropped(waiter_of(row))) for row in flow.rows]
+            flow.fields[OWNER::WIDTH] = map(dropped, flow.fields[OWNER::WIDTH])
             for _, parcel in flow.parcels:
                 parcel.columns.owners[:] = map(dropped, parcel.columns.owners)
 
@@ -661,7 +661,7 @@ class Outbox:
             open_rows, parts = flow.drop_after(0)
             messages += [*open_rows, *(message for _, columns in parts for message in columns.messages())]
         left: dict[AnyFuture, None] = {}
-        for message in sorted(messages, key=ticket_of):
+        for message in sorted(messages):
             waiter = message.waiter
             refusal = self.refusals.get(message.ticket)
             if (future := post_future_of(waiter)) is not None:

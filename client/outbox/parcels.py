@@ -1,7 +1,7 @@
 """The forms that a pending message has in the outbox. Pure.
 
-    enqueued            sealed                          in flight             settled
-    a `Row`    ──▶      in a `Parcel`, with a number    ──▶    a SUBMIT    ──▶    stored, skipped or refused
+    enqueued            sealed                             in flight        settled
+    an open row  ──▶    in a `Parcel`, with a number  ──▶  a SUBMIT  ──▶    stored, skipped or refused
 
 A message has two counters. Its *ticket* counts the program's messages in the order of its calls. Its *number* (n) is its name
 in the system, together with its `Stream`, and is given when it is sealed. Sealing sorts by session, so the two differ, but they
@@ -11,7 +11,7 @@ of different streams, and a message keeps its number if it has to change its str
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Sequence
-from itertools import accumulate, chain, compress, count
+from itertools import accumulate, batched, chain, compress, count, starmap
 from operator import add, itemgetter
 from typing import Any, Final, NamedTuple
 
@@ -25,13 +25,11 @@ MESSAGE_OVERHEAD_BYTES: Final = 16
 ROW_BYTES: Final = 160
 """An estimate of what a message takes in a submission, beyond those three."""
 
-type Row = tuple[int, str, str, int, bytes, str | None, bytes, int, Any]
-"""A message without a number: the fields of `PendingMessage` but the last. A named tuple would cost a Python call."""
+type Fields = list[Any]
+"""Open rows as one flat list. Each has the fields of `PendingMessage` but the last. An object for each row would cost more in
+garbage collections than all other work on it."""
 WIDTH: Final = 9
-ticket_of: Final = itemgetter(0)
-session_of: Final = itemgetter(1)
-size_of: Final = itemgetter(7)
-waiter_of: Final = itemgetter(8)
+TICKET, SESSION, SIZE, OWNER = 0, 1, 7, 8
 
 
 class PendingMessage(NamedTuple):
@@ -70,7 +68,7 @@ class Columns(NamedTuple):
 
     def part(self, start: int, stop: int | None = None) -> Columns:
         """Return the rows of a slice."""
-        return Columns._make(map(itemgetter(slice(start, stop)), self))
+        return Columns._make(column[start:stop] for column in self)
 
     def take(self, rows: Sequence[int]) -> Columns:
         """Return these rows, in this order."""
@@ -98,13 +96,29 @@ class Columns(NamedTuple):
         return Batch(sessions, senders, origins, ns, 0, 0, times, bodies, keys, headers).shortest()
 
 
-def sealed(rows: list[Row], first_n: int) -> Columns:
-    """Sort the rows by session, which makes a session's messages neighbours in the log, and number them."""
-    if len(rows) == 1:
-        return Columns._make([[field] for field in (*rows[0], first_n)])
-    rows.sort(key=session_of)
-    fields: list[Any] = [*chain.from_iterable(rows)]  # `zip(*rows)` would create an iterator for each row.
-    return Columns._make([*(fields[at::WIDTH] for at in range(WIDTH)), [*range(first_n, first_n + len(rows))]])
+def messages_in(fields: Fields) -> list[PendingMessage]:
+    """Return the open rows one by one."""
+    return [*starmap(PendingMessage, batched(fields, WIDTH, strict=True))]
+
+
+def rows_where(fields: Fields, verdicts: Iterable[object]) -> Fields:
+    """Return the open rows whose verdicts are true."""
+    return [*chain.from_iterable(compress(batched(fields, WIDTH, strict=True), verdicts))]
+
+
+def end_of(fields: Fields, ticket: float) -> int:
+    """Return the index at which the open rows up to this ticket end."""
+    return WIDTH * bisect_right(range(TICKET, len(fields), WIDTH), ticket, key=fields.__getitem__)
+
+
+def sealed(fields: Fields, first_n: int) -> Columns:
+    """Sort open rows by session, which makes a session's messages neighbours in the log, and number them."""
+    if len(fields) == WIDTH:
+        return Columns._make([[field] for field in (*fields, first_n)])
+    sessions = fields[SESSION::WIDTH]
+    in_order = itemgetter(*sorted(range(len(sessions)), key=sessions.__getitem__))
+    columns = ([*in_order(fields[at::WIDTH])] for at in range(WIDTH))
+    return Columns._make([*columns, [*range(first_n, first_n + len(sessions))]])
 
 
 def joined(parts: Sequence[Columns]) -> Columns:

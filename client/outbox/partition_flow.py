@@ -24,10 +24,10 @@ fails the messages that have waiters, so that the program learns of the loss. Th
 could send them again, so they are stored.
 """
 
-from bisect import bisect_left, bisect_right
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from itertools import compress, count, islice
+from itertools import batched, compress, count, islice
 from math import inf
 from operator import not_
 from typing import Final, Protocol
@@ -44,19 +44,23 @@ from trilogue.actors.protocol.timing.response_time import ResponseTime
 from trilogue.client.outbox.bulk_window import BulkWindow, cost_bytes
 from trilogue.client.outbox.parcels import (
     ROW_BYTES,
+    SESSION,
+    SIZE,
+    TICKET,
+    WIDTH,
     Attachment,
     Columns,
+    Fields,
     Parcel,
     PendingMessage,
     Prepare,
-    Row,
     Stream,
+    end_of,
     fitting,
     joined,
+    messages_in,
+    rows_where,
     sealed,
-    session_of,
-    size_of,
-    ticket_of,
 )
 from trilogue.client.outbox.submit_pacing import EXTENDED_MESSAGES_MIN, PIPELINE_MESSAGES_MIN, Pacer
 
@@ -123,7 +127,7 @@ class PartitionFlow:
         self.was_restored = False  # True if the system has ever been restored from a backup.
         self.stopped: TrilogueError | None = None
         self.epoch = 0  # The highest epoch seen.
-        self.rows: list[Row] = []  # The open rows, by ticket.
+        self.fields: Fields = []  # The open rows, by ticket.
         self.urgent: set[str] = set()  # The sessions that have an urgent one (``submit_pacing``).
         self.urgent_n = 0  # No later number is urgent.
         self.lanes: dict[Stream, Lane] = {}
@@ -147,7 +151,9 @@ class PartitionFlow:
     @property
     def waiting(self) -> bool:
         """Whether `take` may have something to submit."""
-        return self.sealed_messages > self.in_flight_messages or bool(self._repeats or (self.rows and not self._outbox.durable))
+        return self.sealed_messages > self.in_flight_messages or bool(
+            self._repeats or (self.fields and not self._outbox.durable)
+        )
 
     @property
     def busy(self) -> bool:
@@ -163,47 +169,47 @@ class PartitionFlow:
 
     def hurry(self, *, is_overtaking: bool = True) -> None:
         """Make the newest row urgent. Unless it `is_overtaking`, it keeps its place, and all earlier messages become urgent."""
-        if self.rows:
-            self.urgent.add(session_of(self.rows[-1]) if is_overtaking else "")
+        if self.fields:
+            self.urgent.add(self.fields[SESSION - WIDTH] if is_overtaking else "")
         if not is_overtaking:
             self.urgent_n = self._outbox.last_n
 
     def seal(self, last_ticket: float = inf) -> None:
         """Number the open rows up to this ticket, and put them into lanes."""
-        at = bisect_right(self.rows, last_ticket, key=ticket_of)
-        rows, self.rows = self.rows[:at], self.rows[at:]
+        at = end_of(self.fields, last_ticket)
+        fields, self.fields = self.fields, self.fields[at:]
+        del fields[at:]
         outbox, urgent = self._outbox, self.urgent
-        attached = self._take_attached(rows) if outbox.attachments else {}
-        if urgent and (express := self._take_express(rows)):
-            self._seal(EXPRESS, express)
-        self._seal(MAIN, rows)
+        attached = self._take_attached(fields) if outbox.attachments else {}
+        if urgent:
+            self._seal(EXPRESS, self._take_express(fields))
+        self._seal(MAIN, fields)
         for role, own in attached.items():
             self._seal(role, own)
         if urgent:
             self.urgent_n = outbox.last_n
-            if not self.rows:
+            if not self.fields:
                 urgent.clear()
 
-    def _seal(self, role: int, rows: list[Row]) -> None:
-        outbox = self._outbox
+    def _seal(self, role: int, fields: Fields) -> None:
+        outbox, bytes_max = self._outbox, self._limits.submit_bytes_max
         start = 0
-        while start < len(rows):
-            part = rows[start : start + self._rows_max]
-            if len(part) > 1 and sum(map(size_of, part)) + ROW_BYTES * len(part) > self._limits.submit_bytes_max:
-                del part[fitting(map(size_of, part), self._limits.submit_bytes_max) :]
-            start += len(part)
+        while sizes := fields[start + SIZE : start + self._rows_max * WIDTH : WIDTH]:
+            rows = len(sizes) if sum(sizes) + ROW_BYTES * len(sizes) <= bytes_max else fitting(sizes, bytes_max)
+            part = fields if rows * WIDTH == len(fields) else fields[start : start + rows * WIDTH]
             self.add(outbox.stream(role), Parcel(sealed(part, outbox.last_n + 1)))
-            outbox.last_n += len(part)
+            outbox.last_n += rows
+            start += rows * WIDTH
 
-    def _take_express(self, rows: list[Row]) -> list[Row]:
+    def _take_express(self, fields: Fields) -> Fields:
         """Remove and return the rows of the urgent sessions, if they have more than a submission to overtake."""
         window = self._outbox.window
-        if self.sealed_messages == self.in_flight_messages and len(rows) == 1:
+        if self.sealed_messages == self.in_flight_messages and len(fields) == WIDTH:
             return []
         main = self.lanes.get(self._outbox.stream(MAIN))
         backlog = [*main.unsent] if main is not None else []
-        messages = len(rows) + sum(len(parcel.columns.ns) for parcel in backlog)
-        size = sum(map(size_of, rows)) + sum(parcel.size_bytes for parcel in backlog)
+        messages = len(fields) // WIDTH + sum(len(parcel.columns.ns) for parcel in backlog)
+        size = sum(fields[SIZE::WIDTH]) + sum(parcel.size_bytes for parcel in backlog)
         if window.is_on:
             fits = cost_bytes(messages, size) <= window.share_bytes
         else:
@@ -213,28 +219,28 @@ class PartitionFlow:
         sessions = self.urgent
         for parcel in backlog:
             sessions = sessions - parcel.sessions
-        is_urgent = [*map(sessions.__contains__, map(session_of, rows))]
-        express = [*compress(rows, is_urgent)]
-        if len(express) == messages:
+        is_urgent = [*map(sessions.__contains__, fields[SESSION::WIDTH])]
+        if not 0 < sum(is_urgent) < messages:
             return []
-        rows[:] = compress(rows, map(not_, is_urgent))
+        express = rows_where(fields, is_urgent)
+        fields[:] = rows_where(fields, map(not_, is_urgent))
         return express
 
-    def _take_attached(self, rows: list[Row]) -> dict[int, list[Row]]:
+    def _take_attached(self, fields: Fields) -> dict[int, Fields]:
         """Remove the rows that have an attachment or must follow one, and return them by the roles of their streams."""
         outbox = self._outbox
         roles: dict[str, int] = {}
         for role in ATTACHED:
             if role in outbox.streams and (lane := self.lanes.get(outbox.streams[role])) is not None:
                 roles |= {session: role for parcel in lane.parcels for session in parcel.sessions}
-        if not roles and outbox.attachments.keys().isdisjoint(map(ticket_of, rows)):
+        if roles.keys().isdisjoint(fields[SESSION::WIDTH]) and outbox.attachments.keys().isdisjoint(fields[TICKET::WIDTH]):
             return {}
-        taken: dict[int, list[Row]] = {MAIN: []}
-        for row in rows:
-            if (session := session_of(row)) not in roles and ticket_of(row) in outbox.attachments:
-                roles[session] = min(ATTACHED, key=[*roles.values()].count)
-            taken.setdefault(roles.get(session, MAIN), []).append(row)
-        rows[:] = taken.pop(MAIN)
+        taken: dict[int, Fields] = {MAIN: []}
+        for row in batched(fields, WIDTH, strict=True):
+            if row[SESSION] not in roles and row[TICKET] in outbox.attachments:
+                roles[row[SESSION]] = min(ATTACHED, key=[*roles.values()].count)
+            taken.setdefault(roles.get(row[SESSION], MAIN), []).extend(row)
+        fields[:] = taken.pop(MAIN)
         return taken
 
     def add(self, stream: Stream, parcel: Parcel) -> None:
@@ -256,13 +262,13 @@ class PartitionFlow:
 
     def has_upto(self, ticket: int) -> bool:
         """Return whether a message with this ticket or a lower one is pending."""
-        if self.rows and ticket_of(self.rows[0]) <= ticket:
+        if self.fields and self.fields[TICKET] <= ticket:
             return True
         return any(parcel.tickets.start <= ticket for lane in self.lanes.values() for parcel in lane.parcels)
 
     def tickets_of(self, session: str) -> list[int]:
         """Return the tickets of a session's pending messages."""
-        tickets = [*map(ticket_of, compress(self.rows, map(session.__eq__, map(session_of, self.rows))))]
+        tickets = [*compress(self.fields[TICKET::WIDTH], map(session.__eq__, self.fields[SESSION::WIDTH]))]
         for _, parcel in self.parcels:
             if session in parcel.sessions:
                 tickets += compress(parcel.columns.tickets, map(session.__eq__, parcel.columns.sessions))
@@ -277,15 +283,15 @@ class PartitionFlow:
 
     def drop_open(self, tickets: set[int], span: range) -> list[PendingMessage]:
         """Remove and return the open rows that have these tickets, all within `span`."""
-        start, stop = (bisect_left(self.rows, ticket, key=ticket_of) for ticket in (span.start, span.stop))
-        rows = self.rows[start:stop]
-        is_dropped = [*map(tickets.__contains__, map(ticket_of, rows))]
-        self.rows[start:stop] = compress(rows, map(not_, is_dropped))
-        return [PendingMessage(*row) for row in compress(rows, is_dropped)]
+        start, stop = end_of(self.fields, span.start - 1), end_of(self.fields, span.stop - 1)
+        fields = self.fields[start:stop]
+        is_dropped = [*map(tickets.__contains__, fields[TICKET::WIDTH])]
+        self.fields[start:stop] = rows_where(fields, map(not_, is_dropped))
+        return messages_in(rows_where(fields, is_dropped))
 
     def drop_after(self, n: int) -> tuple[list[PendingMessage], list[tuple[Stream, Columns]]]:
         """Remove and return all open rows, and the messages with numbers above `n`. None of them may be in flight."""
-        rows, self.rows = self.rows, []
+        fields, self.fields = self.fields, []
         self.urgent.clear()
         dropped: list[tuple[Stream, Columns]] = []
         for stream, lane in self.lanes.items():
@@ -295,7 +301,7 @@ class PartitionFlow:
                     lane.parcels.append(Parcel(columns.part(0, kept)))
                 dropped.append((stream, columns.part(kept)))
                 self.sealed_messages -= len(columns.ns) - kept
-        return [PendingMessage(*row) for row in rows], sorted(dropped, key=lambda one: one[1].ns[0])
+        return messages_in(fields), sorted(dropped, key=lambda one: one[1].ns[0])
 
     # ------------------------------------------------------------------ connection state
 
@@ -352,7 +358,7 @@ class PartitionFlow:
         if self.in_flight_messages >= limits.in_flight_messages_max or self.in_flight_bytes >= limits.in_flight_bytes_max:
             return None
         lane, rows = self._next()
-        may_seal = bool(self.rows) and not outbox.durable
+        may_seal = bool(self.fields) and not outbox.durable
         if not rows and not may_seal:
             return None
         pacer.has_urgent = bool(may_seal and self.urgent) or bool(
@@ -363,7 +369,7 @@ class PartitionFlow:
             if not window.has_room(sum(cost_bytes(flow.in_flight_messages, flow.in_flight_bytes) for flow in flows)):
                 return None
             pacer.release()
-        elif not self._is_half_full(rows + may_seal * len(self.rows)) and pacer.delays(now):
+        elif not self._is_half_full(rows + may_seal * len(self.fields) // WIDTH) and pacer.delays(now):
             return None
         if may_seal and (self.urgent or not self._is_half_full(rows)):
             self.seal()
@@ -379,7 +385,7 @@ class PartitionFlow:
             return None
         rows = min(rows, pacer.messages_max(is_idle=not self.in_flight_messages) or rows)
         submit = self._submit(lane, rows, limits.submit_bytes_max, now)
-        pacer.submitted(now, has_waiting=self.waiting and (self._next()[1] > 0 or (may_seal and bool(self.rows))))
+        pacer.submitted(now, has_waiting=self.waiting and (self._next()[1] > 0 or (may_seal and bool(self.fields))))
         return submit
 
     def take_alone(self, now: float) -> wire.Submit | None:
@@ -389,8 +395,8 @@ class PartitionFlow:
         outbox = self._outbox
         stream = outbox.stream(MAIN)
         outbox.last_n += 1
-        rows, self.rows = self.rows, []
-        self.add(stream, parcel := Parcel(sealed(rows, outbox.last_n)))
+        fields, self.fields = self.fields, []
+        self.add(stream, parcel := Parcel(sealed(fields, outbox.last_n)))
         return self._sent(self.lanes[stream], parcel, parcel.columns.batch(), (), now)
 
     def _is_half_full(self, messages: int) -> bool:
@@ -400,7 +406,7 @@ class PartitionFlow:
 
     def _pipeline(self) -> tuple[int, int]:
         """Implement `Pacer.pipeline`."""
-        messages = self.sealed_messages - self.in_flight_messages + len(self.rows)
+        messages = self.sealed_messages - self.in_flight_messages + len(self.fields) // WIDTH
         if self._outbox.messages < PIPELINE_MESSAGES_MIN or messages < EXTENDED_MESSAGES_MIN:
             return messages, 1
         return messages, sum(flow.waiting for flow in self._outbox.flows.values())

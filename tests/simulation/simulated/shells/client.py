@@ -24,6 +24,7 @@ from trilogue.actors.protocol.timing.backoff import ReconnectPacer
 from trilogue.client.connection.links import delivery_of
 from trilogue.client.outbox.deadlines import Deadlines
 from trilogue.client.outbox.durable import FileOutbox, OutboxCommit
+from trilogue.client.outbox.parcels import OWNER, WIDTH
 from trilogue.client.reading.subscriptions import Inbox
 
 SENDER_SUFFIXES = ("", "", "", "-b", "-c")
@@ -219,9 +220,7 @@ class ClientProcess(Process):
 
     def cancel_one(self, rng: Random) -> None:
         """Cancel one of the pending messages, if possible."""
-        futures = [row[-1] for row in self.flow.rows] + [
-            one for _, parcel in self.flow.parcels for one in parcel.columns.owners
-        ]
+        futures = self.flow.fields[OWNER::WIDTH] + [one for _, parcel in self.flow.parcels for one in parcel.columns.owners]
         if futures and (future := rng.choice(futures)) is not None:
             self.note("may_end", future.posted)
             if self.deadlines.cancel(future):

@@ -15,8 +15,6 @@ CONCURRENCY_MAX: Final = 1_000_000
 
 type HistoryPage = ReaderBatch | int | None
 """Consecutive messages of one session, or its first available seq if the first requested one was trimmed, or nothing."""
-type RunsOrFirst = list[Any] | int
-"""Runs in seq order (``records``), or the first available seq if the first requested message was trimmed."""
 type LogMark = tuple[Count, Count]  # `Mark` in ``marks``
 type SeqsAtTime = list[tuple[int, int, int]]
 """Each session's first available seq, the seq of its first message at or after a time (or else the next seq), and its last."""

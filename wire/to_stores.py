@@ -1,13 +1,15 @@
 """What a store receives: a writer's frames, reads of its logs, and the register's votes."""
 
 from collections.abc import Iterable, Mapping, Sequence
+from enum import IntEnum
 from typing import Annotated, Any, Final, NamedTuple, Self
 
 from msgspec import Meta, structs
 
+from trilogue.wire.batches import ReaderBatch
 from trilogue.wire.messages import Count, Message, Ordinal, Positive, Request, Right
 from trilogue.wire.pattern_pages import PageQueryFields, PatternPageFields
-from trilogue.wire.to_session_actors import RunsOrFirst, SeqsAtTime, SessionInfos
+from trilogue.wire.to_session_actors import HistoryPage
 
 RELEASE_BASE: Final = (1, 1)
 """The `first` and `prev_crc` of a JOIN by which a store gives up all its frames of a log.
@@ -181,18 +183,27 @@ class Outline(LogRead[tuple[int | None, bool, list[Any] | None]], tag=39):
     crc: int
 
 
-class Runs(LogRead[RunsOrFirst], tag=53):
+class PageRange(NamedTuple):
+    """Asks for up to `limit` consecutive messages after the seq `after`."""
+
     session: str
-    after: int
+    after: Ordinal
     limit: int
     size_bytes: int = 1 << 62  # As in HISTORY. The store has a limit of its own.
 
 
-class Pages(LogRead[list[RunsOrFirst]], tag=141):
-    wanted: Sequence[tuple[str, int, int, int]]  # The fields of RUNS
+class Pages(LogRead[Annotated[list[HistoryPage], Meta(min_length=1)]], tag=141):
+    """Returns messages in their current form. A bulk read gets a larger response, but waits for other bulk reads."""
+
+    right = Right.READ
+    wanted: Annotated[list[PageRange], Meta(min_length=1)]
+    is_bulk: bool = False
+
+    def named_sessions(self) -> Iterable[str]:
+        return (one.session for one in self.wanted)
 
 
-class CatchUp(LogRead[tuple[list[int], list[int], bytes, int, int]], tag=198):
+class CatchUp(LogRead[tuple[list[int], list[int], ReaderBatch | None]], tag=198):
     """Returns the `SessionBatch` that fits this credit (``fan_out``)."""
 
     sessions: list[str]
@@ -205,17 +216,10 @@ class CatchUp(LogRead[tuple[list[int], list[int], bytes, int, int]], tag=198):
             raise ValueError("it needs sessions, and a seq for each")
 
 
-class Recall(LogRead[list[Any]], tag=54):
-    """Returns the sender's numbered records in the order of n, up to `history_bytes_max`."""
-
-    session: str
-    sender_id: str
-    first_n: int
-    last_n: int
-
-
 class Recalls(LogRead[list[list[Any]]], tag=59):
-    wanted: Sequence[tuple[str, str, int, int]]  # The fields of RECALL
+    """Returns each sender's numbered records in the order of n, up to `history_bytes_max`. It may have none of the numbers."""
+
+    wanted: Sequence[tuple[str, str, int, int]]  # session, sender_id, first_n, last_n
 
 
 class SessionStateQuery(NamedTuple):
@@ -229,40 +233,59 @@ class SessionStateQuery(NamedTuple):
 class States(LogRead[tuple[int, int, list[Any], list[Any]]], tag=56):
     """Returns the last stored time, the frame as of which the states hold, each `StoredSessionState`, and the clock's jumps.
 
-    A state has keys only if its query names one, and properties only if the session has any.
+    A state has keys only if its query names one, and properties only if the session has any. Its senders are those that are
+    not streamed. The senders of the session `STREAMS` are the ids of streams.
     """
 
     asked: list[SessionStateQuery]
 
 
-class Known(LogRead[tuple[list[str], str | None]], tag=140):
-    """Returns the sessions from the name `start` on that have any state, even without messages, and the next `start`."""
+class Among(IntEnum):
+    """The sessions that NAMES lists."""
 
+    KNOWN = 0  # Those with any state, even without messages. The response has no extents.
+    WITH_PROPERTIES = 1  # Likewise without extents
+    WITH_MESSAGES = 2  # Even if all are trimmed or deleted. A restricted token gets no hidden session.
+    EXISTING = 3  # Those that LIST shows and that `selection` selects
+
+
+class Names(LogRead[tuple[list[str], list[tuple[int, int, int | None]], str | None]], tag=115):
+    """Returns sessions in order from the name `start` on, their *extents*, and the next `start`.
+
+    An extent is the first available seq, the last seq, and the time of that message unless it is gone.
+    """
+
+    among: Among
     start: str
-    count: Positive
+    count: Positive = 1 << 62  # The store has a limit of its own.
+    selection: tuple[str, str, Sequence[str] | None] = "*", "", None  # A `NameFilter`
+
+    @property
+    def right(self) -> Right:
+        return Right.READ_ALL if self.among is Among.WITH_MESSAGES else Right.SYSTEM
 
 
-class WithProperties(LogRead[tuple[list[str], str | None]], tag=175):
-    """Like KNOWN, but only the sessions that have properties."""
+class Fact(IntEnum):
+    """A seq of a session."""
 
-    start: str
-    count: Positive
-
-
-class Names(LogRead[tuple[SessionInfos, str | None]], tag=115):
-    """Serves LIST. Returns the sessions from the name `start` on, and the next `start`."""
-
-    pattern: str
-    prefix: str
-    readable: Sequence[str] | None
-    start: str
-    count: int
+    FIRST = 0  # The first available one, or else the next one
+    LAST = 1
+    DELETED_UPTO = 2
+    LAST_AT_FRAME = 3  # The last one in the frames up to `Facts.point`
+    FIRST_SINCE = 4  # The first available one that was stored since the time `Facts.point`, or else the next one
+    ANY_SINCE = 5  # Likewise, but it may be gone
 
 
-class Times(LogRead[SeqsAtTime], tag=116):
+class Facts(LogRead[Annotated[list[list[int]], Meta(min_length=1)]], tag=66):
+    """Returns these facts for each session."""
+
     sessions: list[str]
-    time_us: int
-    with_gone: bool  # Whether the message at that time may be one that is not available
+    wanted: Annotated[list[Fact], Meta(min_length=1, max_length=len(Fact))]
+    point: int = 0
+
+    @property
+    def right(self) -> Right:
+        return Right.READ if {*self.wanted} <= {Fact.DELETED_UPTO, Fact.LAST_AT_FRAME} else Right.SYSTEM
 
 
 class Folds(LogRead[tuple[list[Any], str | None]], tag=58):
@@ -278,46 +301,6 @@ class Old(LogRead[int], tag=52):
     before_us: int
     size_bytes: int
     rule: Sequence[Sequence[Any]]  # `Watermarks.upto_of`
-
-
-class HistoryRange(NamedTuple):
-    """Selects the session's runs whose first seq is in (`after`, `last`].
-
-    If `inside` is true, the run that contains seq `after` + 1 is included too, wherever it starts. For consecutive ranges, set
-    `inside` only on the first, so that each run is returned once.
-    """
-
-    session: str
-    after: Ordinal
-    last: int
-    inside: bool
-
-
-class Records(LogRead[tuple[bytes, tuple[str, int] | None]], tag=61):
-    """Returns the runs, packed as in frames. If it stops at a trimmed range, it adds that session and its first seq."""
-
-    right = Right.READ
-    ranges: list[HistoryRange]
-
-    def __post_init__(self) -> None:
-        if any(one.after > one.last for one in self.ranges):
-            raise ValueError("a range ends before it begins")
-
-    def named_sessions(self) -> Iterable[str]:
-        return (one.session for one in self.ranges)
-
-
-class Sessions(LogRead[tuple[list[tuple[str, int, int]], str]], tag=62):
-    """Returns the non-empty sessions after the name `above` with their first and last seqs, and the next `above` or ""."""
-
-    right = Right.READ_ALL
-    above: str
-
-
-class Bounds(LogRead[Annotated[list[tuple[int, int]], Meta(min_length=1)]], tag=66):
-    """Returns each session's first and last seq."""
-
-    sessions: list[str]
 
 
 class ChangedSessions(LogRead[tuple[list[str], int] | None], tag=65):
@@ -336,21 +319,6 @@ class Edits(LogRead[tuple[list[Any], tuple[str, int] | None]], tag=64):
     @property
     def right(self) -> Right:
         return Right.READ if self.above is None else Right.READ_ALL
-
-
-class Deleted(LogRead[Annotated[list[int], Meta(min_length=1)]], tag=172):
-    """Returns the seq up to which each session is deleted."""
-
-    right = Right.READ
-    sessions: list[str]
-
-
-class HeadsAt(LogRead[Annotated[list[int], Meta(min_length=1)]], tag=173):
-    """Returns each session's last seq in the frames up to `frame`."""
-
-    right = Right.READ
-    sessions: list[str]
-    frame: int
 
 
 class SentBy(LogRead[tuple[list[int], int | None]], tag=174):

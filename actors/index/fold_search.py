@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from trilogue.actors.index.entries import FoldEntry, ReadRecord, RecordLocation
+from trilogue.actors.index.folds import read_fold
 from trilogue.actors.index.partition import PartitionIndex
-from trilogue.actors.index.session_folds import read_fold
 from trilogue.actors.protocol.format.folds import FULL_NAME_BYTES, FoldedNumbers
 from trilogue.actors.protocol.format.records import FOLD, Alias, Fold, unpack_record
 from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES, just_after

@@ -11,19 +11,18 @@ No iterator is kept between calls, because the on-disk index may change.
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
 from heapq import merge, nsmallest
-from itertools import chain, groupby, islice, repeat, takewhile
+from itertools import chain, islice, repeat, takewhile
 from math import inf
 from operator import itemgetter
 from typing import Any
 
 import msgpack
-import msgspec
 
 from trilogue.actors.index.disk_index import DiskIndex, DiskIndexDamaged
 from trilogue.actors.index.entries import FRAME_WORD, LAST_SEQ_WORD, EditEntry, IndexPart, RecordLocation, last_seq_in
 from trilogue.actors.index.entries import ReadRecord as ReadRecord
+from trilogue.actors.index.folds import SessionFolds
 from trilogue.actors.index.recent import Recent, TrimOrEdit
-from trilogue.actors.index.session_folds import SessionFolds
 from trilogue.actors.index.session_keys import SessionKeys
 from trilogue.actors.index.stored_runs import StoredRuns
 from trilogue.actors.protocol.format.body_forms import FORM_REVISION_MAX, FORM_SENDER_ID, BodyForm, form_numbers
@@ -55,17 +54,13 @@ from trilogue.actors.protocol.format.records import (
 from trilogue.actors.protocol.format.watermarks import NO_WATERMARKS, Watermarks
 from trilogue.actors.protocol.globs import matcher
 from trilogue.actors.protocol.ids import STREAMS, is_streamed
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES, just_after
 from trilogue.actors.protocol.sequencing.record_queue import RECORD_OVERHEAD_BYTES
-from trilogue.wire import HistoryRange, SessionStateQuery
+from trilogue.wire import SessionStateQuery
 
 STATE_ITEM_BYTES = 24
 """The maximum size of an item in a STATES response, excluding its name."""
-
-PIECES_AT_LEAST = 64
-"""A RECORDS request lists seq ranges. If the store finds no messages, it searches at least this many ranges before it stops."""
 
 EDITS_AT_ONCE = 256
 SEQ_END = 1 << 62
@@ -245,17 +240,6 @@ class PartitionIndex:
 
     # ------------------------------------------------------------------ all sessions
 
-    def sessions(self, above: str, count: int, may_continue: MayContinue) -> list[Any]:
-        """Build the SESSIONS response: up to `count` sessions with names after `above`, and the name at which to continue."""
-        found: list[list[Any]] = []
-        for examined, (name, segments) in enumerate(self.names_between(just_after(above), ABOVE_ALL_NAMES)):
-            if examined == count or (examined and not may_continue(examined)):
-                return [found, above]
-            above = name
-            if (part := self.newest_part(name, segments)) is not None and part.last_seq:
-                found.append([name, self.first_available(name), part.last_seq])
-        return [found, ""]
-
     def names_between(self, low: str, high: str) -> Iterator[tuple[str, list[int]]]:
         """Yield the session names from `low` up to, but excluding, `high`, in order.
 
@@ -271,22 +255,12 @@ class PartitionIndex:
             if name != previous:
                 yield (previous := name), segments[age : age + 1]
 
-    def known_names(self, start: str, count: int) -> list[Any]:
-        """Build the KNOWN response: up to `count` session names from `start` on, and the name at which to continue.
-
-        The properties are searched too, because a session that was created without messages has no index entries.
-        """
-        return self.names_with_properties(start, count, (name for name, _ in self.names_between(start, ABOVE_ALL_NAMES)))
-
-    def names_with_properties(self, start: str, count: int, others: Iterable[str] = ()) -> list[Any]:
-        """Build the WITH_PROPERTIES response, which is like that of `known_names`. `others` are further names, in order."""
+    def names_with_properties(self, start: str, count: int) -> Iterator[str]:
+        """Yield, in order, at least the first `count` sessions with properties from `start` on. A name may repeat."""
         disk_index = self._disk_index
-        sources = [others]
-        sources += (nsmallest(count + 1, (name for name in one.properties if name >= start)) for one in self.memories)
+        in_memory = (nsmallest(count, (name for name in one.properties if name >= start)) for one in self.memories)
         segments = disk_index.filled("properties", self.partition)
-        sources += (disk_index.names_in("properties", one, start, ABOVE_ALL_NAMES) for one in segments)
-        names = [*islice((name for name, _ in groupby(merge(*sources))), count + 1)]
-        return [names[:count], names[count] if len(names) > count else None]
+        return merge(*in_memory, *(disk_index.names_in("properties", one, start, ABOVE_ALL_NAMES) for one in segments))
 
     def newest_part(self, session: str, segments: list[int] | None = None) -> IndexPart | None:
         """Return the session's last index entries, or None if it has none. Passing `segments` saves a search for them."""
@@ -361,45 +335,6 @@ class PartitionIndex:
     def item_at(self, session: str, location: RecordLocation, read: ReadRecord, *, is_part: bool = False) -> list[Any]:
         """Return the array of an entry's record (``stored_runs``)."""
         return self._stored.read(self.partition, session, location, read, is_part=is_part)
-
-    def records(self, asked: Iterable[HistoryRange], may_continue: MayContinue, read: ReadRecord) -> list[Any]:
-        """Build the RECORDS response: consecutive packed runs for each requested seq range.
-
-        The response has at least one run, if any exists. If a requested run is trimmed, the response stops there and reports
-        the first seq that is still available in that session.
-        """
-        found: list[bytes] = []
-        size = 0
-        for number, (session, after, last, inside) in enumerate(asked):
-            if number >= PIECES_AT_LEAST and not may_continue(size):
-                break
-            trimmed, floor = self.removed(session)
-            last_edited = self.last_edited(session)
-            for location in self.locations_from(session, after + 1):
-                if location.first_seq <= after and not inside:
-                    continue
-                if location.first_seq > last and not after < min(last, trimmed - 1):
-                    break
-                if found and not may_continue(size):
-                    return [b"".join(found), None]
-                if after + 1 < trimmed or location.frame_index <= floor:
-                    return [b"".join(found), [session, self.first_available(session)]]
-                item = self.item_at(session, location, read)
-                if item[KIND] == GONE:  # The bodies are gone: lost, or removed by a trim that is not indexed yet.
-                    return [b"".join(found), [session, location.first_seq + location.messages]]
-                record = msgspec.msgpack.encode(item)
-                if location.first_seq <= last_edited and (
-                    edits := self._in_force(session, location.first_seq, location.messages)
-                ):
-                    first, end = max(location.first_seq, after + 1), location.first_seq + location.messages
-                    run = part_of(readable_run(item), first, end - first)
-                    runs, count, _ = self._edited(run, edits, DEFAULT_LIMITS.history_bytes_max - size - len(record), read)
-                    record = b"".join(map(msgpack.packb, runs))
-                    if first + count < end:
-                        return [b"".join([*found, record]), None]
-                found.append(record)
-                size += len(record)
-        return [b"".join(found), None]
 
     def locations_from(self, session: str, seq: int, segments: list[int] | None = None) -> Iterator[RecordLocation]:
         """Yield the locations of the session's runs, starting with the run that has `seq`.

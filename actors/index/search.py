@@ -1,66 +1,78 @@
-"""Searches a partition's index: for sessions by name, and for a session's messages by time. Neither reads the journal.
+"""Searches a partition's index: for sessions by name, and for their messages by time or by sender."""
 
-A listing reads only the ranges of names that can match. It stops when its budget is used up, even if it has found nothing, and
-then reports the name at which to continue. A session is listed if it exists, even if all of its messages are trimmed.
-"""
-
-from collections.abc import Iterable
+from collections.abc import Iterator
+from heapq import merge
+from itertools import groupby, islice
 from typing import Any
 
-from trilogue.actors.index.disk_index import DiskIndexDamaged
+from trilogue.actors.index.entries import ReadRecord
+from trilogue.actors.index.folds import read_fold
 from trilogue.actors.index.partition import MayContinue, PartitionIndex
-from trilogue.actors.protocol.name_filter import NameFilter, just_after
+from trilogue.actors.index.rows import DiskIndexDamaged
+from trilogue.actors.protocol.format.folds import FoldedNumbers
+from trilogue.actors.protocol.ids import sender_of
+from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES, NameFilter, just_after
+from trilogue.wire import Among, Fact
 
 
-def list_sessions(index: PartitionIndex, wanted: NameFilter, start: str, count: int, may_continue: MayContinue) -> list[Any]:
-    """Build the NAMES response: up to `count` selected sessions from the name `start` on, and where to continue."""
-    found: list[list[Any]] = []
-    is_selected = wanted.predicate()
-    examined = 0
-    for low, high in wanted.ranges(start):
-        if examined and not may_continue(examined):
-            return [found, low]
-        for name, segments in index.names_between(low, high):
-            if is_selected(name) and (entry := _describe(index, name, segments)) is not None:
-                found.append(entry)
-            examined += 1
-            if len(found) >= count or not may_continue(examined):
-                return [found, just_after(name)]
-        examined += 1
-    return [found, None]
+def list_names(
+    index: PartitionIndex, among: Among, wanted: NameFilter | None, start: str, count: int, may_continue: MayContinue
+) -> tuple[list[str], list[Any], str | None]:
+    """Build the NAMES response. It reads only the ranges of names that `wanted` can select, and no record.
 
-
-def _describe(index: PartitionIndex, session: str, segments: list[int]) -> list[Any] | None:
-    """Return [session, first_seq, last_seq, the last message's time or None], or None if the session does not exist."""
-    part = index.newest_part(session, segments)
-    first_seq = index.first_available(session)
-    if part is None:
-        raise DiskIndexDamaged(f"session {session!r} has a name in the index, but no entries")
-    if first_seq > part.last_seq:
-        return [session, first_seq, part.last_seq, None] if index.exists(session, part.last_seq) else None
-    if not (last := part.place(-1)).messages:
-        last = next(index.locations_from(session, part.last_seq))
-    return [session, first_seq, part.last_seq, last.stored_at_us or None]
-
-
-def find_times(
-    index: PartitionIndex, sessions: Iterable[str], time_us: int, with_gone: bool, may_continue: MayContinue
-) -> list[list[int]]:
-    """Build the TIMES response: for each session, [first available seq, first seq stored since `time_us`, last seq].
-
-    The second seq is an available one, unless `with_gone` is set. The first session is always included.
-    The response ends early once `may_continue` returns False.
+    It ends once `may_continue` refuses the number of examined names, even if it has found nothing.
     """
-    found: list[list[int]] = []
-    for session in sessions:
-        if found and not may_continue(len(found)):
-            break
-        first_seq, last_seq = index.first_available(session), index.last_seq(session)
-        seq = _first_since(index, session, first_seq, last_seq + 1, time_us)
-        if with_gone and seq == first_seq > 1:
-            seq = min(seq, _first_since(index, session, max(1, index.folded_before(session)), seq, time_us))
-        found.append([first_seq, seq, last_seq])
-    return found
+    if among in (Among.KNOWN, Among.WITH_PROPERTIES):
+        # A session that was created without messages may have no entries.
+        others = index.names_between(start, ABOVE_ALL_NAMES) if among is Among.KNOWN else ()
+        listed = merge(index.names_with_properties(start, count + 1), (name for name, _ in others))
+        names = [*islice((name for name, _ in groupby(listed)), count + 1)]
+        return names[:count], [], names[count] if len(names) > count else None
+    names, extents, examined = [], list[Any](), 0
+    is_selected = wanted.predicate() if wanted else bool
+    for low, high in wanted.ranges(start) if wanted else [(start, ABOVE_ALL_NAMES)]:
+        if examined and not may_continue(examined):
+            return names, extents, low
+        for name, segments in index.names_between(low, high):
+            if is_selected(name):
+                first_seq, last_seq, _ = extent = _extent_of(index, name, segments)
+                if last_seq if among is Among.WITH_MESSAGES else first_seq <= last_seq or index.exists(name, last_seq):
+                    names.append(name)
+                    extents.append(extent)
+            examined += 1
+            if len(names) >= count or not may_continue(examined):
+                return names, extents, just_after(name)
+        examined += 1
+    return names, extents, None
+
+
+def _extent_of(index: PartitionIndex, session: str, segments: list[int]) -> tuple[int, int, int | None]:
+    if (part := index.newest_part(session, segments)) is None:
+        raise DiskIndexDamaged(f"session {session!r} has a name in the index, but no entries")
+    first_seq, last = index.first_available(session), part.place(-1)
+    if first_seq > (last_seq := last.first_seq + last.messages - 1):
+        return first_seq, last_seq, None
+    if not last.messages:
+        last = next(index.locations_from(session, last_seq))
+    return first_seq, last_seq, last.stored_at_us or None
+
+
+def fact_of(index: PartitionIndex, session: str, fact: Fact, point: int, upto: int) -> int:
+    """Return a fact about a session in a log that is committed up to the frame `upto`."""
+    match fact:
+        case Fact.FIRST:
+            return index.first_available(session)
+        case Fact.LAST:
+            return index.last_seq(session)
+        case Fact.DELETED_UPTO:
+            return index.deleted_upto(session)
+        case Fact.LAST_AT_FRAME:
+            return index.head_at(session, max(0, min(point, upto)))
+    first_seq = index.first_available(session)
+    seq = _first_since(index, session, first_seq, index.last_seq(session) + 1, point)
+    if fact is Fact.ANY_SINCE and seq == first_seq > 1:  # Folded records are gone, but the trimmed run after them stays.
+        return min(seq, _first_since(index, session, max(1, index.folded_before(session)), seq, point))
+    return seq
 
 
 def _first_since(index: PartitionIndex, session: str, low: int, high: int, time_us: int) -> int:
@@ -78,3 +90,39 @@ def _first_since(index: PartitionIndex, session: str, low: int, high: int, time_
         else:
             low = location.first_seq + location.messages
     return low
+
+
+def sent_by(
+    index: PartitionIndex, session: str, sender: str, after: int, may_continue: MayContinue, read: ReadRecord
+) -> list[Any]:
+    """Build the SENT_BY response: the sender's next seqs that are neither erased nor deleted, and the next `after` or None."""
+    after = max(after, index.deleted_upto(session))
+    own: list[int] = []
+    most = index.limits.sent_by_messages_max
+    is_cut = False
+    for sender_id, seqs in _runs_from(index, session, after + 1, read):
+        if seqs.stop <= after + 1:
+            continue
+        if sender_of(sender_id) == sender:
+            seqs = range(max(seqs.start, after + 1), seqs.stop)[: most - len(own)]
+            own += seqs
+        after = seqs[-1]
+        if is_cut := len(own) == most or not may_continue(0):
+            break
+    left = [seq for seq in own if (edit := index.edit_in_force(session, seq)) is None or not edit.erases]
+    return [left, after if is_cut else None]
+
+
+def _runs_from(index: PartitionIndex, session: str, seq: int, read: ReadRecord) -> Iterator[tuple[str, range]]:
+    """Yield the sender id and the seqs of each run, from that with `seq` or an earlier one."""
+    folds = []
+    entry = index.folds.newest(session)
+    while entry is not None and entry.before > seq:
+        folds.append(entry)
+        entry = index.folds.newest(session, (entry.after_frame, 0))
+    for entry in reversed(folds):
+        fold = read_fold(session, entry, read)
+        yield from FoldedNumbers.of(fold).runs(fold)
+        seq = fold.before
+    for location in index.locations_from(session, seq):
+        yield location.sender_id, range(location.first_seq, location.first_seq + location.messages)

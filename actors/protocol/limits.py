@@ -413,7 +413,7 @@ class Limits(FixedLimits):
     history_messages_max: int = 10_000  # Maximum number of messages in a page of history.
     history_bytes_max: int = 4 * MIB  # Target size of a page of history. The last run may exceed it.
     heads_sessions_max: int = 10_000  # Maximum number of sessions in one request for last seqs.
-    records_sessions_max: int = 4_096  # Maximum number of sessions in one page of a RECORDS or SESSIONS request.
+    records_sessions_max: int = 4_096  # Maximum number of sessions in one request or response of a bulk read.
     subscribe_sessions_max: int = 2_000  # Maximum number of sessions in one subscribe request.
     credit_bytes_max: int = 4 * MIB  # Maximum flow-control credit, in bytes, that a subscription holds.
     hedge_ms: int = 500  # Time to wait for a store's response before also querying another store.

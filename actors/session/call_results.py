@@ -30,7 +30,7 @@ from trilogue.actors.protocol.format.handler_sessions import (
     plain_name,
     results_in_commit,
 )
-from trilogue.actors.protocol.format.records import Run, unpack_runs
+from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.format.shown_errors import for_restricted
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
@@ -40,7 +40,6 @@ from trilogue.actors.replication.replicated_log import StoresBehind
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.session.open_partition import OpenPartition
 from trilogue.actors.session.own_calls import own_call
-from trilogue.wire import HistoryRange
 
 LOOKUPS_AT_ONCE_MAX: Final = 32
 RETURNED_BYTES_MAX: Final = 1 << 20
@@ -213,12 +212,12 @@ class CallResults:
         return others
 
     async def _bodies(self, seqs: dict[str, int]) -> dict[str, bytes]:
-        """Read one message of each session. The read ends at its size limit, or at a trimmed message."""
+        """Read one message of each session. The read ends at its size limit, and leaves out trimmed messages."""
         if not seqs:
             return {}
-        log, ranges = self._partition.log, [HistoryRange(session, seq - 1, seq, True) for session, seq in sorted(seqs.items())]
-        records, _ = await log.ask(wire.Records(ranges))
-        return {run.session: run.bodies[0] for run in unpack_runs(records) if run.first_seq == seqs[run.session]}
+        wanted = [wire.PageRange(session, seq - 1, 1) for session, seq in sorted(seqs.items())]
+        pages = await self._partition.log.ask(wire.Pages(wanted, is_bulk=True))
+        return {page.session: page.bodies[0] for page in pages if isinstance(page, wire.ReaderBatch)}
 
     def _name_under(self, prefix: str, lookup: ResultLookup) -> str:
         name = f"{prefix}{lookup.group}/{plain_name(lookup.session)}"

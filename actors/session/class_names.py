@@ -71,10 +71,10 @@ class ClassNames:
 
     async def is_handled(self, session: str) -> bool:
         """Return whether any app handles the session. Raises `Unavailable` or `Refused`."""
-        log, above = self._partition.log, CHECKPOINTS
-        while above.startswith(CHECKPOINTS):
-            found, above = await log.ask(wire.Sessions(above))
-            for name, *_ in found:
+        start: str | None = CHECKPOINTS
+        while start and start.startswith(CHECKPOINTS):
+            names, _, start = await self._partition.log.ask(wire.Names(wire.Among.WITH_MESSAGES, start))
+            for name in names:
                 if name.startswith(CHECKPOINTS) and is_handled(session, (await self._newest(name))[1]):
                     return True
         return False

@@ -76,13 +76,13 @@ class GrantHolders:
     async def _read_all(self) -> None:
         log = self._partition.log
         while self._read_upto is not None:
-            listed, above = await log.ask(wire.Sessions(self._read_upto))
-            listed = [bounds for bounds in listed if bounds[0].startswith(GRANTS)]
+            names, extents, start = await log.ask(wire.Names(wire.Among.WITH_MESSAGES, self._read_upto))
+            listed = [(name, *extent[:2]) for name, extent in zip(names, extents, strict=True) if name.startswith(GRANTS)]
             for at in range(0, len(listed), MEMBERS_AT_ONCE_MAX):
                 some = listed[at : at + MEMBERS_AT_ONCE_MAX]
                 for messages in await asyncio.gather(*(self._read(*bounds) for bounds in some)):
                     self._take(*messages, may_remove=False)
-            self._read_upto = above if above.startswith(GRANTS) else None
+            self._read_upto = start if start and start.startswith(GRANTS) else None
 
     async def _read(self, holder: str, first_seq: int, last_seq: int) -> tuple[str, list[bytes]]:
         """A trim meanwhile loses nothing: it follows a snapshot, which is either read here or committed later."""

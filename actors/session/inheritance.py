@@ -200,13 +200,13 @@ class Inheritance:
         """Return whether this is the first check, and the parent has trimmed the session beyond this seq (rule 6)."""
         if self._is_whole:
             return False
-        [[first_available, *_]] = await ask_parent(wire.Times([session], 0, with_gone=False))
+        [[first_available]] = await ask_parent(wire.Facts([session], [wire.Fact.FIRST]))
         return bool(first_available > seq)
 
     async def _names(self, ask: Callable[[wire.LogRead[Any]], Awaitable[Any]]) -> AsyncIterator[list[str]]:
         start: str | None = ""
         while start is not None:
-            names, start = await ask(wire.Known(start, self._limits.division_names_max))
+            names, _, start = await ask(wire.Names(wire.Among.KNOWN, start, self._limits.division_names_max))
             yield names
 
     async def _has_ended(self) -> bool:
@@ -273,5 +273,5 @@ class Inheritance:
 async def _heads_at(ask: Callable[[wire.LogRead[Any]], Awaitable[Any]], sessions: list[str], frame: int) -> list[int]:
     heads: list[int] = []
     while len(heads) < len(sessions):  # A store may answer only for the first few.
-        heads += await ask(wire.HeadsAt(sessions[len(heads) :], frame))
+        heads += [head for [head] in await ask(wire.Facts(sessions[len(heads) :], [wire.Fact.LAST_AT_FRAME], frame))]
     return heads

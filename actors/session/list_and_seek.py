@@ -21,7 +21,6 @@ from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import respond_later
 from trilogue.actors.protocol.errors import InvalidRange
 from trilogue.actors.protocol.ids import check_session
-from trilogue.actors.protocol.messages import SessionInfo
 from trilogue.actors.protocol.name_filter import check_listing, just_after
 from trilogue.actors.session.open_partition import OpenPartition
 
@@ -65,10 +64,11 @@ class SessionSearch:
         clock = asyncio.get_running_loop().time
         began_s = clock()
         start = max(just_after(after) if after else "", self._tickets.pop(ticket, ""))
-        found, following = await self._partition.log.ask(wire.Names(*selection, start, count))
+        names, extents, following = await self._partition.log.ask(wire.Names(wire.Among.EXISTING, start, count, selection))
+        found = [(name, *extent) for name, extent in zip(names, extents, strict=True)]
         if following is None:
             return [found, None]
-        if found and following == just_after(SessionInfo(*found[-1]).session):
+        if found and following == just_after(names[-1]):
             return [found, 0]
         if connection.principal is not None and connection.rights is not None:
             connection.principal.budget.spend(connection.rights, clock(), work_s=clock() - began_s)
@@ -83,4 +83,5 @@ class SessionSearch:
             raise InvalidRange(f"SEEK needs 1 to {self._limits.subscribe_sessions_max} sessions, and a time of 0 or more")
         names = [*map(check_session, sessions)]
         time_us = max(0, self._partition.time.now_us() - time_us) if is_age else time_us
-        return [time_us, await self._partition.log.ask(wire.Times(names, time_us, with_gone))]
+        facts = [wire.Fact.FIRST, wire.Fact.ANY_SINCE if with_gone else wire.Fact.FIRST_SINCE, wire.Fact.LAST]
+        return [time_us, await self._partition.log.ask(wire.Facts(names, facts, time_us))]

@@ -93,11 +93,11 @@ class Lookups:
     async def _read_names(self, names: UncachedNames, upto: int, start: str | None) -> None:
         while start is not None:
             try:
-                page = await self._log.ask(wire.Known(start, PAGE_NAMES_MAX), upto)
+                page, _, following = await self._log.ask(wire.Names(wire.Among.KNOWN, start, PAGE_NAMES_MAX), upto)
             except Unavailable:
                 names.page_read((), start)
                 return
-            names.page_read(*page)
+            names.page_read(page, following)
             start = names.page_due(0)
 
     async def _look_up(self, order: _Joined, names: UncachedNames, before: asyncio.Task[None] | None) -> None:

@@ -24,7 +24,7 @@ from trilogue.actors.protocol.errors import Unavailable, UsageError
 from trilogue.actors.protocol.format.blocks import reader_runs_of
 from trilogue.actors.protocol.format.handler_sessions import move_state_name
 from trilogue.actors.protocol.format.move_states import NO_MOVE, MoveStage, MoveState
-from trilogue.actors.protocol.format.records import ClockJumps, Numbered, Run, Unnumbered, run_of, unpack_record
+from trilogue.actors.protocol.format.records import ClockJumps, Numbered, Run, Unnumbered, unpack_record
 from trilogue.actors.protocol.format.setbacks import Setbacks
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.layout import Layout, partition_number
@@ -64,8 +64,8 @@ async def read_log_end(log: ReplicatedLog, layout: Layout, upto: int, waits: Cal
     last_us, jumps, seq = await time_at_end(log, upto, waits, session)
 
     async def read_move() -> MoveState:
-        match await log.ask(wire.Runs(session, seq - 1, 1), upto):
-            case [run] if body := run_of(run).bodies[-1]:
+        match await log.ask(wire.Pages([wire.PageRange(session, seq - 1, 1)]), upto):
+            case [wire.ReaderBatch(bodies=[body])] if body:
                 return MoveState.of(msgpack.unpackb(body))
         return NO_MOVE  # All stores have lost the frame.
 
@@ -231,7 +231,7 @@ class OpenPartition:
 
     def page(self, session: str, after: int, limit: int, size_bytes: int) -> Awaitable[wire.HistoryPage]:
         """Read the messages after seq `after` from a store."""
-        return self._pages.read(wire.Runs(session, after, limit, size_bytes))
+        return self._pages.read(wire.PageRange(session, after, limit, size_bytes))
 
     async def message(self, session: str, seq: int) -> Run | int:
         """Return a run with only this message, or the session's first available seq if the message was trimmed."""
@@ -260,10 +260,7 @@ class OpenPartition:
         log = self.log
         try:
             async with asker.turn():
-                if len(wanted) > 1:
-                    pages = await log.ask(wire.Recalls(wanted))
-                else:
-                    pages = [await log.ask(wire.Recall(*wanted[0]))]
+                pages = await log.ask(wire.Recalls(wanted))
         except Unavailable, Refused:
             return []
         found = [[one for one in map(unpack_record, page) if not isinstance(one, Unnumbered)] for page in pages]

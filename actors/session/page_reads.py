@@ -7,12 +7,11 @@ because more requests would only add to their load.
 """
 
 import asyncio
-from typing import Any, Final
+from typing import Final
 
 from trilogue import wire
 from trilogue.actors.protocol.delivery.fan_out import SHORT_PAGE_MESSAGES_MAX
 from trilogue.actors.protocol.errors import TrilogueError
-from trilogue.actors.protocol.format.blocks import reader_batch_of
 from trilogue.actors.protocol.format.headers import compared_headers
 from trilogue.actors.protocol.format.records import ERASED, NO_BODIES
 from trilogue.actors.replication.replicated_log import ReplicatedLog, StoresBehind
@@ -21,11 +20,8 @@ from trilogue.actors.runtime.process import spawn
 HEADERS_PAGE_BYTES: Final = 256 * 1024
 SHARED_PAGES_MAX: Final = 64  # Larger groups gain little, and keep the SessionActor idle while the store reads them.
 
-type Page = list[Any] | int
-
-
-def page_of(page: Page) -> wire.HistoryPage:
-    return page if isinstance(page, int) else reader_batch_of(page) if page else None
+type _Waiting = tuple[wire.PageRange, asyncio.Future[list[wire.HistoryPage]]]
+"""A reader gets its page in a list. An empty one tells it to ask alone."""
 
 
 class PageReads:
@@ -33,27 +29,25 @@ class PageReads:
 
     def __init__(self, log: ReplicatedLog) -> None:
         self._log = log
-        self._wanted: list[tuple[wire.Runs, asyncio.Future[Page | None]]] = []  # None tells a reader to ask alone.
+        self._wanted: list[_Waiting] = []
 
-    async def read(self, query: wire.Runs) -> wire.HistoryPage:
+    async def read(self, query: wire.PageRange) -> wire.HistoryPage:
         """Return the page. Raises `Unavailable` if no store responds."""
-        page: Page | None = None
-        log = self._log
+        pages: list[wire.HistoryPage] = []
         if query.limit <= SHORT_PAGE_MESSAGES_MAX and query.size_bytes != NO_BODIES:
             loop = asyncio.get_running_loop()
             if not self._wanted:
                 loop.call_soon(self._send)
             self._wanted.append((query, shared := loop.create_future()))
-            page = await shared
-        if page is None:
-            return page_of(await log.ask(query))
-        return page_of(page)
+            pages = await shared
+        [page] = pages or await self._log.ask(wire.Pages([query]))
+        return page
 
     async def headers(self, session: str, first_seq: int, count: int) -> list[bytes | None]:
         """Return each message's `compared_headers`, or None if it is erased or trimmed. Raises `Unavailable`."""
         found: list[bytes | None] = []
         while (left := count - len(found)) > 0:
-            page = await self.read(wire.Runs(session, (seq := first_seq + len(found)) - 1, left, HEADERS_PAGE_BYTES))
+            page = await self.read(wire.PageRange(session, (seq := first_seq + len(found)) - 1, left, HEADERS_PAGE_BYTES))
             if isinstance(page, int) or not page:
                 found += [None] * (min(left, page - seq) if isinstance(page, int) else left)
                 continue
@@ -64,27 +58,27 @@ class PageReads:
     def _send(self) -> None:
         wanted, self._wanted = self._wanted, []
         if len(wanted) == 1:
-            _respond(wanted, [None] * len(wanted))
+            _respond(wanted, [[]] * len(wanted))
             return
         for at in range(0, len(wanted), SHARED_PAGES_MAX):
             spawn(self._read_together(wanted[at : at + SHARED_PAGES_MAX]), "pages")
 
-    async def _read_together(self, wanted: list[tuple[wire.Runs, asyncio.Future[Page | None]]]) -> None:
+    async def _read_together(self, wanted: list[_Waiting]) -> None:
         log = self._log
         while wanted := [(query, reader) for query, reader in wanted if not reader.done()]:
             try:
-                pages = await log.ask(wire.Pages([(one.session, one.after, one.limit, one.size_bytes) for one, _ in wanted]))
+                pages = await log.ask(wire.Pages([query for query, _ in wanted]))
             except StoresBehind as error:
                 for _, reader in wanted:
                     if not reader.done():
                         reader.set_exception(StoresBehind(*error.args))
             except TrilogueError:
-                _respond(wanted, [None] * len(wanted))
+                _respond(wanted, [[]] * len(wanted))
             else:
-                _respond(wanted, pages or [None] * len(wanted))
+                _respond(wanted, [[page] for page in pages])
 
 
-def _respond(wanted: list[tuple[wire.Runs, asyncio.Future[Page | None]]], pages: list[Any]) -> None:
+def _respond(wanted: list[_Waiting], pages: list[list[wire.HistoryPage]]) -> None:
     for (_, reader), page in zip(wanted, pages, strict=False):
         if not reader.done():
             reader.set_result(page)

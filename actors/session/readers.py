@@ -22,8 +22,6 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-import msgspec
-
 from trilogue import wire
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.framing import pack, pack_item, pack_parts
@@ -51,13 +49,12 @@ from trilogue.actors.protocol.delivery.fan_out import (
     SubscribedEvent,
 )
 from trilogue.actors.protocol.errors import InvalidRange, TrilogueError, Unavailable, UsageError
-from trilogue.actors.protocol.format.blocks import Messages, batches_by_session, reader_batch_of
+from trilogue.actors.protocol.format.blocks import Messages, batches_by_session
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.ids import check_sender
 from trilogue.actors.protocol.limits import LAGGING_PLACES_MAX
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.session.open_partition import OpenPartition
-from trilogue.actors.session.page_reads import page_of
 from trilogue.actors.session.reads import check_read
 
 SHORT_READS_AT_ONCE: Final = 2
@@ -326,8 +323,7 @@ class Readers:
         _, _, sessions, afters, messages, size_bytes = batch
         log = self._partition.log
         with contextlib.suppress(TrilogueError):  # A record that cannot be read must not hold up the other sessions.
-            heads, reached, packed, count, _ = await log.ask(wire.CatchUp(sessions, afters, messages, size_bytes))
-            return SessionBatch(heads, reached, reader_batch_of(msgspec.msgpack.decode(packed)) if count else None)
+            return SessionBatch(*await log.ask(wire.CatchUp(sessions, afters, messages, size_bytes)))
         heads = await self._partition.heads(sessions[: self._limits.subscribe_sessions_max])
         return SessionBatch(heads, afters[: len(heads)])
 
@@ -359,8 +355,8 @@ class Readers:
         log = self._partition.log
         found: dict[ReadPage, wire.HistoryPage] = {page: batch for page in pages if (batch := self._cached(page))}
         if not found and pages:
-            wanted = [(page.session, page.after, page.messages, page.size_bytes) for page in pages]
-            found = dict(zip(pages, map(page_of, await log.ask(wire.Pages(wanted))), strict=False))
+            wanted = [wire.PageRange(page.session, page.after, page.messages, page.size_bytes) for page in pages]
+            found = dict(zip(pages, await log.ask(wire.Pages(wanted)), strict=False))
         await self._deliver([*found], [*found.values()])
         return [page for page in pages if page not in found]
 

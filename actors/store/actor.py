@@ -395,7 +395,9 @@ class StoreActor:
         if connection.principal is not None:
             read = partial(self._read_for_principal, read, request)
         read = read_if_awaited(read, connection, self._limits.request_timeout_ms / 1000)
-        is_bulk = isinstance(request, wire.Records | wire.Scan)
+        is_bulk = isinstance(request, wire.Scan) or (
+            isinstance(request, wire.Pages) and (request.is_bulk or connection.principal is not None)
+        )
         respond_later(connection, request.id, lambda: reader.answer(read, connection if is_bulk else None))
 
     def _report_frame(self, connection: Connection, request: int, partition: int, index: int) -> None:
@@ -416,11 +418,12 @@ class StoreActor:
             raise Unavailable(
                 f"this store has not heard yet that frame {upto} of partition {partition} is committed: ask again"
             )
-        if not isinstance(request, wire.Sessions):
+        if not isinstance(request, wire.Names):
             return read()
-        sessions, above = read()
-        above = next((f"{prefix}\U0010ffff" for prefix in HIDDEN if above.startswith(prefix)), above)
-        return [[[name, *seqs] for name, *seqs in sessions if not name.startswith(HIDDEN)], above]
+        names, extents, start = read()
+        start = next((f"{prefix}\U0010ffff" for prefix in HIDDEN if start and start.startswith(prefix)), start)
+        shown = [k for k, name in enumerate(names) if not name.startswith(HIDDEN)]
+        return [names[k] for k in shown], [extents[k] for k in shown], start
 
     def _on_vote(self, connection: Connection, request: wire.RegisterRequest) -> None:
         if self._space is not None:

@@ -7,12 +7,11 @@ session, the last seq tells the SessionActor to read ordinary pages, which apply
 from time import monotonic
 from typing import Any, Final
 
-import msgspec
-
 from trilogue.actors.index.entries import IndexPart, ReadRecord, RecordLocation
 from trilogue.actors.index.partition import PartitionIndex
 from trilogue.actors.protocol.delivery.fan_out import MESSAGE_COST_BYTES, SHORT_PAGE_MESSAGES_MAX
-from trilogue.actors.protocol.format.records import BODIES, KEYED, KIND, RUN, readable_run
+from trilogue.actors.protocol.format.blocks import reader_batch_of
+from trilogue.actors.protocol.format.records import BODIES, KEYED, KIND, RUN
 
 SESSION_BYTES_MAX: Final = 64 * 1024
 """A session that lacks more than this is left to the pages."""
@@ -41,10 +40,10 @@ def catch_up(
             del heads[number:], reached[number:]
             break
         item = index.item_at(session, location, read)
-        if (kind := item[KIND]) in (RUN, KEYED) and location.first_seq == reached[number] + 1:  # Bodies may be gone.
-            runs.append(item if kind == RUN else [*readable_run(item)])
+        if item[KIND] in (RUN, KEYED) and location.first_seq == reached[number] + 1:  # Bodies may be gone.
+            runs.append(item)
             reached[number] += len(item[BODIES])
-    return heads, reached, msgspec.msgpack.encode(runs), len(runs), 0
+    return heads, reached, reader_batch_of(runs) if runs else None
 
 
 def _locate(

@@ -15,8 +15,8 @@ from typing import Any
 
 from trilogue.actors.index.disk_index import DiskIndex
 from trilogue.actors.index.entries import FoldEntry
+from trilogue.actors.index.folds import AFTER_ALL
 from trilogue.actors.index.partition import PartitionIndex
-from trilogue.actors.index.session_folds import AFTER_ALL
 from trilogue.actors.protocol.format.folds import without_covered
 from trilogue.actors.protocol.format.handler_sessions import plain_name
 from trilogue.actors.protocol.format.records import (

@@ -36,7 +36,6 @@ from time import monotonic
 from typing import Any
 
 from trilogue import wire
-from trilogue.actors.index.authors import sent_by
 from trilogue.actors.index.call_keys import CallKeys
 from trilogue.actors.index.disk_index import DiskIndexDamaged
 from trilogue.actors.index.entries import RecordLocation
@@ -44,15 +43,16 @@ from trilogue.actors.index.fold_search import FoldSearch
 from trilogue.actors.index.key_pages import valid_keys
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.index.partition import SEQ_END, PartitionIndex, ReadRecord
-from trilogue.actors.index.search import find_times, list_sessions
+from trilogue.actors.index.search import fact_of, list_names, sent_by
 from trilogue.actors.journal.control_records import Position
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.delivery.excerpts import ExcerptCache
 from trilogue.actors.protocol.delivery.pattern_pages import PageBuilder, PageQuery
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError, Unavailable
+from trilogue.actors.protocol.format.blocks import reader_batch_of
 from trilogue.actors.protocol.format.compacted_frame import find_record
-from trilogue.actors.protocol.format.records import NO_BODIES, Numbered, Run, size_of
+from trilogue.actors.protocol.format.records import NO_BODIES, Numbered, Run
 from trilogue.actors.protocol.format.spans import Link, last_index_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.name_filter import NameFilter
@@ -173,48 +173,31 @@ class StoreReader:
         """Serve a read that needs only the index and its records."""
         page_bytes, most = self._limits.history_bytes_max, self._limits.records_sessions_max
         match request:
-            case wire.Runs(session, after, limit, size) if size == NO_BODIES:
-                return index.runs_without_bodies(session, after, limit, page_bytes)
-            case wire.Runs(session, after, limit, size):
-                return index.runs(session, after, limit, min(size, page_bytes), read)
-            case wire.Pages(wanted):
-                return self._pages_of(wanted, index, read)
-            case wire.Records(ranges):
-                return index.records(ranges, _size_and_time_limit(page_bytes), read)
+            case wire.Pages(wanted, is_bulk):
+                return self._pages_of(wanted, page_bytes if is_bulk else PAGES_BYTES_TARGET, index, read)
             case wire.CatchUp(sessions, afters, messages, size):
                 return catch_up(index, self._records(request.partition), sessions, afters, messages, min(size, page_bytes))
-            case wire.Recall(session, sender_id, first_n, last_n):
-                return index.recall(session, sender_id, first_n, last_n, read, page_bytes)
             case wire.Recalls(recalled):
                 return self._recall_many(recalled, index, read)
             case wire.Old(before_us, size, rule):
                 return self._old(index, request.upto, before_us, size, [*rule])
-            case wire.Sessions(above):
-                return index.sessions(above, most, _size_and_time_limit(most))
             case wire.Edits(session, revision, frame):
                 may_continue = _size_and_time_limit(self._limits.page_bytes_max)
                 return index.edits((session, min(revision, SEQ_END)), frame, may_continue, read)
             case wire.Origin():
                 return origin_of(index)
-            case wire.Names(pattern, prefix, readable, start, size):
-                names = NameFilter(pattern, prefix, None if readable is None else tuple(readable))
-                return list_sessions(index, names, start, size, _size_and_time_limit(most))
-            case wire.Known(start, size):
-                return index.known_names(start, min(size, most))
-            case wire.WithProperties(start, size):
-                return index.names_with_properties(start, min(size, most))
+            case wire.Names(among, start, size, (pattern, prefix, readable)):
+                selection = NameFilter(pattern, prefix, None if readable is None else tuple(readable))
+                wanted_names = selection if among is wire.Among.EXISTING else None
+                return list_names(index, among, wanted_names, start, min(size, most), _size_and_time_limit(most))
             case wire.Keys(session, key, now_us):
                 return valid_keys(index, (session, key), now_us, self._limits, _size_and_time_limit(most), read)
-            case wire.Times(sessions, time_us, with_gone):
-                return find_times(index, sessions, time_us, with_gone, _size_and_time_limit(most))
-            case wire.Deleted(sessions):
-                return [*map(index.deleted_upto, _within_time_slice(sessions))]
-            case wire.Bounds(sessions):
-                return [[index.first_available(one), index.last_seq(one)] for one in _within_time_slice(sessions)]
+            case wire.Facts(sessions, facts, point):
+                return [
+                    [fact_of(index, one, fact, point, request.upto) for fact in facts] for one in _within_time_slice(sessions)
+                ]
             case wire.SentBy(session, sender, after):
                 return sent_by(index, session, sender, min(after, SEQ_END), _size_and_time_limit(most), read)
-            case wire.HeadsAt(sessions, frame):
-                return [index.head_at(one, max(0, min(frame, request.upto))) for one in _within_time_slice(sessions)]
         raise ProtocolError(f"a store's reader does not serve {request.label()}")
 
     def _erase_now(self, partition: int, upto: int, segments: list[int] | None) -> list[int] | None:
@@ -489,15 +472,20 @@ class StoreReader:
                 break
         return found
 
-    def _pages_of(self, wanted: Sequence[Any], index: PartitionIndex, read: ReadRecord) -> list[list[Run] | int]:
-        """Build the PAGES response, which is no larger than one long page may be."""
-        pages: list[list[Run] | int] = []
-        room_bytes = self._limits.history_bytes_max
+    def _pages_of(
+        self, wanted: Sequence[wire.PageRange], target_bytes: int, index: PartitionIndex, read: ReadRecord
+    ) -> list[wire.HistoryPage]:
+        """Build the PAGES response. It ends with the page that reaches the target, and is no larger than one long page."""
+        pages: list[wire.HistoryPage] = []
+        used_bytes, most_bytes = 0, self._limits.history_bytes_max
         for session, after, limit, size_bytes in _within_time_slice(wanted):
-            pages.append(page := index.runs(session, after, limit, min(size_bytes, room_bytes), read))
-            for run in page if isinstance(page, list) else ():
-                room_bytes -= size_of(run) + wire.ROW_OVERHEAD_BYTES * len(run.bodies) + len(session) + len(run.sender_id)
-            if room_bytes <= max(0, self._limits.history_bytes_max - PAGES_BYTES_TARGET):
+            if size_bytes == NO_BODIES:
+                runs = index.runs_without_bodies(session, after, limit, most_bytes - used_bytes)
+            else:
+                runs = index.runs(session, after, limit, min(size_bytes, most_bytes - used_bytes), read)
+            pages.append(page := runs if isinstance(runs, int) else reader_batch_of(runs) if runs else None)
+            used_bytes += page.size_bytes if isinstance(page, wire.ReaderBatch) else 0
+            if used_bytes >= min(target_bytes, most_bytes):
                 break
         return pages
 

@@ -20,6 +20,7 @@ from trilogue.actors.protocol.delivery.feeds import in_feed
 from trilogue.actors.protocol.delivery.named_limits import LimitStatus, LimitWait
 from trilogue.actors.protocol.delivery.permits import HOST_PARTITION
 from trilogue.actors.protocol.errors import ConflictingRetry, Forbidden, NumberTooHigh, TrilogueError, Unavailable
+from trilogue.actors.protocol.format.blocks import reader_runs_of
 from trilogue.actors.protocol.format.compacted_frame import header_of, is_compacted, payload_of_records
 from trilogue.actors.protocol.format.frames import ANY_FRAME_BYTES
 from trilogue.actors.protocol.format.handler_sessions import CHECKPOINTS
@@ -97,13 +98,13 @@ class PartitionAccess:
         found: dict[str, list[Run]] = {span.session: [] for span in spans}
         room = self.limits.history_bytes_max
         stores = self._bulk.stores_of(self.log)
-        async with aclosing(self._bulk.runs(stores, each(spans), passes_over_gone=True)) as pages:
-            async for runs in pages:
-                for run in runs:
-                    found[run.session].append(run)
-                    room -= size_of(run)
+        async with aclosing(self._bulk.batches(stores, each(spans), passes_over_gone=True)) as responses:
+            async for pages in responses:
+                for page in pages:
+                    found[page.session] += (runs := reader_runs_of(page))
+                    room -= sum(map(size_of, runs))
                 if room <= 0:
-                    return [*found.values()][: [*found].index(runs[-1].session) + 1]
+                    return [*found.values()][: [*found].index(pages[-1].session) + 1]
         return [*found.values()]
 
     async def pages(self, *spans: SeqRange) -> AsyncGenerator[list[Run]]:

@@ -1,57 +1,44 @@
 """Bulk reads directly from the stores, for tables, exports and handlers.
 
 The data bypasses the partition's SessionActor, so a large read does not delay writers. A *span* is a requested range of a
-session's history. Rules:
+session's history. Each of its messages is returned once and in seq order, and spans in the requested order.
 
-*What is read*
-1. Each requested message is returned once. Spans are returned in the requested order, and each span in seq order (G7).
-2. A few requests are in flight at a time, and only their responses are held in memory. A long span is split into *windows*. A
-   run may cross the end of a window, so the response for a window has all runs that *begin* in it.
-3. If a response (a *page*) ends early or has a gap, the data after that point is discarded and requested again. Messages that
-   were trimmed in the meantime either raise an error or are skipped, as the caller chooses.
+A few requests are in flight at a time, and only their responses are held in memory. A long span is split into *windows*. If a
+page ends before its window, the later pages are discarded and requested again. Messages that were trimmed in the meantime
+either raise an error or are skipped, as the caller chooses.
 
-*Which store is queried*
-4. The partition's SessionActor reports the last committed frame, and the stores that hold the partition. No request reads
-   beyond that frame. The SessionActor is queried at the start, and again when all those stores have failed.
-5. If a store is unreachable, refuses or sends an unusable response, the next store is tried. When all stores have failed, they
-   are retried until the request's deadline.
-6. If a store sends nothing for `hedge_ms` after a request, the request also goes to the next store. All reads of the client
-   then try the unresponsive store last, for the next `request_timeout_ms`. A store that is still sending a large response
-   counts as responsive.
-7. A read belongs to one log. After a division it continues while the stores keep that log, and then raises `Divided`.
+The SessionActor reports the last committed frame, beyond which no request reads, and the stores that hold the partition. If a
+store is unreachable, refuses or sends an unusable response, the next one is tried. When all have failed, the SessionActor is
+asked again, until the request's deadline. If a store sends nothing for `hedge_ms`, the request also goes to the next one, and
+all reads of the client try that store last for the next `request_timeout_ms`.
+
+A read belongs to one log. After a division it continues while the stores keep that log, and then raises `Divided`.
 """
 
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import aclosing
 from functools import partial
 from typing import Any, NamedTuple
-
-import msgpack
 
 from trilogue import wire
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.net.request_strategies import first_response, next_batch_items, retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed, ProtocolError, Unavailable
-from trilogue.actors.protocol.format.blocks import reader_batch_of
 from trilogue.actors.protocol.format.records import (
     EDIT,
     EDIT_FORMS,
-    Run,
-    part_of,
     unpack_record,
-    unpack_runs,
 )
 from trilogue.actors.protocol.format.refusals import Code, error_of, is_final
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.layout import partition_number
 from trilogue.actors.protocol.messages import Edit
+from trilogue.actors.protocol.name_filter import just_after
 from trilogue.actors.runtime.tasks import cancel_and_wait
 from trilogue.client.connection.links import Links, Read
 from trilogue.client.connection.queries import History
 from trilogue.client.reading.marks import PartitionMarks
-from trilogue.wire import HistoryRange
 
 PAGES_AHEAD = 4
 PAGE_SHARE = 4
@@ -68,28 +55,6 @@ class SeqRange(NamedTuple):
     upto: int
 
 
-class Window(NamedTuple):
-    """The part of a seq range that one request covers (`piece`), and the last seq of the entire range (`upto`)."""
-
-    piece: HistoryRange
-    upto: int
-
-
-class RecordsPage(NamedTuple):
-    """The response to one RECORDS request."""
-
-    runs: list[Run]
-    size_bytes: int
-    gone: tuple[str, int] | None  # Set if the next run was trimmed: its session and the first available seq.
-
-    def trimmed_to(self, session: str) -> int | None:
-        """Return the session's first available seq if the page ends at a trimmed run of that session."""
-        if self.gone is None:
-            return None
-        trimmed_session, first_available = self.gone
-        return first_available if trimmed_session == session else None
-
-
 class Holders(NamedTuple):
     """The last committed frame of a partition, and the stores that hold the whole partition."""
 
@@ -98,7 +63,7 @@ class Holders(NamedTuple):
 
 
 class ReadPlanner:
-    """Splits seq ranges into requests of about `page_bytes` each, and selects the runs to return from the responses. Pure."""
+    """Splits seq ranges into requests of about `page_bytes` each, and selects the pages to return from the responses. Pure."""
 
     def __init__(self, page_bytes: int, sessions_max: int, *, passes_over_gone: bool = False) -> None:
         self._page_bytes = page_bytes
@@ -106,9 +71,7 @@ class ReadPlanner:
         self._passes_over_gone = passes_over_gone
         self._spans: deque[SeqRange] = deque()
         self._wanted = 0  # Total number of messages in the queued seq ranges.
-        self._begun = False  # True if part of the first seq range has been requested.
         self._bytes_each = float(BYTES_EACH_FIRST)
-        self._next_seq = 0  # The next seq to return to the caller, within the seq range that is being read.
 
     @property
     def wants_more(self) -> bool:
@@ -125,77 +88,62 @@ class ReadPlanner:
             self._spans.append(span)
             self._wanted += span.upto - span.after
 
-    def next(self) -> list[Window]:
-        """Return the seq ranges (`Window`) of the next request, or an empty list if everything has been requested."""
+    def next(self) -> list[SeqRange]:
+        """Return the seq ranges of the next request, or an empty list if everything has been requested."""
         room = self._page_messages
-        pending: list[Window] = []
+        pending: list[SeqRange] = []
         while self._spans and len(pending) < self._sessions_max:
             session, after, upto = self._spans[0]
             count = upto - after
             if count > room and pending:
                 break
             last = min(upto, after + room)
-            pending.append(Window(HistoryRange(session, after, last, not self._begun), upto))
+            pending.append(SeqRange(session, after, last))
             room -= last - after
             self._wanted -= last - after
-            self._begun = last < upto
-            if self._begun:
+            if last < upto:
                 self._spans[0] = SeqRange(session, last, upto)
                 break
             self._spans.popleft()
         return pending
 
-    def match(self, pending: list[Window], page: RecordsPage) -> tuple[list[Run], list[Window]]:
-        """Return the usable runs of a response, and the seq ranges to request again. Those ranges must be read next.
+    def match(self, pending: list[SeqRange], pages: list[wire.HistoryPage]) -> tuple[list[wire.ReaderBatch], list[SeqRange]]:
+        """Return the usable pages of a response, and the windows to request again. Those must be read next.
 
         Pass responses in request order. Raises `HistoryTrimmed` for trimmed messages unless `passes_over_gone` is set.
         """
-        runs = page.runs
-        if messages := sum(len(run.bodies) for run in runs):
-            self._bytes_each = (self._bytes_each + 3 * page.size_bytes / messages) / 4
-        taken: list[Run] = []
-        at = 0
-        for k, (piece, upto) in enumerate(pending):
-            if piece.inside:
-                self._next_seq = piece.after + 1
-            while at < len(runs) and runs[at].session == piece.session and runs[at].first_seq <= self._next_seq:
-                run = runs[at]
-                last = min(run.first_seq + len(run.bodies) - 1, upto)
-                if last >= self._next_seq:
-                    taken.append(part_of(run, self._next_seq, last - self._next_seq + 1))
-                    self._next_seq = last + 1
-                at += 1
-            if self._next_seq <= piece.last:
-                if at == len(runs) and (first_available := page.trimmed_to(piece.session)) is not None:
-                    self._pass_over(piece.session, first_available)
-                again = HistoryRange(piece.session, self._next_seq - 1, piece.last, True)
-                rest = [Window(again, upto)] if again.after < again.last else []
-                return taken, [*rest, *pending[k + 1 :]]
-        return taken, []
-
-    def _pass_over(self, session: str, first_available: int) -> None:
-        if not self._passes_over_gone:
-            raise HistoryTrimmed(session, self._next_seq, first_available)
-        self._next_seq = max(self._next_seq, first_available)
+        taken: list[wire.ReaderBatch] = []
+        rest = pending[len(pages) :]
+        for k, ((session, after, last), page) in enumerate(zip(pending, pages, strict=False)):
+            if isinstance(page, int):
+                if not self._passes_over_gone:
+                    raise HistoryTrimmed(session, after + 1, page)
+                after = page - 1
+            elif page:
+                taken.append(page)
+                after += len(page)
+            if after < last:
+                rest = [SeqRange(session, after, last), *pending[k + 1 :]]
+                break
+        if messages := sum(map(len, taken)):
+            self._bytes_each = (self._bytes_each + 3 * sum([page.size_bytes for page in taken]) / messages) / 4
+        return taken, rest
 
 
-def parse_records_page(response: tuple[bytes, tuple[str, int] | None]) -> RecordsPage:
-    """Parse a RECORDS response. Raises `ProtocolError` if its runs are malformed."""
-    records, trimmed = response
-    return RecordsPage(unpack_runs(records), len(records), trimmed)
-
-
-def page_problem(pending: list[Window], page: RecordsPage) -> str | None:
-    """Return an error text if the page does not start at the requested seq, or None if the page is usable."""
-    piece = pending[0].piece
-    if not piece.inside:
-        return None  # It is possible that no run begins in this seq range.
-    first = page.runs[0] if page.runs else None
-    if first is None and (first_available := page.trimmed_to(piece.session)) is not None and first_available > piece.after + 1:
-        return None
-    if first is None or first.session != piece.session or not 0 <= piece.after + 1 - first.first_seq < len(first.bodies):
-        return f"no record of session {piece.session!r} after {piece.after} was returned, though it reaches seq {piece.last}"
-    return None
+def checked_pages(windows: list[SeqRange], pages: list[wire.HistoryPage]) -> list[wire.HistoryPage]:
+    """Return the pages. Raises `Unavailable` unless each begins its window, whose messages the store must have."""
+    for (session, after, last), page in zip(windows, pages, strict=False):
+        try:
+            if isinstance(page, wire.ReaderBatch):
+                page.check_page(session)
+                is_first = page.first_seq == after + 1 and page.last_seq <= last
+            else:
+                is_first = page is not None and page > after + 1
+        except ValueError:
+            is_first = False
+        if not is_first:
+            raise Unavailable(f"no record of session {session!r} after {after} was returned, though it reaches seq {last}")
+    return pages
 
 
 class PartitionStores:
@@ -245,21 +193,9 @@ class PartitionStores:
             raise Unavailable(f"{request.label()} of partition {self._partition} failed: {error}; try again later") from None
 
     async def body_at(self, session: str, seq: int) -> bytes:
-        """Return the body of a committed message that begins a run, or no bytes if it was trimmed, deleted or erased."""
-
-        def read(response: Any) -> bytes:
-            match response:
-                case [b"", [str(), int()]]:
-                    return b""
-                case [b"", None]:
-                    raise Unavailable(f"no record of session {session!r} was returned, though it reaches seq {seq}")
-                case [bytes(record), None]:  # `unpack_runs` would copy it once more.
-                    run = unpack_record(msgpack.unpackb(record))
-                    if isinstance(run, Run) and (run.session, run.first_seq) == (session, seq):
-                        return run.bodies[0]
-            raise ProtocolError("the response to RECORDS is malformed")
-
-        return await self.ask(read, wire.Records([HistoryRange(session, seq - 1, seq, True)]))
+        """Return the body of a committed message, or no bytes if it was trimmed, deleted or erased."""
+        [page] = await _ask(self, [SeqRange(session, seq - 1, seq)])
+        return page.bodies[0] if isinstance(page, wire.ReaderBatch) else b""
 
     async def committed(self) -> int:
         """Return the last committed frame. No request reads beyond that frame."""
@@ -359,19 +295,17 @@ class BulkReader:
 
         Sessions that are created during the scan may be missing. `$trilogue/` sessions are included only with `reserved`.
         """
-
+        start = just_after(above)
         while True:
-            page, following = await stores.get(wire.Sessions(above))
-            if "" < following <= above:
-                raise ProtocolError("the response to SESSIONS does not advance")
-            above = following
-            for bounds in map(SessionBounds._make, page):
-                if reserved or not bounds.session.startswith(RESERVED):
-                    yield bounds
-            if not above:
+            names, extents, following = await stores.get(wire.Names(wire.Among.WITH_MESSAGES, start))
+            if following is not None and following <= start:
+                raise ProtocolError("the response to NAMES does not advance")
+            for name, (first_seq, last_seq, _) in zip(names, extents, strict=True):
+                if reserved or not name.startswith(RESERVED):
+                    yield SessionBounds(name, first_seq, last_seq)
+            if following is None:
                 return
-            if above.startswith(RESERVED) and not reserved:
-                above = max(above, f"{RESERVED}\U0010ffff")
+            start = max(following, f"{RESERVED}\U0010ffff") if following.startswith(RESERVED) and not reserved else following
 
     async def edits(
         self, stores: PartitionStores, after: tuple[str, int], above: int | None = None
@@ -400,39 +334,29 @@ class BulkReader:
 
     async def deleted(self, stores: PartitionStores, sessions: list[str]) -> list[int]:
         """Return the seq up to which each session is deleted, or 0. Call this only if the partition gives out marks."""
-        return await self._seqs(stores, wire.Deleted, sessions)
+        return await self._seqs(stores, sessions, wire.Fact.DELETED_UPTO)
 
     async def heads_at(self, stores: PartitionStores, sessions: list[str], frame: int) -> list[int]:
         """Return each session's last seq in the frames up to `frame`. Call this only if the partition gives out marks."""
-        return await self._seqs(stores, partial(wire.HeadsAt, frame=frame), sessions)
+        return await self._seqs(stores, sessions, wire.Fact.LAST_AT_FRAME, frame)
 
-    async def _seqs(
-        self, stores: PartitionStores, request_for: Callable[[list[str]], wire.LogRead[list[int]]], sessions: list[str]
-    ) -> list[int]:
+    async def _seqs(self, stores: PartitionStores, sessions: list[str], fact: wire.Fact, point: int = 0) -> list[int]:
         seqs: list[int] = []
         while some := sessions[len(seqs) : len(seqs) + self._links.limits.records_sessions_max]:
-            seqs += await stores.get(request_for(some))
+            seqs += [seq for seq, *_ in await stores.get(wire.Facts(some, [fact], point))]
         return seqs
 
     async def batches(
         self, stores: PartitionStores, spans: AsyncIterator[SeqRange], *, passes_over_gone: bool = False
     ) -> AsyncGenerator[list[wire.ReaderBatch]]:
-        """Like `runs`."""
-        async with aclosing(self.runs(stores, spans, passes_over_gone=passes_over_gone)) as pages:
-            async for runs in pages:
-                yield [reader_batch_of([run]) for run in runs]
-
-    async def runs(
-        self, stores: PartitionStores, spans: AsyncIterator[SeqRange], *, passes_over_gone: bool = False
-    ) -> AsyncGenerator[list[Run]]:
-        """Yield the runs of all seq ranges in order, about a page at a time. Sessions must be in the partition of `stores`.
+        """Yield all seq ranges in order, a response at a time. Each batch has one session, which `stores` must have.
 
         Raises `HistoryTrimmed` for trimmed messages unless `passes_over_gone` is set.
         """
         limits = self._links.limits
         page_bytes = limits.history_bytes_max // PAGE_SHARE
         plan = ReadPlanner(page_bytes, limits.records_sessions_max, passes_over_gone=passes_over_gone)
-        pending: deque[tuple[list[Window], asyncio.Task[RecordsPage]]] = deque()
+        pending: deque[tuple[list[SeqRange], asyncio.Task[list[wire.HistoryPage]]]] = deque()
         ahead = 1
         is_more = True
         try:
@@ -465,17 +389,12 @@ def _edits_in(items: list[Any]) -> list[Edit]:
     return [edit._replace(kind=kind) for kind, edit in records if isinstance(edit, Edit)]
 
 
-def _ask(stores: PartitionStores, windows: list[Window]) -> asyncio.Task[RecordsPage]:
-    def read(response: Any) -> RecordsPage:
-        page = parse_records_page(response)
-        if (problem := page_problem(windows, page)) is not None:
-            raise Unavailable(problem)
-        return page
-
-    return asyncio.ensure_future(stores.ask(read, wire.Records([window.piece for window in windows])))
+def _ask(stores: PartitionStores, windows: list[SeqRange]) -> asyncio.Task[list[wire.HistoryPage]]:
+    request = wire.Pages([wire.PageRange(session, after, last - after) for session, after, last in windows], is_bulk=True)
+    return asyncio.ensure_future(stores.ask(partial(checked_pages, windows), request))
 
 
 async def each(spans: Iterable[SeqRange]) -> AsyncIterator[SeqRange]:
-    """Wrap an iterable of seq ranges as the async iterator that `BulkReader.runs` takes."""
+    """Wrap an iterable of seq ranges as the async iterator that `BulkReader.batches` takes."""
     for span in spans:
         yield span

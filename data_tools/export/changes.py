@@ -38,7 +38,7 @@ async def changed_in(
         return None
     found: list[SessionBounds] = []
     while rest := names[len(found) :]:
-        bounds = await stores.get(wire.Bounds(rest))
+        bounds = await stores.get(wire.Facts(rest, [wire.Fact.FIRST, wire.Fact.LAST]))
         found += (SessionBounds(name, *seqs) for name, seqs in zip(rest, bounds, strict=False))
     return found
 

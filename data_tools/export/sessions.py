@@ -232,7 +232,7 @@ async def _names_with_properties(stores: PartitionStores, count: int) -> AsyncIt
 
     start: str | None = ""
     while start is not None:
-        names, start = await stores.get(wire.WithProperties(start, count))
+        names, _, start = await stores.get(wire.Names(wire.Among.WITH_PROPERTIES, start, count))
         for name in names:
             if not name.startswith(RESERVED):
                 yield name

@@ -209,7 +209,7 @@ class MoveRound:
         """Return a session of the system, or "" if it has never been used."""
         parts = parts_of(self._client)
         for log in parts.links.known_layout.logs:
-            names, _ = await patiently(partial(parts.tables.stores_of(log).get, wire.Known("", 2)))
+            names, _, _ = await patiently(partial(parts.tables.stores_of(log).get, wire.Names(wire.Among.KNOWN, "", 2)))
             if name := next((one for one in names if not one.startswith(MOVE_STATE)), ""):
                 return name
         return ""

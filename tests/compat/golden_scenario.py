@@ -117,8 +117,8 @@ class Scenario:
     def until_bundled(self):
         def has_bundles(path):
             with closing(sqlite3.connect(f"{path.as_uri()}?mode=ro", uri=True)) as index:
-                has_table = index.execute("SELECT 1 FROM sqlite_master WHERE name = 'bundles'").fetchall()
-                return has_table and index.execute("SELECT 1 FROM bundles WHERE last LIKE 'small-%'").fetchall()
+                tables = index.execute("SELECT name FROM sqlite_master WHERE name IN ('bundles', 'entries')").fetchall()
+                return tables and index.execute(f"SELECT 1 FROM {tables[0][0]} WHERE last LIKE 'small-%'").fetchall()
 
         paths = [*self.root.glob("data/store-*/index.db")]
         eventually(lambda: len([*filter(has_bundles, paths)]) >= 3, DEADLINE_S, "three stores have bundles")

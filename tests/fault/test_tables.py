@@ -29,7 +29,7 @@ def test_table_is_complete_when_its_store_is_killed_during_the_read(tmp_path: Pa
         killed = set()
         for _ in range(2):
             stores, bodies = parts_of(client).tables.stores_of(0), list[bytes]()
-            async for runs in parts_of(client).tables.runs(stores, all_of("big", MESSAGES)):
+            async for runs in parts_of(client).tables.batches(stores, all_of("big", MESSAGES)):
                 if not bodies:  # Further pages are in flight.
                     killed.add(stores.serving)
                     system.kill(name_of(system, stores.serving))
@@ -47,7 +47,7 @@ def test_table_does_not_wait_for_a_store_that_is_paused(tmp_path: Path) -> None:
         async with system.client("bob", limits=NO_TIMEOUTS) as client, system.client("carol", limits=NO_TIMEOUTS) as fresh:
             await asyncio.gather(*(client.send("small", b"%d" % number) for number in range(100)))
             stores = parts_of(client).tables.stores_of(0)
-            async for _ in parts_of(client).tables.runs(stores, all_of("small", 100)):
+            async for _ in parts_of(client).tables.batches(stores, all_of("small", 100)):
                 pass
             system.pause(name_of(system, stores.serving))
             for reader in (client, fresh):  # The fresh client has no connection to the store yet.

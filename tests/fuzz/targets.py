@@ -46,7 +46,6 @@ from trilogue.actors.runtime.event_log import line_of, read_logs
 from trilogue.cli.operations.certs import issue
 from trilogue.client import Prefix, Rights, new_token
 from trilogue.client.connection.discovery import split_addresses
-from trilogue.client.reading.bulk import unpack_runs
 from trilogue.cluster.config.settings import settings_of
 from trilogue.cluster.files import ClusterRecord, Places, actor_names, fields_of, read_record, read_run_file
 from trilogue.cluster.gateway import Gateway
@@ -178,7 +177,7 @@ def _frame(payload: bytes, index: int = 1, prev_crc: int = 0, flags: int = 0) ->
 
 def payloads(data: bytes) -> None:
     """Decode frames, their records, journal control records and register values."""
-    for read in (unpack_records, unpack_runs, decode_record, lambda one: header_of(one, MIB)):
+    for read in (unpack_records, decode_record, lambda one: header_of(one, MIB)):
         with suppress(ProtocolError):
             read(data)
     for bit in range(8):

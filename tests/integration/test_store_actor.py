@@ -168,7 +168,7 @@ def test_store_that_joins_late_serves_the_whole_log_once_it_is_backfilled(
         await world.heard(wire.Stored(0, 2, 20, crc(LOG[19])))
         assert await writer.request(wire.Frames(11, 12).at(0)) == LOG[10:12]
         assert await writer.request(wire.Frames(10, 12).at(0)) == []
-        for read in wire.States([]), wire.Runs("s", 0, 10), wire.Recall("s", SENDER, 1, 1):
+        for read in wire.States([]), wire.Pages([wire.PageRange("s", 0, 10)]), wire.Recalls([("s", SENDER, 1, 1)]):
             with pytest.raises(Refused, match="from frame 11 on only") as refused:
                 await writer.request(read.at(0, 19))
             assert refused.value.code == Code.UNAVAILABLE
@@ -181,8 +181,8 @@ def test_store_that_joins_late_serves_the_whole_log_once_it_is_backfilled(
             assert await writer.request(wire.Frames(1, 20).at(0)) == LOG
             states = await writer.request(wire.States([["s", [SENDER], []], ["unknown", [], []]]).at(0, 20))
             assert states[1:] == (20, [[20, {SENDER: 20}, True, {}, False], [0, {}, True, {}, False]], [])
-            runs = await writer.request(wire.Runs("s", 4, 2).at(0, 20))
-            assert [body for one in runs for body in one[7]] == [b"message 5", b"message 6"]
+            [page] = await writer.request(wire.Pages([wire.PageRange("s", 4, 2)]).at(0, 20))
+            assert page.bodies == [b"message 5", b"message 6"]
             assert await writer.request(wire.Fence(0, 2, "w", "h:1")) == (
                 19,
                 True,
@@ -223,8 +223,8 @@ def test_damaged_store_keeps_its_intact_frames_while_it_is_backfilled(
         assert await writer.request(wire.Lacks(0)) == (5, 4, crc(LOG[3]))
         assert await writer.request(wire.Fill(0, 3, "w", [LOG[3]])) == (1, 0, 0)
         assert await writer.request(wire.Frames(1, 20).at(0)) == LOG
-        runs = await writer.request(wire.Runs("s", 0, 20).at(0, 20))
-        assert [one[4] for one in runs] == [*range(1, 21)]
+        [page] = await writer.request(wire.Pages([wire.PageRange("s", 0, 20)]).at(0, 20))
+        assert (page.first_seq, page.last_seq, len(page)) == (1, 20, 20)
 
     run(scenario)
 

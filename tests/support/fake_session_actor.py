@@ -11,8 +11,6 @@ import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from typing import Any
 
-import msgpack
-
 from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import Server
@@ -299,29 +297,29 @@ class FakeSessionActor:
                 return [[self._head(session), 0] for session in sessions]
             case wire.Holders():
                 return [1, [self.server.address]]  # The fake also acts as the store.
-            case wire.Records(pieces):
-                records = [run for session, after, last, _ in pieces for run in self.runs(session, after, last - after)]
-                return [b"".join(map(msgpack.packb, records[: self.page_messages])), None]
+            case wire.Pages(wanted):
+                most = self.page_messages
+                return [page_of(self.runs(session, after, min(limit, most))) for session, after, limit, _ in wanted[:most]]
             case wire.Mark():
                 return [[1, 7], self.epoch]
-            case wire.Deleted(sessions):
-                return [0] * len(sessions)
+            case wire.Facts(sessions, [wire.Fact.DELETED_UPTO]):
+                return [[0]] * len(sessions)
             case wire.States(asked, upto=upto):
                 return [0, upto, [[self._head(session), {}, False, {}, False] for session, _, _ in asked], []]
             case wire.ChangedSessions():
                 return None  # Any session may have changed.
             case wire.Seek():
                 return [1, []]
-            case wire.Known(start) | wire.WithProperties(start):
-                return [sorted(name for name in cluster.sessions if name >= start), None]
+            case wire.Names(wire.Among.KNOWN | wire.Among.WITH_PROPERTIES, start):
+                return [sorted(name for name in cluster.sessions if name >= start), [], None]
             case wire.Status():
                 return {"keep_rules": [], "keep_s": 0, "keep_bytes": 0}
             case wire.Edits() | wire.Keys():
                 return [[], None]
-            case wire.Sessions(above):
-                named = sorted(name for name in cluster.sessions if name > above)
-                page = [[name, 1, len(cluster.sessions[name])] for name in named[: self.page_messages]]
-                return [page, named[self.page_messages - 1] if len(named) > self.page_messages else ""]
+            case wire.Names(_, start):
+                named = sorted(name for name in cluster.sessions if name >= start)
+                page, rest = named[: self.page_messages], named[self.page_messages :]
+                return [page, [[1, len(cluster.sessions[name]), None] for name in page], rest[0] if rest else None]
             case wire.Subscribe(number, sessions, messages, size):
                 self._give(number, messages, size)
                 begun = []

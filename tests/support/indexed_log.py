@@ -7,6 +7,7 @@ from typing import Any
 from trilogue.actors.index.entries import RecordLocation
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.index.partition import PartitionIndex
+from trilogue.actors.protocol.format.blocks import as_stored
 from trilogue.actors.protocol.format.frames import decode_frame, encode_frame
 from trilogue.actors.protocol.format.records import KEYED, RUN, SKIP, Run, Skip, messages_of, pack_records
 from trilogue.actors.protocol.limits import Limits, tuned
@@ -41,7 +42,7 @@ class Log:
         for session_at, sender_at, count in steps:
             records.append(self._record(SESSIONS[session_at], SENDERS[sender_at], count))
             if count % 2:
-                self.append(records)
+                self.append(as_stored(records) if count < 5 else records)  # The latter is the form of earlier releases.
                 records = []
         self.append(records)
 

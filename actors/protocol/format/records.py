@@ -534,20 +534,6 @@ def headers_of(item: Sequence[Any]) -> Sequence[bytes]:
     return item[-1] if len(item) > fields else ()
 
 
-def unpack_runs(records: bytes) -> list[Run]:
-    """Unpack concatenated runs. Raises `ProtocolError` if the data contains anything else."""
-    unpacker = msgpack.Unpacker(raw=False, max_buffer_size=max(len(records), 1), strict_map_key=True)
-    unpacker.feed(records)
-    try:
-        runs = [unpack_record(item) for item in unpacker]
-    except (ValueError, msgpack.exceptions.UnpackException) as error:
-        raise ProtocolError(f"a record is not msgpack: {error}") from None
-    for run in runs:
-        if not isinstance(run, Run):
-            raise ProtocolError("the response to RECORDS has a record that is not a run")
-    return runs  # type: ignore[return-value]
-
-
 def run_of(item: Sequence[Any]) -> Run:
     """Convert an array that a reader has received to a `Run`, without validation. Raises `TypeError` for a wrong length."""
     return _new(HeadedRun, item) if len(item) == RUN_FIELDS + 1 else Run._make(item)

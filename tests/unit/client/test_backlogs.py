@@ -59,7 +59,7 @@ async def test_a_subscription_to_many_short_sessions_reads_their_pages_together(
             got = [await anext(reader) for _ in range(1200)]
     assert sorted(got, key=lambda one: one.session) == sorted(got, key=lambda one: (one.session, one.seq))
     assert {(one.session, one.body) for one in got} == {(name, body) for name in sessions for body in (b"1", b"2")}
-    assert asked[wire.Pages] + asked[wire.Runs] < 30
+    assert asked[wire.Pages] < 30
 
 
 @in_system

@@ -31,7 +31,15 @@ def test_only_these_messages_are_open_to_restricted_tokens():
 
 
 def test_a_message_that_declares_no_right_is_refused_to_a_token_with_every_right():
-    for message in wire.Take(0, 0), wire.Frames(1, 1).at(0), wire.Signal("room", "eve", b"1"), wire.Where({}):
+    for message in (
+        wire.Take(0, 0),
+        wire.Frames(1, 1).at(0),
+        wire.Names(wire.Among.KNOWN, ""),
+        wire.Names(wire.Among.EXISTING, ""),
+        wire.Facts(["room"], [wire.Fact.DELETED_UPTO, wire.Fact.LAST]),
+        wire.Signal("room", "eve", b"1"),
+        wire.Where({}),
+    ):
         assert "use the system's own token" in EVERY_RIGHT.refusal(message)
 
 
@@ -40,9 +48,9 @@ def about(session):
     both = ["room", session]
     return {
         "read": [
-            wire.History(session, 0, 1), wire.Newest(session, 1), wire.Heads(both), wire.Extents(both), wire.Deleted(both),
-            wire.Seek(0, both, 0, False, False), wire.Subscribe(1, [(one, 0) for one in both], 1, 1), wire.HeadsAt(both, 1),
-            wire.Records([wire.HistoryRange(one, 0, 1, True) for one in both]), wire.Edits(session, 0, None),
+            wire.History(session, 0, 1), wire.Newest(session, 1), wire.Heads(both), wire.Extents(both), wire.Facts(both, [wire.Fact.DELETED_UPTO]),
+            wire.Seek(0, both, 0, False, False), wire.Subscribe(1, [(one, 0) for one in both], 1, 1), wire.Facts(both, [wire.Fact.LAST_AT_FRAME], 1),
+            wire.Pages([wire.PageRange(one, 0, 1) for one in both]), wire.Edits(session, 0, None),
             wire.SentBy(session, "ann", 0),
         ],
         "trim": [wire.Trim(session, 1), wire.EndGrants(0, session)],
@@ -73,8 +81,8 @@ def test_the_edits_of_all_sessions_need_the_right_to_read_all():
         raw(wire.History, "room", 0, 1, -1), raw(wire.Credit, 1, 0, 0), raw(wire.Credit, 1, 1 << 32, 1), [999],
         raw(wire.Signal, "room", "ann", bytes(1025)), raw(wire.OwnCall, "A/1", 1, "other:events"), raw(wire.OwnCall, "A/1", 0),
         raw(wire.Append, 0, 1, "w", []), raw(wire.Fence, 0, 1 << 63, "w", ""), raw(wire.Join, 0, 1, "w", "", 1, 1, 5, []),
-        raw(wire.CatchUp, ["a", "b"], [0], 1, 1, 1, 0, 0), raw(wire.Records, [["room", 2, 1, True]], 1, 0, 0),
-        wire.Runs("room", 0, 1),
+        raw(wire.CatchUp, ["a", "b"], [0], 1, 1, 1, 0, 0), raw(wire.Pages, [["room", -1, 1, 1]], False, 1, 0, 0),
+        wire.Pages([wire.PageRange("room", 0, 1)]),
     ],
 )  # fmt: skip
 def test_a_message_outside_its_declaration_is_not_decoded(message):

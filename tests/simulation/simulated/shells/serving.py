@@ -45,7 +45,6 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
 )
 from trilogue.actors.protocol.sequencing.submissions import check_submit
 from trilogue.actors.protocol.timing.log_clock import ClockReading, LogClock
-from trilogue.actors.session.page_reads import page_of
 
 AGAIN_MS = 20
 TRIES = 3
@@ -186,9 +185,11 @@ class Serving(Process):
         [head] = heads
 
         def then(page: Any) -> None:
-            reply(*(([page_of(page), head],) if page is not None else ("no store answers", Code.UNAVAILABLE)))
+            reply(*(([page[0], head],) if page is not None else ("no store answers", Code.UNAVAILABLE)))
 
-        self._ask(then, wire.Runs(session, after, min(limit, head - after)).at(PARTITION, self.readable_upto()))
+        self._ask(
+            then, wire.Pages([wire.PageRange(session, after, min(limit, head - after))]).at(PARTITION, self.readable_upto())
+        )
 
     def _trim(self, reply: Callable[..., None], session: str, before: int, heads: list[int] | None) -> None:
         if heads is None:
@@ -245,10 +246,11 @@ class Serving(Process):
             if page is None:
                 self.world.at(AGAIN_MS, self, self._read_page, order)
                 return
+            [page] = page
             if isinstance(page, int):
                 self._send_effects(self.subscriptions.handle(subscriptions.PageTrimmedEvent(session, after, page)))
                 return
-            self._want([session], partial(ended, page_of(page)))
+            self._want([session], partial(ended, page))
 
         def ended(batch: Any, heads: list[int] | None) -> None:
             if heads is None:
@@ -256,7 +258,10 @@ class Serving(Process):
             else:
                 self._send_effects(self.subscriptions.handle(subscriptions.PageReadEvent(session, after, batch, heads[0])))
 
-        self._ask(then, wire.Runs(session, after, order.messages, order.size_bytes).at(PARTITION, self.readable_upto()))
+        self._ask(
+            then,
+            wire.Pages([wire.PageRange(session, after, order.messages, order.size_bytes)]).at(PARTITION, self.readable_upto()),
+        )
 
     def readable_upto(self) -> int:
         """The last frame that may be read from stores on behalf of a reader."""
@@ -332,10 +337,11 @@ class Serving(Process):
         assert self.log is not None
 
         def then(page: Any) -> None:
-            records = None if page is None else [unpack_record(item) for item in page]
+            records = None if page is None else [unpack_record(item) for item in page[0]]
             self._decide(RecalledEvent(retry, records))
             self._plan_cut()
 
         self._ask(
-            then, wire.Recall(retry.session, retry.sender_id, retry.first_n, retry.last_n).at(PARTITION, self.log.committed)
+            then,
+            wire.Recalls([(retry.session, retry.sender_id, retry.first_n, retry.last_n)]).at(PARTITION, self.log.committed),
         )

@@ -13,6 +13,7 @@ from trilogue.actors.index.disk_index import DiskIndex
 from trilogue.actors.index.entries import RecordLocation
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.protocol.format import compacted_frame as compaction
+from trilogue.actors.protocol.format.blocks import reader_batch_of
 from trilogue.actors.protocol.format.compacted_frame import find_record, header_of
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.protocol.limits import Limits
@@ -319,10 +320,11 @@ class StoreProcess(Process):
                 frames = ((at, self.frames.by_index[at]) for at in range(upto, 0, -1))
                 with_messages = ((at, frame) for at, frame in frames if not compaction.holds_only_watermarks(frame))
                 return next((at for at, frame in with_messages if (compaction.last_stored(frame) or 0) < before_us), 0)
-            case wire.Runs(session, after, limit):
-                return index.runs(session, after, limit, 200, self._record)
-            case wire.Recall(session, sender_id, first_n, last_n):
-                return index.recall(session, sender_id, first_n, last_n, self._record)
+            case wire.Pages([(session, after, limit, _)]):
+                runs = index.runs(session, after, limit, 200, self._record)
+                return [runs if isinstance(runs, int) else reader_batch_of(runs) if runs else None]
+            case wire.Recalls([wanted]):
+                return [index.recall(*wanted, self._record)]
         raise AssertionError(f"an unexpected {read}")
 
     def _states(self, upto: int, asked: list[SessionStateQuery]) -> Any:

@@ -13,6 +13,7 @@ from trilogue.actors.protocol.delivery.pattern_pages import LogPosition, PageQue
 from trilogue.actors.protocol.format.records import EDIT, RUN, SKIP, messages_of
 from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.store.pattern_scan import PatternScan
+from trilogue.wire import Batch
 
 LITTLE_ROOM = tuned(TINY, index_decoded_bytes_max=250_000)
 
@@ -60,8 +61,8 @@ def test_reading_a_message_does_not_pass_the_entries_of_later_edits(monkeypatch:
         log.append([(SKIP, "s", SENDERS[1], n, 5), (EDIT, "s", seq, n, 5, None)])
     index, passed, places = log.index(), [], IndexPart.places
 
-    def noted(part: IndexPart, first: int = 0) -> Iterator[RecordLocation]:
-        for location in places(part, first):
+    def noted(part: IndexPart, *start: int) -> Iterator[RecordLocation]:
+        for location in places(part, *start):
             passed.append(location)
             yield location
 
@@ -70,11 +71,12 @@ def test_reading_a_message_does_not_pass_the_entries_of_later_edits(monkeypatch:
     assert len(passed) == 1
 
 
-def test_a_run_that_was_kept_without_its_bodies_is_read_again_for_them() -> None:
-    log = Bursts(runs=1, length=600, body_bytes=10)
-    log.append([(EDIT, "s", 7, 1, 5, None)])
+def test_a_block_is_read_once_for_all_its_sessions() -> None:
+    log, names = Bursts(runs=0, length=1, body_bytes=0), [f"s{k}" for k in range(100)]
+    log.append([Batch(names, "ann", SENDERS[0][1:], [1] * 100, [1] * 100, 5, 7, [name.encode() for name in names])])
     index = log.index()
-    assert [log.one(index, seq) for seq in (7, 8, 7)] == [(7, b"", "erased"), (8, log.bodies[8], ""), (7, b"", "erased")]
+    assert [index.runs(name, 0, 9, 999, log.read)[0].bodies for name in names] == [[name.encode()] for name in names]
+    assert log.read_bytes < len(log.frames[-1])
 
 
 def test_the_kept_runs_are_bounded() -> None:
@@ -89,12 +91,12 @@ def test_the_kept_runs_are_bounded() -> None:
 
 
 @pytest.mark.parametrize("body", [None, b"new"])
-def test_following_edits_reads_each_burst_once_even_if_the_bodies_do_not_fit(body: bytes | None) -> None:
+def test_following_edits_reads_each_burst_once(body: bytes | None) -> None:
     log = Bursts(runs=4, length=100, body_bytes=1_000)
     before = len(log.frames)
     log.edit_all(body)
     query = PageQuery(LogPosition(before), [["s"]], 1 << 30, ChangePosition(expiry_known=before + 1))
-    index = log.index(log.keeper(limits=LITTLE_ROOM))
+    index = log.index()
     entries, *_ = PatternScan(index, log.read, query, (), lambda: True).page(before + 1, log.frame)
     changes = [(one.seq, one.sent_at_us, one.body) for *_, change in entries for one in messages_of(change.item)]
     assert changes == [(seq, seq, body or b"") for seq in log.order]

@@ -19,7 +19,7 @@ from trilogue.wire import SessionStateQuery
 
 STEPS = [(k % 3, k % 2, 1 + k % 3) for k in range(40)]
 LOTS = 1 << 30
-TABLES = ("parts", "senders")
+TABLES = ("entries", "senders")
 
 
 class Reads:
@@ -114,10 +114,11 @@ def test_index_that_sqlite_cannot_read_is_rebuilt(tmp_path: Path, damage: Callab
 @pytest.mark.parametrize(
     "change",
     [
-        "UPDATE parts SET last_seq = last_seq + 1 WHERE session = 's'",
-        "UPDATE parts SET entries = zeroblob(length(entries)) WHERE session = 's'",
+        "UPDATE entries SET major = major + 1 WHERE last = 's'",
+        "UPDATE entries SET content = zeroblob(length(content)) WHERE last = 's'",
         "UPDATE senders SET last_n = last_n - 1 WHERE session = 's'",
-        "DELETE FROM parts WHERE session = 's' AND first_seq = 1",
+        "UPDATE filters SET words = zeroblob(length(words))",
+        "DELETE FROM entries WHERE id = 1",
     ],
 )
 def test_corrupted_row_is_never_used(tmp_path: Path, change: str) -> None:
@@ -140,11 +141,11 @@ def test_deleting_the_last_index_row_of_a_session_is_detected_as_damage(tmp_path
     log = Log(STEPS)
     written(log, tmp_path, 20)
     with sqlite3.connect(tmp_path / FILE) as database:
-        database.execute("DELETE FROM parts WHERE first_seq = (SELECT max(first_seq) FROM parts WHERE session = 's')")
+        database.execute("DELETE FROM entries WHERE id = (SELECT max(id) FROM entries WHERE last = 's')")
     database.close()
     index = log.index(log.keeper(tmp_path))
     with pytest.raises(DiskIndexDamaged, match="hole"):
-        index.states([SessionStateQuery("s", [], [])], 64, LOTS)
+        index.runs("s", 0, 1000, LOTS, log.read)
 
 
 def test_discarded_index_is_rebuilt_from_the_journal(tmp_path: Path) -> None:
@@ -223,18 +224,20 @@ def test_store_without_space_for_an_index_file_serves_from_memory(tmp_path: Path
 
 
 QUERIES = {
-    name: query for name, query in vars(disk_index).items() if isinstance(query, str) and query.startswith(("SELECT", "WITH"))
+    name: query.replace("{}", "trims")
+    for name, query in (vars(disk_index) | vars(DiskIndex.open(None, "m").entries)).items()
+    if isinstance(query, str) and query.startswith("SELECT") and name not in ("_HIGHEST", "_SENDERS")
 }
 
 
 @pytest.mark.parametrize("name", QUERIES)
 def test_no_query_scans_a_potentially_large_table(name: str) -> None:
-    """Regression: SQLite reordered a join, so each page of a session scanned the trims of all other sessions."""
+    """SQLite may reorder a join, so that each page of a session scans the trims of all other sessions."""
     query = QUERIES[name]
     arguments = [1] * max([int(number) for number in re.findall(r"[?](\d)", query)] or [query.count("?")])
     plan = [row[3] for row in DiskIndex.open(None, "m").database.execute(f"EXPLAIN QUERY PLAN {query}", arguments)]
     assert [step for step in plan if step.startswith("SCAN") and step not in ("SCAN segments", "SCAN names")] == []
-    assert not any("TEMP B-TREE FOR GROUP BY" in step for step in plan)
+    assert not any("TEMP B-TREE" in step for step in plan)
 
 
 def test_trimmed_sessions_are_listed_in_name_order_with_their_first_available_seq() -> None:
@@ -257,6 +260,7 @@ def test_the_cost_of_looking_up_a_sender_does_not_grow_with_the_other_senders(tm
         log = Log([])
         log.append([Run(RUN, "s", f"sender-{k}", 1, k + 1, 5, [7], [b""]) for k in range(senders)])
         index = log.index(log.keeper(tmp_path / str(senders)))
+        index.states([SessionStateQuery("s", [], [])], 64, LOTS)
         with cProfile.Profile() as profile:
             [state] = index.states([SessionStateQuery("s", ["sender-99"], [])], 64, LOTS)[2]
         assert state[:3] == [senders, {"sender-99": 1}, False]

@@ -18,9 +18,9 @@ NAMES = [f"s-{k}" for k in range(12)]
 class Store:
     """The indexes of two partitions, and their expected contents."""
 
-    def __init__(self, directory: Path, filters_max: int) -> None:
+    def __init__(self, directory: Path, bytes_max: int) -> None:
         self.logs, self.heads = [Log([]), Log([])], [Counter[str](), Counter[str]()]
-        self._directory, self._limits = directory, tuned(TINY, index_filters_max=filters_max)
+        self._directory, self._limits = directory, tuned(TINY, index_filters_bytes_max=bytes_max)
         self.open()
 
     def open(self) -> None:
@@ -39,27 +39,30 @@ class Store:
         return [state[0] for state in states]
 
 
-@pytest.mark.parametrize("filters_max", [1, 3, 64])
+@pytest.mark.parametrize("bytes_max", [0, 50, 1 << 20])
 @pytest.mark.guarantee("G3")
-def test_sessions_are_still_found_after_index_merges_restarts_and_filter_evictions(tmp_path: Path, filters_max: int) -> None:
-    dice, store = Random(filters_max), Store(tmp_path, filters_max)
+def test_sessions_are_still_found_after_index_merges_restarts_and_without_room_for_filters(
+    tmp_path: Path, bytes_max: int
+) -> None:
+    dice, store = Random(bytes_max), Store(tmp_path, bytes_max)
     for _ in range(80):
         if dice.random() < 0.1:
             store.keeper.close()
             store.open()
         store.write(dice.randrange(2), dice.sample(NAMES, 2))
         assert [store.told(p, NAMES) for p in (0, 1)] == [[heads[name] for name in NAMES] for heads in store.heads]
-        assert len(store.keeper.disk_index.filters) <= filters_max
     store.keeper.close()
 
 
 def test_filters_avoid_the_database_query_for_most_unknown_sessions(tmp_path: Path) -> None:
-    store, queries = Store(tmp_path, 64), list[str]()
+    store, queries = Store(tmp_path, 1 << 20), list[str]()
     there = [[f"{part}-{k}" for k in range(400)] for part in range(3)]
     for names in there:
         store.write(0, names)
+    store.keeper.close()
+    store.open()
     assert [store.told(0, names) for names in there] == [[1] * 400] * 3
     store.keeper.disk_index.database.set_trace_callback(queries.append)
-    assert store.told(0, [f"new-{k}" for k in range(2_000)]) == [0] * 2_000
-    assert len(queries) < 400, "about 60 are expected, and 2,000 without filters"
+    assert store.told(0, [f"{k % 3}-{k}-new" for k in range(2_000)]) == [0] * 2_000
+    assert len(queries) < 100
     store.keeper.close()

@@ -1,17 +1,14 @@
 """The index has only hashes of idempotency keys, and the journal decides what they mean."""
 
 import contextlib
-import hashlib
-import sqlite3
 import zlib
 
 import pytest
 
 from indexed_log import FOR_EVER, TINY, Log
-from trilogue.actors.index import bundles
+from trilogue.actors.index.entries import SEQ_WORD
 from trilogue.actors.index.key_pages import valid_keys
-from trilogue.actors.index.rows import crc_of
-from trilogue.actors.protocol.errors import Corrupt, ProtocolError, Unavailable
+from trilogue.actors.protocol.errors import Corrupt, ProtocolError
 from trilogue.actors.protocol.format.records import KEYED
 from trilogue.actors.protocol.limits import tuned
 
@@ -106,8 +103,8 @@ def test_an_unreadable_record_fails_only_the_search_for_its_own_key():
 
 @pytest.mark.guarantee("G5")
 @pytest.mark.parametrize("has_room", [True, False])
-def test_after_a_restart_new_keys_soon_need_few_queries(tmp_path, has_room):
-    limits = tuned(TINY, index_key_filters_bytes_max=LOTS if has_room else 0)
+def test_after_a_restart_new_keys_need_few_queries(tmp_path, has_room):
+    limits = tuned(TINY, index_filters_bytes_max=LOTS if has_room else 0)
     indexed(log := log_of(stored := numbered(2000)), flushed=True, directory=tmp_path).close()
     with contextlib.closing(log.keeper(tmp_path, limits=limits)) as keeper:
         for turn in range(2):
@@ -123,7 +120,7 @@ def test_removing_the_first_keys_of_sessions_leaves_all_others():
     keeper = indexed(log_of(*(numbered(1 + 3 * k, name) for k, name in enumerate(names))), flushed=True)
     [segment] = keeper.disk_index.segments
     for name in names[::2]:
-        keeper.disk_index.keys.remove(segment.id, name, 20)
+        keeper.disk_index.keys.remove(segment.id, name, SEQ_WORD, 20)
     listed = [(session, seq) for session, seq, _ in keeper.of(0).keys.after("", 0)]
     assert listed == [(name, seq) for k, name in enumerate(names) for seq in range(1, 2 + 3 * k) if k % 2 or seq >= 20]
 
@@ -144,24 +141,11 @@ def test_pages_list_each_valid_key_once_while_more_are_stored():
 
 
 @pytest.mark.guarantee("G5")
-def test_a_search_waits_only_briefly_for_the_keys_of_format_10_and_a_restart_resumes_their_conversion(tmp_path):
-    limits = tuned(TINY, index_conversion_steps_max=2)
-    names = [f"s-{k:02}" for k in range(20)]
-    keeper = indexed(log := log_of(*(numbered(4, name) for name in names)), flushed=True, directory=tmp_path)
-    digest = hashlib.blake2b(digest_size=16).digest()
-    rows = [(name, key, seq, NOW_US, digest) for name in names for seq, (_, key) in enumerate(numbered(4), 1)]
-    database = keeper.disk_index.database
-    database.executescript("DROP TABLE key_bundles; PRAGMA user_version = 10")
-    database.executemany("INSERT INTO keys VALUES (1, ?, ?, ?, ?, ?, ?)", [(*row, crc_of(*row)) for row in rows])
-    keeper.close()
-    for _ in range(3):
-        with contextlib.closing(log.keeper(tmp_path, limits=limits)) as keeper:
-            assert keeper.of(0).keys.exist(names[-1])
-            assert keeper.of(0).states([(names[0], [], [])], 64, LOTS)[2][0][0] == 4
-            with pytest.raises(Unavailable, match="converting"):
-                seqs_of(keeper.of(0), names[-1], "key-2")
-    with contextlib.closing(log.keeper(tmp_path, limits=limits)) as keeper:
-        keeper.tidy(FOR_EVER, rest=True)
-        assert [seqs_of(keeper.of(0), name, "key-2") for name in names] == [{"key-2": 2}] * len(names)
-    with contextlib.closing(sqlite3.connect(tmp_path / "index.db")) as database:
-        assert database.execute("PRAGMA user_version").fetchall() == [(bundles.FORMAT_WITH_BUNDLES,)]
+@pytest.mark.parametrize("flushed", [False, True])
+def test_a_lookup_of_many_sessions_reads_only_the_records_of_the_keys_that_it_names(flushed):
+    names = [f"s-{k:03}" for k in range(100)]
+    keeper = indexed(log_of(*(numbered(2, name) for name in names)), flushed=flushed)
+    reads = counting_reads(keeper)
+    states = keeper.of(0).states([(name, [], ["key-2" if name == "s-007" else "new"]) for name in names], 64, LOTS)[2]
+    assert [(k, keys["key-2"][0]) for k, (_, _, _, keys, _) in enumerate(states) if keys] == [(7, 2)]
+    assert (len(reads), any(is_whole for *_, is_whole in states)) == (1, False)

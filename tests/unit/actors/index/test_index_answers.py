@@ -10,12 +10,12 @@ from hypothesis import strategies as st
 from indexed_log import FOR_EVER, SENDERS, SESSIONS, TINY, Log
 from trilogue.actors.index.disk_index import DiskIndexDamaged
 from trilogue.actors.index.partition import PartitionIndex
+from trilogue.actors.index.search import list_names
 from trilogue.actors.protocol.format.records import FLOOR, RUN, TRIM, LowWatermark, Run, TrimRecord, messages_of
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.limits import Limits, tuned
 from trilogue.actors.protocol.messages import Message
-from trilogue.client.reading.bulk import parse_records_page
-from trilogue.wire import HistoryRange, SessionStateQuery
+from trilogue.wire import Among, SessionStateQuery
 
 LOTS = 1 << 30
 LOGS = st.lists(st.tuples(st.integers(0, 2), st.integers(0, 1), st.integers(0, 5)), max_size=25).map(Log)
@@ -62,41 +62,18 @@ def test_byte_limited_pages_follow_each_other_without_gaps(
     assert found == log.messages[session]
 
 
-@given(LOGS, CUTS, st.lists(st.tuples(st.sampled_from(SESSIONS), st.integers(0, 40), st.integers(0, 40)), max_size=3))
-def test_a_range_query_returns_the_runs_that_overlap_the_range(
-    log: Log, cuts: list[tuple[int, bool]], asked: list[tuple[str, int, int]]
-) -> None:
-    index = index_of(log, cuts)
-    for inside in (False, True):
-        pieces = [HistoryRange(session, after, after + count, inside) for session, after, count in asked]
-        expected = [
-            run
-            for session, after, last, _ in pieces
-            for run in log.index().runs(session, 0, LOTS, LOTS, log.read)
-            if after < run.first_seq <= last
-            or (inside and run.first_seq <= after < last and run.first_seq + len(run.bodies) > after + 1)
-        ]
-        assert parse_records_page(index.records(pieces, lambda size: True, log.read))[::2] == (expected, None)
-        found = parse_records_page(index.records(pieces, lambda size: False, log.read)).runs
-        assert found == expected[:1], "a page that has no room has one run"
-
-
-def test_a_record_of_another_session_is_never_returned() -> None:
-    log = Log([(0, 0, 3), (1, 0, 3)])
-    read = list[bytes]()
-    log.index().records(
-        [HistoryRange("t", 0, 9, True)], lambda size: True, lambda *place: read.append(log.read(*place)) or read[0]
-    )
+@pytest.mark.parametrize("count", [3, 5], ids=["block", "run"])
+def test_a_record_of_another_session_is_never_returned(count: int) -> None:
+    log = Log([(2, 0, count), (0, 0, count)])
+    other = log.read("ü", next(log.index().locations_from("ü", 1)))
     with pytest.raises(DiskIndexDamaged, match="another record"):
-        log.index().records([HistoryRange("s", 0, 9, True)], lambda size: True, lambda *_: read[0])
+        log.index().runs("s", 0, 9, LOTS, lambda *_: other)
 
 
 @given(LOGS, CUTS, st.sampled_from(SESSIONS), st.integers(1, 40), st.integers(0, 40), st.booleans())
 def test_a_query_for_trimmed_messages_reports_the_first_remaining_seq(
     log: Log, cuts: list[tuple[int, bool]], session: str, before: int, after: int, by_floor: bool
 ) -> None:
-    whole = log.index().runs(session, 0, LOTS, LOTS, log.read)
-    assert isinstance(whole, list)
     last_seq, floor = len(log.messages[session]), min(before, len(log.frames))
     if by_floor and floor:
         log.append([LowWatermark(FLOOR, floor, 9)])
@@ -104,16 +81,13 @@ def test_a_query_for_trimmed_messages_reports_the_first_remaining_seq(
         log.append([TrimRecord(TRIM, session, min(before, last_seq + 1), 9)])
     index = index_of(log, cuts)
     first = index.first_available(session)
-    [listed] = [item for item in index.sessions("", 99, lambda size: True)[0] if item[0] == session] or [[session, first, 0]]
-    assert listed == [session, first, last_seq]
-    page = parse_records_page(
-        index.records([HistoryRange(session, after, max(after, last_seq), True)], lambda size: True, log.read)
-    )
-    wanted = [run for run in whole if after + 1 < run.first_seq + len(run.bodies)] if after < last_seq else []
-    if wanted and max(wanted[0].first_seq, after + 1) < first:
-        assert (page.runs, page.gone) == ([], [session, first])
+    names, extents, _ = list_names(index, Among.WITH_MESSAGES, None, session, 1, bool)
+    assert session not in names or extents[0][:2] == (first, last_seq)
+    page = index.runs(session, after, LOTS, LOTS, log.read)
+    if after + 1 < first:
+        assert page == first
     else:
-        assert (page.runs, page.gone) == (wanted, None)
+        assert [message for run in page for message in messages_of(run)] == log.messages[session][after:]
 
 
 @given(LOGS, CUTS, st.integers(1, 3), st.booleans())
@@ -121,16 +95,14 @@ def test_session_list_has_every_non_empty_session_sorted_by_name(
     log: Log, cuts: list[tuple[int, bool]], count: int, in_time: bool
 ) -> None:
     index = index_of(log, cuts)
-    found, above = list[list[Any]](), ""
-    while True:
-        page, next_above = index.sessions(above, count, lambda examined: in_time)
-        assert len(page) <= count
-        found += page
-        if not next_above:
-            break
-        assert next_above > above
-        above = next_above
-    assert found == [[name, 1, len(log.messages[name])] for name in sorted(SESSIONS) if log.messages[name]]
+    found, start = [], ""
+    while start is not None:
+        names, extents, following = list_names(index, Among.WITH_MESSAGES, None, start, count, lambda examined: in_time)
+        assert len(names) <= count
+        assert following is None or following > start
+        found += zip(names, extents, strict=True)
+        start = following
+    assert found == [(name, (1, len(log.messages[name]), 5)) for name in sorted(SESSIONS) if log.messages[name]]
 
 
 @given(LOGS, CUTS, st.sampled_from(SESSIONS), st.sampled_from(SENDERS), st.data())
@@ -209,7 +181,7 @@ def test_merging_leaves_few_index_segments_and_they_never_overlap(log: Log) -> N
     assert all(levels.count(level) < 2 for level in range(3))
     held = {
         row[0]
-        for table in ("parts", "senders", "bundles", "key_bundles")
+        for table in ("entries", "senders", "keys", "filters")
         if segments
         for row in keeper.disk_index.database.execute(f"SELECT segment FROM {table}")
     }
@@ -236,24 +208,12 @@ def test_last_n_of_a_sender_is_found_both_in_memory_and_on_disk() -> None:
         assert (found, whole) == ({SENDERS[1]: last_n}, upto == 1)
 
 
-def test_two_senders_whose_ids_have_the_same_crc_are_distinguished(monkeypatch: pytest.MonkeyPatch) -> None:
-    from trilogue.actors.index import disk_index, disk_writer, recent_sessions
-
-    for module in (disk_index, disk_writer, recent_sessions):
-        monkeypatch.setattr(module, "sender_crc", lambda _: 5)
-    log = Log([(0, 0, 2), (0, 1, 2), (0, 0, 1)])
-    keeper = log.keeper()
-    index = log.index(keeper)
-    keeper.tidy(FOR_EVER, rest=True)
-    assert [record.sender_id for record in index.recall("s", SENDERS[1], 1, 2, log.read)] == [SENDERS[1]]
-
-
 @pytest.mark.guarantee("G3")
 def test_gap_in_the_seqs_of_a_session_breaks_an_invariant() -> None:
     log = Log([(0, 0, 1), (0, 0, 1)])
     keeper = log.keeper()
     with pytest.raises(InvariantBroken, match="gap at seq 2"):
-        keeper.of(0).catch_up(1, lambda _: log.frames[1])
+        keeper.of(0).take(log.frames[1])
 
 
 def test_a_page_of_sessions_that_ends_early_has_read_only_a_few_names() -> None:
@@ -265,6 +225,6 @@ def test_a_page_of_sessions_that_ends_early_has_read_only_a_few_names() -> None:
     keeper.tidy(FOR_EVER, rest=True)
     steps = []
     keeper.disk_index.database.set_progress_handler(lambda: steps.append(1), 1)
-    page = index.sessions(names[99], 4_096, lambda examined: examined < 3)
-    assert page == [[[name, 1, 1] for name in names[100:103]], names[102]]
+    page = list_names(index, Among.WITH_MESSAGES, None, names[100], 4_096, lambda examined: examined < 3)
+    assert page == (names[100:103], [(1, 1, 5)] * 3, f"{names[102]}\0")
     assert 0 < len(steps) < 1_000

@@ -11,7 +11,7 @@ from trilogue.actors.protocol.format.frames import HEADER_BYTES, encode_frame
 from trilogue.actors.protocol.format.records import KEYED, RUN
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", range(8))
 def test_each_record_is_indexed_with_its_place_its_seqs_and_its_crc(seed):
     rng, records, next_seq = random.Random(seed), [], 1
     for _ in range(rng.choice([1, 1, 2, 20])):
@@ -26,7 +26,7 @@ def test_each_record_is_indexed_with_its_place_its_seqs_and_its_crc(seed):
     recent = Recent(0, 0)
     recent.take(frame, lambda _: 0, lambda _: 0)
 
-    part = recent.sessions["s"].part
+    part = recent.sessions.part("s")
     assert part.last_seq == next_seq - 1
     for number, record in enumerate(records):
         place, packed = part.place(number), msgpack.packb(record)

@@ -7,18 +7,26 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from indexed_log import FOR_EVER, SENDERS, TINY, Log
-from trilogue.actors.index.disk_index import part_crc
-from trilogue.actors.index.search import find_times, list_sessions
+from indexed_log import FOR_EVER, SENDERS, Log
+from trilogue.actors.index.search import fact_of, list_names
 from trilogue.actors.protocol.format.records import GONE, RUN, SKIP, TRIM
-from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.protocol.name_filter import NameFilter
+from trilogue.wire import Among, Fact
 
 pytestmark = pytest.mark.quick
 
 NAMES = st.text("ab*[]\0ü\U0010ffff", min_size=1, max_size=3) | st.sampled_from(["$trilogue/a", "~read/a", "$", "~read0"])
 PATTERNS = st.text("ab*?[]!", min_size=1, max_size=5) | NAMES.map(glob.escape) | NAMES.map(lambda name: glob.escape(name) + "*")
 FILTERS = st.tuples(st.just("*") | PATTERNS, st.just("") | NAMES, st.none() | st.lists(PATTERNS, max_size=4).map(tuple))
+
+
+def list_sessions(index, *asked):
+    names, extents, following = list_names(index, Among.EXISTING, *asked)
+    return [[[name, *extent] for name, extent in zip(names, extents, strict=True)], following]
+
+
+def seqs_at(index, session, time_us):
+    return [fact_of(index, session, fact, time_us, index.upto) for fact in (Fact.FIRST, Fact.FIRST_SINCE, Fact.LAST)]
 
 
 def log_of(runs, flushes=()):
@@ -36,7 +44,7 @@ def log_of(runs, flushes=()):
             keeper._wrote_at = -FOR_EVER
             keeper.tidy(FOR_EVER, rest=True)
         elif k % 5 == 0:  # A listing at this point must not hide sessions that are added later.
-            list_sessions(log.index(keeper), NameFilter("*"), "", 1, lambda _: True, log.read)
+            list_sessions(log.index(keeper), NameFilter("*"), "", 1, lambda _: True)
     return log, log.index(keeper), times
 
 
@@ -48,11 +56,11 @@ def log_of(runs, flushes=()):
     st.integers(1, 5),
 )  # fmt: skip
 def test_a_paged_listing_returns_exactly_the_selected_sessions_for_any_page_size(sent, flushes, filters, size):
-    log, index, times = log_of([(session, count, 10 + k) for k, (session, count) in enumerate(sent)], flushes)
+    _, index, times = log_of([(session, count, 10 + k) for k, (session, count) in enumerate(sent)], flushes)
     for pattern, prefix, readable in filters:
         found, start = [], ""
         while start is not None:
-            page, start = list_sessions(index, NameFilter(pattern, prefix, readable), start, 3, size.__gt__, log.read)
+            page, start = list_sessions(index, NameFilter(pattern, prefix, readable), start, 3, size.__gt__)
             found += page
         assert found == [
             [name, 1, len(own), own[-1]]
@@ -66,11 +74,11 @@ def test_a_paged_listing_returns_exactly_the_selected_sessions_for_any_page_size
 def test_a_listing_examines_only_the_names_that_start_with_its_prefix(flushes):
     """It also skips internal sessions."""
     names = [f"{start}{k:03}" for k in range(300) for start in ("$trilogue/", "a", "b")]
-    log, index, _ = log_of([(name, 1, 1) for name in names], flushes)
+    _, index, _ = log_of([(name, 1, 1) for name in names], flushes)
     for wanted, first in ((NameFilter("*"), "a000"), (NameFilter("b2*"), "b200"), (NameFilter("*", "", ("b1*", "x")), "b100")):
-        page, _ = list_sessions(index, wanted, "", 100, lambda examined: examined < 102, log.read)
+        page, _ = list_sessions(index, wanted, "", 100, lambda examined: examined < 102)
         assert [one[0] for one in page] == [f"{first[:2]}{k:02}" for k in range(100)]
-    assert list_sessions(index, NameFilter("*z"), "a", 100, lambda examined: examined < 50, log.read) == [[], "a049\0"]
+    assert list_sessions(index, NameFilter("*z"), "a", 100, lambda examined: examined < 50) == [[], "a049\0"]
 
 
 @pytest.mark.guarantee("G15")
@@ -85,44 +93,29 @@ def test_a_search_by_time_finds_the_first_untrimmed_message_at_or_after_that_tim
     own = times.get("s", [])
     first = data.draw(st.integers(1, len(own) + 1))
     log.append([(TRIM, "s", first, 99)])
-    index.catch_up(len(log.frames), log.frame)
+    for frame in log.frames[index.upto :]:
+        index.take(frame)
     for time_us in range(max(own, default=0) + 2):
         seq = next((seq for seq, at in enumerate(own, 1) if at >= time_us and seq >= first), len(own) + 1)
-        assert find_times(index, ["s", "t"], time_us, False, lambda _: True, log.read) == [[first, seq, len(own)], [1, 1, 0]]
+        assert [seqs_at(index, name, time_us) for name in "st"] == [[first, seq, len(own)], [1, 1, 0]]
 
 
 @pytest.mark.parametrize("flushes", [(), (20,), (101,)])
-def test_a_listing_reads_no_records(flushes):
-    log, index, _ = log_of([*(("long", 1, 1 + k) for k in range(100)), ("short", 2, 200), ("short", 0, 201)], flushes)
-    reads = []
-    page, _ = list_sessions(index, NameFilter("*"), "", 5, lambda _: True, lambda *at: reads.append(at) or log.read(*at))
-    assert (page, reads) == ([["long", 1, 100, 100], ["short", 1, 2, 200]], [])
+def test_a_listing_has_the_time_of_the_last_message_even_after_a_skip(flushes):
+    _, index, _ = log_of([*(("long", 1, 1 + k) for k in range(100)), ("short", 2, 200), ("short", 0, 201)], flushes)
+    assert list_sessions(index, NameFilter("*"), "", 5, bool) == [[["long", 1, 100, 100], ["short", 1, 2, 200]], None]
 
 
-def test_a_listing_falls_back_to_the_journal_for_timestamps_missing_from_the_index():
-    """An index of format 7 has no bundles, and lacks the time of a session's last message."""
-    log = Log([])
-    log.append([(RUN, "s", SENDERS[0], 1, 1, 17, [0], [b""])])
-    index = log.index(keeper := log.keeper(limits=tuned(TINY, index_bundled_entries_max=0)))
-    keeper.tidy(FOR_EVER, rest=True)
-    database = keeper.disk_index.database
-    [(*key, entries)] = database.execute("SELECT session, first_seq, at, last_seq, entries FROM parts")
-    database.execute("UPDATE parts SET entries = ?, crc = ?", (entries[:40], part_crc(*key, entries[:40])))
-    assert list_sessions(index, NameFilter("*"), "", 5, lambda _: True, log.read) == [[["s", 1, 1, 17]], None]
-
-
-def test_a_search_reads_few_records_of_a_long_session():
-    log, index, _ = log_of([("s", 1, 1 + k) for k in range(1024)], [500])
-    reads = []
-    assert find_times(index, ["s"], 333, False, lambda _: True, lambda *at: reads.append(at) or log.read(*at)) == [
-        [1, 333, 1024]
-    ]
-    assert len(reads) <= 11
+def test_a_search_reads_few_bundles_of_a_long_session():
+    _, index, _ = log_of([("s", 1, 1 + k) for k in range(1024)], [500])
+    index._disk_index.database.set_trace_callback((statements := []).append)
+    assert seqs_at(index, "s", 333) == [1, 333, 1024]
+    assert len(statements) <= 15
 
 
 def test_a_search_by_time_finds_the_messages_before_a_lost_run():
     log = Log([])
     runs = [(RUN, "s", SENDERS[0], seq, seq, 10 * seq, [0], [b""]) for seq in range(1, 6)]
     log.append([*runs[:2], (GONE, "s", SENDERS[0], 3, 3, 0, 1, []), *runs[3:]])
-    found = [find_times(log.index(), ["s"], time_us, False, lambda _: True, log.read)[0][1] for time_us in (10, 20, 21, 41, 51)]
+    found = [seqs_at(log.index(), "s", time_us)[1] for time_us in (10, 20, 21, 41, 51)]
     assert found == [1, 2, 3, 5, 6]

@@ -90,7 +90,7 @@ async def test_read_only_token_permits_only_reads_on_every_port(system: System) 
         for request in (
             wire.Status(), wire.Take(0, 0), wire.Fence(0, 9, "eve", ""), wire.Frames(1, 1).at(0),
             wire.Where({"store-1": "evil:1"}), wire.Trim("room", 1), wire.History("$trilogue/commits/a", 0, 1),
-            wire.Records([wire.HistoryRange("$trilogue/commits/a", 0, 1, True)]).at(0, 1),
+            wire.Pages([wire.PageRange("$trilogue/commits/a", 0, 1)]).at(0, 1),
         ):  # fmt: skip
             with pytest.raises(Forbidden):
                 await connection.request(request)
@@ -106,7 +106,7 @@ async def test_a_reader_cannot_make_a_store_treat_frames_as_committed(system: Sy
     partition = partition_of("room", PARTITIONS)
     held = (await ask(system.store_address, TOKEN, wire.Status()))["partitions"][partition]
     assert held["committed_upto"] < held["last_index"], "the store has not heard of the commit yet"
-    asked = wire.Records([wire.HistoryRange("room", 0, 1, True)]).at(partition, held["last_index"])
+    asked = wire.Pages([wire.PageRange("room", 0, 1)]).at(partition, held["last_index"])
     with pytest.raises(Unavailable, match="has not heard yet"):
         await ask(system.store_address, token_of(read=["*"]), asked)
     await asyncio.sleep(5)

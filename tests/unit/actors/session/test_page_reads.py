@@ -43,7 +43,7 @@ async def test_short_pages_share_one_request(system, asked):
     await fill(system.client)
     await check_all(system.client)
     assert asked[wire.Pages] > 0
-    assert asked[wire.Pages] + asked[wire.Runs] <= 2 * PARTITIONS
+    assert asked[wire.Pages] <= 2 * PARTITIONS
 
 
 @in_system
@@ -76,4 +76,4 @@ async def test_a_size_that_is_no_integer_is_refused_before_it_reaches_a_store(sy
     await system.client.send("room", b"hello")
     with pytest.raises(TrilogueError):
         await parts_of(system.client).links.link_of("room").connection.request(wire.History("room", 0, 1, True))
-    assert asked[wire.Pages] + asked[wire.Runs] == 0
+    assert asked[wire.Pages] == 0

@@ -24,7 +24,7 @@ async def test_beside_bulk_work_new_messages_are_read_without_an_index(
         await client.send("room", b"a")
         await client.send("room", b"b")
         assert [one.body for one in await client.history("room", last=20)] == [b"a", b"b"]
-    assert asked.count(wire.Runs) == store_reads
+    assert asked.count(wire.Pages) == store_reads
 
     await client.trim("room", before=2)
     await client.send("room", b"c")

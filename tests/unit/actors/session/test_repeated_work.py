@@ -78,7 +78,7 @@ class Stores:
 
     @property
     def recalls(self):
-        return self.reads[wire.Recall] + self.reads[wire.Recalls]
+        return self.reads[wire.Recalls]
 
 
 @pytest.fixture
@@ -128,7 +128,7 @@ async def test_a_retry_that_already_waits_for_its_original_is_not_read_again(sys
     assert [refusal[4] for refusal in refusals] == [Code.CONFLICTING_RETRY]
 
 
-@pytest.mark.parametrize("kind", [wire.States, wire.Recalls, wire.Records], ids=lambda kind: kind.label())
+@pytest.mark.parametrize("kind", [wire.States, wire.Recalls, wire.Pages], ids=lambda kind: kind.label())
 @in_system
 async def test_a_store_that_has_time_for_one_session_per_request_is_not_asked_for_all_others_each_time(system, stores, kind):
     reading, now_s = StoreReader.reading, reader.monotonic
@@ -148,7 +148,7 @@ async def test_a_store_that_has_time_for_one_session_per_request_is_not_asked_fo
         sender = await Sender().open(system)
         acks, _ = await sender.submit(RUNS)
         bulk = parts_of(system.client).tables
-        pages = bulk.runs(bulk.stores_of(0), each(SeqRange(session, 0, 1) for session in SESSIONS))
+        pages = bulk.batches(bulk.stores_of(0), each(SeqRange(session, 0, 1) for session in SESSIONS))
         assert [run.session async for page in pages for run in page] == SESSIONS
     assert acks == [[session, SENDER, 1, 1, 1, True] for session in SESSIONS]
     assert len(SESSIONS) - 1 <= stores.items[kind] <= 6 * len(SESSIONS)
@@ -272,7 +272,7 @@ def reads_of_three_stores(root, stores, delay_s, waves, limits=DEFAULT_LIMITS):
         for module in (session_actor, store_actor):
             patch.setattr(module, "settle_process", lambda: None)
         asyncio.run(read())
-    return stores.asked[wire.Runs] / len(SESSIONS)
+    return stores.asked[wire.Pages] / len(SESSIONS)
 
 
 @pytest.mark.parametrize("is_bounded", [True, False])
@@ -345,7 +345,5 @@ async def test_a_refused_read_of_many_results_is_not_followed_by_a_read_for_each
         patch.setattr(StoreReader, "_ask", behind)
         results = asyncio.gather(*(handle.result() for handle in handles))
         await asyncio.sleep(1)
-    assert stores.reads[wire.Records] == PARTITIONS
-    reads = stores.reads[wire.Runs] + stores.reads[wire.Pages]
+    assert stores.reads[wire.Pages] == PARTITIONS
     assert await results == [None] * 20
-    assert not reads

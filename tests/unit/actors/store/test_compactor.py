@@ -11,10 +11,13 @@ from trilogue import wire
 from trilogue.actors.journal import compaction
 from trilogue.actors.journal.media import files
 from trilogue.actors.journal.medium import JournalBroken
+from trilogue.actors.protocol.format.blocks import blocks_of
 from trilogue.actors.protocol.format.compacted_frame import encode_at_location, header_of, is_compacted, items_of
-from trilogue.actors.protocol.format.records import FLOOR, KEYED, RUN, TRIM
+from trilogue.actors.protocol.format.records import FLOOR, GONE, KEYED, RUN, TRIM
+from trilogue.actors.protocol.ids import STREAMED
 from trilogue.actors.store import compactor as module
 from trilogue.actors.store.reader import StoreReader
+from trilogue.wire import Batch
 from trimmed_store import ANN, BODY, FOR_EVER, SMALL, Store, filled, run, seqs
 
 
@@ -407,17 +410,36 @@ def test_a_frame_not_known_to_be_committed_is_not_compacted(store: Store) -> Non
     assert {index for index in range(1, 200) if is_compacted(store.frame(index))} <= {*range(1, 21)}
 
 
-def test_compaction_preserves_the_remaining_records_byte_for_byte(tmp_path: Path) -> None:
+def test_compaction_preserves_the_remaining_runs(tmp_path: Path) -> None:
     store = Store(tmp_path / "store")
     for k in range(100):
         store.append(run("s", 4 * k + 1), run("t", 4 * k + 1))
     store.append((TRIM, "s", 401, 9))
-    whole = {item[1]: store.frame(1)[at : at + size] for item, at, size in items_of(store.frame(1))}
+    [(trimmed, _, _), (kept, _, kept_bytes)] = items_of(store.frame(1))
     store.thin()
-    left = {item[1]: store.frame(1)[at : at + size] for item, at, size in items_of(store.frame(1))}
-    assert is_compacted(store.frame(1))
-    assert left["t"] == whole["t"]
-    assert len(left["s"]) < 100
+    assert [item for item, _, _ in items_of(store.frame(1))] == [[GONE, *trimmed[1:6], 4, []], kept]
+    assert len(store.frame(1)) < 2 * 64 + kept_bytes + 100
+    store.journal.close()
+
+
+@pytest.mark.parametrize("trimmed", [range(300), range(0, 300, 2)], ids=["all", "every other"])
+def test_trimmed_rows_of_a_block_leave_the_disk_however_small_they_are(tmp_path: Path, trimmed: range) -> None:
+    store, names = Store(tmp_path / "store"), [f"s{k}" for k in range(300)]
+    for seq in range(1, 31):
+        bodies = [b"secret-%02d" % seq * 3 if k in trimmed else b"%d" % seq for k in range(300)]
+        store.append(*blocks_of(Batch(names, "ann", f"/{STREAMED:0<32}", 300 * seq, [seq] * 300, 5, 7, bodies)))
+    whole_bytes = len(store.frame(1))
+    store.append(*((TRIM, names[k], 31, 9) for k in trimmed))
+    store.thin()
+    assert b"secret" not in store.frame(1)
+    assert len(store.frame(1)) < whole_bytes - 20 * len(trimmed)
+    for _ in range(2):
+        assert store.runs("s0", 0) == 31
+        assert 1 in trimmed or [one.bodies for one in store.runs("s1", 0)] == [[b"%d" % seq] for seq in range(1, 31)]
+        [original] = store.indexes.of(0).recall("s2", f"ann/{STREAMED:0<32}", 602, 602, store.read)
+        assert original.first_seq == 2
+        store.indexes.discard("to see what the journal has")
+        store.catch_up()
     store.journal.close()
 
 

@@ -28,21 +28,18 @@ from trilogue.actors.protocol.format.records import (
 from trilogue.actors.protocol.ids import producer_id_of
 from trilogue.actors.protocol.limits import MIB, tuned
 from trilogue.actors.protocol.provenance import form_of, shown_time_us
-from trilogue.actors.protocol.sequencing.duplicates import resolve_retry
+from trilogue.actors.protocol.sequencing.duplicates import originals_in
 from trilogue.actors.protocol.sequencing.mutations import APPEND, REPLACE, Mutation, MutationOutcome, decide
 from trilogue.actors.protocol.sequencing.placements import PlacedMessage, Placement, decide_placement
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.sequencer_events import (
-    AckedEffect,
     LookupResultEvent,
     MutationDecidedEffect,
-    Retry,
     StoredSessionState,
 )
 from trilogue.actors.store.write_queue import record_of
-from trilogue.client.reading.bulk import unpack_runs
 from trilogue.cluster.verify.log_checker import Findings, PartitionChecker
-from trilogue.wire import HistoryRange, SessionStateQuery
+from trilogue.wire import SessionStateQuery
 from trimmed_store import ANN, FILLER, FOR_EVER, LOG_ID, Store, run
 
 BODIES = [b"one", b"secret", b"three"]
@@ -93,7 +90,11 @@ def test_erasure_removes_bodies_from_the_files_without_breaking_deduplication(tm
         read = [(one.body, one.edit) for found in store.runs("s", 0) for one in messages_of(found)]
         assert read == [(b"one", ""), (b"", "erased"), (b"new", "replaced")]
         originals = store.indexes.of(0).recall("s", ANN, 1, 3, store.read)
-        assert resolve_retry(Retry(0, "s", ANN, 1, BODIES), originals) == [AckedEffect(0, [("s", ANN, 1, 3, 1, True)])]
+        assert [(one.seq, one.differs_from(BODIES[n - 1])) for n, one in originals_in(originals).items()] == [
+            (1, False),
+            (2, False),
+            (3, False),
+        ]
         [state] = store.indexes.of(0).states([SessionStateQuery("s", [], ["key"])], 9, MIB)[2]
         assert (state[3]["key"][2], state[5]) == (digest_of(b"secret"), Properties("text/plain", revision=3))
         assert (store.journal.damage, problems(store)) == ([], [])
@@ -116,7 +117,7 @@ def test_a_body_restored_by_a_backfill_is_erased_again_exactly_once(tmp_path: Pa
     store = Store(tmp_path)
     whole = store.frame(store.append((RUN, "s", ANN, 1, 1, 5, [1] * 3, BODIES)))
     edit(store, 1, 2, None)
-    assert b"secret" not in store.indexes.of(0).records([HistoryRange("s", 2, 3, True)], bool, store.read)[0]
+    assert b"secret" not in repr(store.runs("s", 0)).encode()
     compact(store)
     store.found_bad(0, 1, "")
     store.fill(whole)
@@ -232,10 +233,12 @@ def test_a_deletion_that_ends_inside_a_run_erases_only_the_earlier_bodies(tmp_pa
         remove(tmp_path / FILE)
         store = Store(tmp_path)
     assert [one.body for found in store.runs("s", 2) for one in messages_of(found)] == [b"three", b"again"]
-    records, _ = store.indexes.of(0).records([HistoryRange("s", 2, 3, True)], bool, store.read)
-    assert unpack_runs(records)[-1].bodies[-1] == b"three"
     originals = store.indexes.of(0).recall("s", ANN, 1, 3, store.read)
-    assert resolve_retry(Retry(0, "s", ANN, 1, BODIES), originals) == [AckedEffect(0, [("s", ANN, 1, 3, 1, True)])]
+    assert [(one.seq, one.differs_from(BODIES[n - 1])) for n, one in originals_in(originals).items()] == [
+        (1, False),
+        (2, False),
+        (3, False),
+    ]
     [[_, _, _, keys, _, properties]] = store.indexes.of(0).states([SessionStateQuery("s", [], ["key"])], 9, MIB)[2]
     assert (keys["key"][0], properties.after, problems(store)) == (4, 2, [])
 

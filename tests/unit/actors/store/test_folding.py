@@ -55,7 +55,7 @@ def write(log, frames, *, aliases=True):
 def seqs_of_retry(store, log, session, sender_id, first_n, last_n):
     found = {}
     while first_n <= last_n:
-        for record in store.ask(wire.Recall(session, sender_id, first_n, last_n), log.last):
+        for record in store.ask(wire.Recalls([(session, sender_id, first_n, last_n)]), log.last)[0]:
             if isinstance(record, Skip | Alias):
                 found[record.n] = getattr(record, "seq", 0)
             else:
@@ -87,11 +87,10 @@ def check(store, log):
         assert [one.revision for one in properties] == [log.revision[session]] * bool(log.revision[session])
         first = log.trimmed[session]
         if first > 1:
-            assert store.ask(wire.Runs(session, 0, 10), log.last) == first
-            assert store.ask(wire.Records([wire.HistoryRange(session, 0, 1, True)]), log.last) == [b"", [session, first]]
+            assert store.ask(wire.Pages([(session, 0, 10, 1)]), log.last) == [first]
         read = []
-        while runs := store.ask(wire.Runs(session, first - 1 + len(read), 1000), log.last):
-            read += [body for run in runs for body in run.bodies]
+        while page := store.ask(wire.Pages([wire.PageRange(session, first - 1 + len(read), 1000)]), log.last)[0]:
+            read += page.bodies
         assert read == bodies[first - 1 :]
     for (session, sender_id), seqs in log.seqs.items():
         first_n = log.rng.choice([1, log.rng.randrange(len(seqs)) + 1])
@@ -187,7 +186,7 @@ def test_ten_times_the_messages_leave_a_few_bytes_for_each_change_of_sender(new_
         store.journal.close_segment(len(store.journal.closed_segments()) + 1)
         log.append()
         store.settle()
-        [(entries,)] = store.indexes.disk_index.database.execute("SELECT count(*) FROM parts")
+        [(entries,)] = store.indexes.disk_index.database.execute("SELECT count(*) FROM entries")
         sizes.append((sum(map(len, store.frames(1, log.last))), len(store.frames(1, log.last)), entries))
     (_, _, early_entries), (late_bytes, late_frames, late_entries) = sizes
     segments = len(store.journal.closed_segments())

@@ -4,7 +4,9 @@ from pathlib import Path
 
 import pytest
 
+from trilogue.actors.index.search import list_names
 from trilogue.actors.protocol.format.records import REVISED, RUN, SKIP, TRIM, Properties
+from trilogue.wire import Among
 from trimmed_store import ANN, Store
 
 
@@ -24,7 +26,7 @@ def test_sessions_without_messages_are_listed_from_memory_and_from_disk(tmp_path
             store.write_index()
     found, start = [], ""
     while start is not None:
-        names, start = store.indexes.of(0).known_names(start, count)
+        names, _, start = list_names(store.indexes.of(0), Among.KNOWN, None, start, count, bool)
         assert 0 < len(names) <= count
         found += names
     expected = [f"{what} in {place}" for what in ("empty", "skipped", "trimmed") for place in ("disk-1", "disk-2", "memory")]

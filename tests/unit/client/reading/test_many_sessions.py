@@ -129,7 +129,7 @@ async def test_uncached_sessions_need_neither_a_state_nor_a_page_nor_a_search_ea
             async with client.subscribe(dict.fromkeys(ROOMS, 0)) as reader:
                 assert await read(reader, len(ROOMS)) == {room: [(1, b"hello", {})] for room in ROOMS}
     assert asked[wire.CatchUp] == 2
-    assert asked[wire.States] == asked[wire.Pages] == asked[wire.Runs] == 0
+    assert asked[wire.States] == asked[wire.Pages] == 0
 
 
 @fails_without(PartitionSubscriptions, "_on_batch", "if head > position.head:", "if True:")

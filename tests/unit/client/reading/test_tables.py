@@ -14,15 +14,13 @@ from hypothesis import strategies as st
 
 from fake_session_actor import TOKEN, FakeSessionActor, NotYet, in_loop, system, until
 from trilogue import wire
-from trilogue.actors.protocol.errors import HistoryTrimmed, ProtocolError
-from trilogue.actors.protocol.format.records import RUN, SKIP, Run, Skip, pack_records
+from trilogue.actors.protocol.errors import HistoryTrimmed
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.client import Client, InvalidRange, InvalidSession, Limits, SyncClient, Unavailable
 from trilogue.client.client import parts_of
-from trilogue.client.reading.bulk import ReadPlanner, RecordsPage, SeqRange, Window, page_problem, parse_records_page
+from trilogue.client.reading.bulk import ReadPlanner, SeqRange, checked_pages
 from trilogue.cluster import App
 from trilogue.commits.commit import GroupSessionNames, HandlerCommit, pack
-from trilogue.wire import HistoryRange
 
 
 def numbers(table: Any) -> list[int]:
@@ -72,7 +70,7 @@ async def test_a_read_is_retried_after_a_store_disconnects() -> None:
         whole, troubles = actor.answer, [Code.UNAVAILABLE, Code.CORRUPT]
 
         def with_troubles(connection: Any, asked: Any) -> Any:
-            if isinstance(asked, wire.Records) and troubles:
+            if isinstance(asked, wire.Pages) and troubles:
                 troubles.pop()
                 connection.close("this store ends")
             return whole(connection, asked)
@@ -118,7 +116,7 @@ async def two_stores(**settings: Any) -> AsyncIterator[tuple[Client, FakeSession
 async def test_an_unresponsive_store_is_bypassed_and_avoided_by_later_reads() -> None:
     async with two_stores(limits=SOON) as (client, actor, other):
         await client.table("room")
-        assert len(other.received(wire.Records)) == 1
+        assert len(other.received(wire.Pages)) == 1
         other.silent = True
         clock = asyncio.get_running_loop().time
         begun = clock()
@@ -126,7 +124,7 @@ async def test_an_unresponsive_store_is_bypassed_and_avoided_by_later_reads() ->
         assert SOON.hedge_ms / 1000 <= clock() - begun < SOON.request_timeout_ms / 2000
         for _ in range(3):
             await client.table("room")
-        assert (len(other.received(wire.Records)), len(actor.received(wire.Records))) == (2, 4)
+        assert (len(other.received(wire.Pages)), len(actor.received(wire.Pages))) == (2, 4)
 
 
 @in_loop
@@ -145,7 +143,7 @@ async def test_only_the_first_of_a_clients_state_and_table_reads_waits_for_an_un
             assert await read("room")
             waited.append(clock() - begun >= SOON.hedge_ms / 1000)
         assert waited == [True, False, False, False]
-        assert (len(other.received(wire.Records)), len(actor.received(wire.Records))) == (2, 4)
+        assert (len(other.received(wire.Pages)), len(actor.received(wire.Pages))) == (2, 4)
 
 
 @in_loop
@@ -183,7 +181,7 @@ async def test_a_store_that_is_sending_a_slow_response_counts_as_responsive() ->
         answer = other.answer
 
         def speak_for_a_while(connection: Any, asked: Any) -> Any:
-            if isinstance(asked, wire.Records):
+            if isinstance(asked, wire.Pages):
                 asyncio.get_running_loop().call_later(0.5, connection.reply, asked.id, answer(connection, asked))
                 for k in range(50):
                     asyncio.get_running_loop().call_later(k / 100, connection.send, wire.Waiting(-1, "a part of it", False))
@@ -192,7 +190,7 @@ async def test_a_store_that_is_sending_a_slow_response_counts_as_responsive() ->
 
         other.answer = speak_for_a_while  # type: ignore[method-assign]
         assert numbers(await client.table("room")) == [1, 2, 3, 4, 5]
-        assert (len(other.received(wire.Records)), actor.received(wire.Records)) == (1, [])
+        assert (len(other.received(wire.Pages)), actor.received(wire.Pages)) == (1, [])
 
 
 @in_loop
@@ -229,137 +227,81 @@ async def test_the_sync_client_returns_the_same_table() -> None:
 # ---------------------------------------------------------------------- planning requests and matching responses
 
 SENDER = f"ann/{'0' * 32}"
-Sizes = dict[str, list[int]]
-"""The number of messages in each run, by session."""
 
 
-def runs_from(session: str, sizes: list[int]) -> list[Run]:
-    runs, seq = [], 1
-    for size in sizes:
-        runs.append(Run(RUN, session, SENDER, seq, seq, 7, [5] * size, [b"%d" % (seq + k) for k in range(size)]))
-        seq += size
-    return runs
+def page_of(session, after, last):
+    return wire.ReaderBatch(session, "ann", SENDER[3:], 1, after + 1, 7, 5, [b"%d" % seq for seq in range(after + 1, last + 1)])
 
 
-def page_of(store: dict[str, list[Run]], asked: list[Window], runs_max: int, gone: dict[str, int]) -> RecordsPage:
-    """Return a store's response with at most `runs_max` runs. Messages below `gone` count as trimmed."""
-    found: list[Run] = []
-    for (session, after, last, inside), _ in asked:
-        for run in store[session]:
-            ends = run.first_seq + len(run.bodies) - 1
-            if after < run.first_seq <= last or (inside and run.first_seq <= after < ends):
-                if len(found) == runs_max:
-                    return RecordsPage(found, 100 * len(found), None)
-                if max(run.first_seq, after + 1) < gone.get(session, 0):
-                    return RecordsPage(found, 100 * len(found), (session, gone[session]))
-                found.append(run)
-    return RecordsPage(found, 100 * len(found), None)
-
-
-def read_all(
-    plan: ReadPlanner, store: dict[str, list[Run]], ahead: int, page_runs: list[int], gone: dict[str, int]
-) -> list[tuple[str, int, bytes]]:
-    """Execute the plan with `ahead` requests in flight. Page sizes, in runs, cycle through `page_runs`."""
-    taken: list[tuple[str, int, bytes]] = []
-    asked: deque[list[Window]] = deque()
-    steps = 0
-    while True:
-        while len(asked) < ahead and (windows := plan.next()):
-            asked.append(windows)
-        if not asked:
-            return taken
-        windows = asked.popleft()
-        page = page_of(store, windows, page_runs[steps % len(page_runs)], gone)
-        steps += 1
-        assert steps < 10_000, "it never ends"
-        assert page_problem(windows, page) is None
-        part, rest = plan.match(windows, page)
-        taken += [(r.session, r.first_seq + k, body) for r in part for k, body in enumerate(r.bodies)]
-        if rest:
-            asked.appendleft(rest)
+def response_to(windows, room, gone):
+    """Return a store's response with at most `room` messages. Those below `gone` count as trimmed."""
+    pages = []
+    for session, after, last in windows:
+        if after + 1 < gone[session]:
+            pages.append(gone[session])
+        elif room > 0:
+            pages.append(page_of(session, after, min(last, after + room)))
+            room -= len(pages[-1])
+        else:
+            break
+    return pages
 
 
 @given(
-    st.lists(st.lists(st.integers(1, 9), max_size=12), min_size=1, max_size=4),
-    st.lists(st.tuples(st.integers(0, 60), st.integers(0, 60)), min_size=4, max_size=4),
+    st.lists(st.tuples(st.integers(0, 60), st.integers(0, 60), st.just(0) | st.integers(0, 90)), min_size=1, max_size=4),
     st.integers(1, 2000),
     st.integers(1, 4),
-    st.lists(st.integers(1, 5), min_size=1, max_size=5),
-    st.dictionaries(st.sampled_from(("s0", "s1")), st.integers(0, 60)),
+    st.lists(st.integers(1, 30), min_size=1, max_size=5),
 )
 @pytest.mark.guarantee("G7")
-def test_every_requested_message_is_returned_once_in_order_for_any_page_size(
-    sizes: list[list[int]], cuts: list[tuple[int, int]], page_bytes: int, ahead: int, page_runs: list[int],
-    trimmed: dict[str, int],
-) -> None:  # fmt: skip
-    store = {f"s{k}": runs_from(f"s{k}", of_session) for k, of_session in enumerate(sizes)}
-    gone = {}
-    plan, wanted = ReadPlanner(page_bytes, sessions_max=3, passes_over_gone=True), []
-    for (session, runs), (after, count) in zip(store.items(), cuts, strict=False):
-        head = sum(len(run.bodies) for run in runs)
-        plan.add(SeqRange(session, after, min(head, after + count)))
-        gone[session] = min(trimmed.get(session, 0), head + 1)
-        first = max(after + 1, gone[session])
-        wanted += [(session, seq, b"%d" % seq) for seq in range(first, min(head, after + count) + 1)]
-    assert read_all(plan, store, ahead, page_runs, gone) == wanted
+def test_every_requested_message_is_returned_once_in_order_for_any_page_size(spans, page_bytes, ahead, rooms) -> None:
+    plan, wanted, gone = ReadPlanner(page_bytes, sessions_max=3, passes_over_gone=True), [], {}
+    for k, (after, count, first) in enumerate(spans):
+        plan.add(SeqRange(session := f"s{k}", after, after + count))
+        gone[session] = first
+        wanted += [(session, b"%d" % seq) for seq in range(max(after + 1, first), after + count + 1)]
+    taken, asked = [], deque()
+    for step in range(10_000):
+        while len(asked) < ahead and (windows := plan.next()):
+            asked.append(windows)
+        if not asked:
+            break
+        windows = asked.popleft()
+        pages, rest = plan.match(windows, checked_pages(windows, response_to(windows, rooms[step % len(rooms)], gone)))
+        taken += [(page.session, body) for page in pages for body in page.bodies]
+        asked.extendleft([rest] if rest else [])
+    assert (taken, [*asked]) == (wanted, [])
 
 
 def test_the_read_planner_raises_on_trimmed_messages_unless_it_is_set_to_skip_them() -> None:
-    runs = runs_from("s", [3, 3, 3])
-    strict, lenient = ReadPlanner(10_000, sessions_max=10), ReadPlanner(10_000, sessions_max=10, passes_over_gone=True)
-    for plan in (strict, lenient):
-        plan.add(SeqRange("s", 0, 9))
-    asked, page = strict.next(), RecordsPage(runs[:1], 100, ("s", 8))
-    assert lenient.next() == asked
+    asked = [SeqRange("s", 3, 9)]
     with pytest.raises(HistoryTrimmed) as trimmed:
-        strict.match(asked, page)
+        ReadPlanner(10_000, sessions_max=10).match(asked, [8])
     assert (trimmed.value.session, trimmed.value.first_available) == ("s", 8)
-    assert lenient.match(asked, page) == (runs[:1], [Window(HistoryRange("s", 7, 9, True), 9)])
-    assert page_problem(asked, RecordsPage([], 0, ("s", 8))) is None
+    assert ReadPlanner(10_000, sessions_max=10, passes_over_gone=True).match(asked, [8]) == ([], [("s", 7, 9)])
 
 
 @pytest.mark.guarantee("G7")
-def test_runs_after_a_gap_are_discarded_and_requested_again() -> None:
-    plan = ReadPlanner(10_000, sessions_max=10)
-    plan.add(SeqRange("s", 0, 9))
-    asked, again = plan.next(), [Window(HistoryRange("s", 3, 9, True), 9)]
-    first, second, third = runs_from("s", [3, 3, 3])
-    assert asked == [Window(HistoryRange("s", 0, 9, True), 9)]
-    assert plan.match(asked, RecordsPage([first, third], 100, None)) == ([first], again)
-    assert plan.match(again, RecordsPage([second, third], 100, None)) == ([second, third], [])
+def test_pages_after_a_short_one_are_discarded_and_requested_again() -> None:
+    asked, pages = [SeqRange("s", 0, 9), SeqRange("t", 0, 1)], [page_of("s", 0, 3), page_of("t", 0, 1)]
+    assert ReadPlanner(10_000, sessions_max=10).match(asked, pages) == (pages[:1], [("s", 3, 9), ("t", 0, 1)])
 
 
-def test_a_page_that_lacks_the_first_requested_message_is_reported_as_invalid() -> None:
-    whole, part = [Window(HistoryRange("s", 4, 9, True), 9)], [Window(HistoryRange("s", 4, 9, False), 9)]
-    first, second = runs_from("s", [3, 6])
-    assert page_problem(whole, RecordsPage([second], 1, None)) is None
-    assert "no record of session 's' after 4 was returned" in str(page_problem(whole, RecordsPage([first], 1, None)))
-    assert "no record" in str(page_problem(whole, RecordsPage([], 0, None)))
-    assert "no record" in str(page_problem(whole, RecordsPage([], 0, ("s", 5))))
-    assert "no record" in str(page_problem(whole, RecordsPage([second._replace(session="t")], 1, None)))
-    assert page_problem(part, RecordsPage([], 0, None)) is None
+def test_a_page_that_is_not_the_start_of_its_window_is_refused() -> None:
+    with_gap, ragged = (msgspec.structs.replace(page_of("s", 4, 6), seqs=seqs) for seqs in ([5, 7], [5]))
+    for page in None, 5, page_of("s", 3, 9), page_of("s", 5, 9), page_of("s", 4, 10), page_of("t", 4, 9), with_gap, ragged:
+        with pytest.raises(Unavailable, match="no record of session 's' after 4 was returned"):
+            checked_pages([SeqRange("s", 4, 9)], [page])
 
 
 def test_the_number_of_messages_per_request_adapts_to_the_observed_message_size() -> None:
-    plan = ReadPlanner(1_000, sessions_max=10)
+    plan = ReadPlanner(10_000, sessions_max=10)
     plan.add(SeqRange("s", 0, 10_000))
-    [(piece, _)] = asked = plan.next()
-    assert piece.last == 1_000 // 128
-    plan.match(asked, RecordsPage(runs_from("s", [piece.last]), 4 * piece.last, None))
-    [(next_piece, _)] = plan.next()
-    assert (next_piece.after, next_piece.inside) == (piece.last, False)
-    assert next_piece.last - next_piece.after > piece.last
-
-
-def test_a_malformed_records_response_is_refused() -> None:
-    run = runs_from("s", [2])[0]
-    packed = pack_records([run])[1:]
-    assert parse_records_page([packed, None]) == RecordsPage([run], len(packed), None)
-    assert parse_records_page((packed, ("s", 5))) == RecordsPage([run], len(packed), ("s", 5))
-    skip = pack_records([Skip(SKIP, "s", SENDER, 1, 7)])[1:]
-    for answered in (None, packed, [packed], [[run], None], [packed, ["s"]], [b"\xc1", None], [skip, None], [b"\x01", None]):
-        with pytest.raises((ProtocolError, msgspec.ValidationError)):
-            parse_records_page(wire.value_decoder(wire.Records)(wire.encoder.encode(answered)))
+    [first] = asked = plan.next()
+    assert first.upto == 10_000 // 128
+    plan.match(asked, [page_of(*first)])
+    [second] = plan.next()
+    assert (second.after, second.upto > 2 * first.upto) == (first.upto, True)
 
 
 # ---------------------------------------------------------------------- columns

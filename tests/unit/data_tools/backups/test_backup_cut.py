@@ -88,8 +88,11 @@ async def relay(system: System) -> None:
 
 
 async def messages_in(system: System, cut: Cut) -> list[int]:
-    heads = (ask(system.store_address, TOKEN, wire.HeadsAt([ROOMS[log]], end).at(log, end)) for log, end in cut.ends.items())
-    return [head for [head] in await asyncio.gather(*heads)]
+    heads = (
+        ask(system.store_address, TOKEN, wire.Facts([ROOMS[log]], [wire.Fact.LAST_AT_FRAME], end).at(log, end))
+        for log, end in cut.ends.items()
+    )
+    return [head for [[head]] in await asyncio.gather(*heads)]
 
 
 def delay_requests(monkeypatch: pytest.MonkeyPatch, address: str, delayed: type, seconds: float) -> None:

@@ -108,12 +108,13 @@ def trim(actor: FakeSessionActor, gone: dict[str, int]) -> None:
     whole = actor.answer
 
     def without(connection: Any, asked: Any) -> Any:
-        if isinstance(asked, wire.Records):
-            for at, (session, after, last, _) in enumerate(asked.ranges):
-                if after + 1 < gone.get(session, 1) and after < last:
-                    before = whole(connection, wire.Records(asked.ranges[:at]))[0] if at else b""
-                    return [before, [session, gone[session]]]
-        return whole(connection, asked)
+        answer = whole(connection, asked)
+        if isinstance(asked, wire.Pages):
+            return [
+                gone[one.session] if one.after + 1 < gone.get(one.session, 1) else page
+                for one, page in zip(asked.wanted, answer, strict=False)
+            ]
+        return answer
 
     actor.answer = without  # type: ignore[method-assign]
 
@@ -126,7 +127,7 @@ async def test_connections_stay_alive_while_a_block_is_being_consumed() -> None:
 
         them = read(part, ["seq"], is_retry=False, limits=SMALL)
         rows = (await asyncio.to_thread(next, them)).num_rows
-        await until(lambda: len(actor.received(wire.Records)) >= 6, "two blocks more, read while this one is looked at")
+        await until(lambda: len(actor.received(wire.Pages)) >= 6, "two blocks more, read while this one is looked at")
         assert rows + await asyncio.to_thread(lambda: sum(block.num_rows for block in them)) == 2000
 
 

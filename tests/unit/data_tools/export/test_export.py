@@ -81,13 +81,14 @@ def trim(actor: FakeSessionActor, gone: dict[str, int]) -> None:
 
     def without(connection: Any, asked: Any) -> Any:
         answer = whole(connection, asked)
-        if isinstance(asked, wire.Sessions):
-            return [[[name, gone.get(name, 1), last] for name, _, last in answer[0]], answer[1]]
-        if isinstance(asked, wire.Records):
-            for at, (session, after, last, _) in enumerate(asked.ranges):
-                if after + 1 < gone.get(session, 1) and after < last:
-                    before = whole(connection, wire.Records(asked.ranges[:at]))[0] if at else b""
-                    return [before, [session, gone[session]]]
+        if isinstance(asked, wire.Names) and asked.among is wire.Among.WITH_MESSAGES:
+            names, extents, following = answer
+            return [names, [[gone.get(name, 1), *extent[1:]] for name, extent in zip(names, extents, strict=True)], following]
+        if isinstance(asked, wire.Pages):
+            return [
+                gone[one.session] if one.after + 1 < gone.get(one.session, 1) else page
+                for one, page in zip(asked.wanted, answer, strict=False)
+            ]
         return answer
 
     actor.answer = without  # type: ignore[method-assign]
@@ -438,7 +439,12 @@ async def test_verifying_an_export_does_not_report_a_concurrent_trim_as_damage(
         def trimmed_then(connection: Any, asked: Any) -> Any:
             """Trim messages just after the stores have listed them."""
             answer = answered(connection, asked)
-            if isinstance(asked, wire.Sessions) and later and not asked.above.startswith("$trilogue/"):
+            if (
+                isinstance(asked, wire.Names)
+                and asked.among is wire.Among.WITH_MESSAGES
+                and later
+                and not asked.start.startswith("$trilogue/")
+            ):
                 gone["a"] = later.pop(0)
             return answer
 

@@ -1,6 +1,6 @@
 """The index of folds (``protocol.format.folds``), and the removal of the index entries that they cover.
 
-Unlike the other tables on disk, these are updated in place. An interrupted flush may leave rows for frames that are not indexed yet.
+These tables are updated in place. An interrupted flush may leave rows for frames that are not indexed yet.
 Those rows are true, because the frames are committed.
 
 A new fold is *pending* until the compactor has counted the space that it frees. `purge` then deletes the covered entries.

@@ -30,7 +30,7 @@ MALFORMED: list[list[Any]] = [
     raw(wire.Stored, 0, 1, 1, 1), [-1, -1], raw(wire.Unsubscribe), raw(wire.History), raw(wire.Append),
     raw(wire.Append, 0, 1, "w", []), raw(wire.Append, 0, 1, "w", [5]), raw(wire.Append, "0", 1, "w", [b""]),
     raw(wire.Fence, 0, 0, "w", "a"), raw(wire.Fence, -1, 1, "w", "a"), raw(wire.Fence, 99, 1, "w", "a"), raw(wire.Fence),
-    raw(wire.Frames, 1, 1, 1, "0"), raw(wire.Pages), raw(wire.Facts, ["s"], [9], 0, 1, 0, 0), raw(wire.Inspect), raw(wire.States),
+    raw(wire.Frames, 1, 1, 1, "0"), raw(wire.Pages), raw(wire.Facts, ["s"], [9]), raw(wire.Inspect), raw(wire.States),
     raw(wire.States, [5], 1, 0, 0), raw(wire.States, [["s", [], 1]], 1, 0, 0), raw(wire.States, [["s", [1], []]], 1, 0, 0),
     raw(wire.Open, 0, 1, 3, 5), raw(wire.Waiting, 0, "x"), raw(wire.Take), raw(wire.Take, 0), raw(wire.Take, 1, 0),
     raw(wire.Take, -1, 0), raw(wire.Take, "0", 0), raw(wire.Take, 0, None), raw(wire.Take, 0, 0, 1, 0), raw(wire.Join),

@@ -48,8 +48,9 @@ def about(session):
     both = ["room", session]
     return {
         "read": [
-            wire.History(session, 0, 1), wire.Newest(session, 1), wire.Heads(both), wire.Extents(both), wire.Facts(both, [wire.Fact.DELETED_UPTO]),
-            wire.Seek(0, both, 0, False, False), wire.Subscribe(1, [(one, 0) for one in both], 1, 1), wire.Facts(both, [wire.Fact.LAST_AT_FRAME], 1),
+            wire.History(session, 0, 1), wire.Newest(session, 1), wire.Heads(both), wire.Extents(both),
+            wire.Seek(0, both, 0, False, False), wire.Subscribe(1, [(one, 0) for one in both], 1, 1),
+            wire.Facts(both, [wire.Fact.DELETED_UPTO]), wire.Facts(both, [wire.Fact.LAST_AT_FRAME], 1),
             wire.Pages([wire.PageRange(one, 0, 1) for one in both]), wire.Edits(session, 0, None),
             wire.SentBy(session, "ann", 0),
         ],

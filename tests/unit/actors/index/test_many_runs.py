@@ -204,7 +204,7 @@ def test_a_malformed_run_among_many_is_refused(field, value):
     log, records = Log([]), frame_of_runs((f"s-{k}", "ann") for k in range(200))
     records[-1][field] = value
     log.append(records)
-    with pytest.raises(ProtocolError, match="unknown shape|malformed"):
+    with pytest.raises(ProtocolError, match=r"unknown shape|malformed"):
         log.index()
 
 

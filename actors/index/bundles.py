@@ -13,19 +13,24 @@ that of its last item, so the first row at or after a position has the item ther
 
 import sqlite3
 import struct
-from bisect import bisect_left
+from array import array
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
-from itertools import accumulate, pairwise
+from itertools import accumulate, pairwise, repeat
+from operator import sub
 from typing import Any, Final, NamedTuple
 
 import msgspec
 from zlib_ng.zlib_ng import crc32
 
+from trilogue.actors.index.entries import ENTRY_BYTES, IndexPart, Packed, senders_in
 from trilogue.actors.index.rows import DiskIndexDamaged, Job, insert, segments_in
 from trilogue.actors.protocol.name_filter import just_after
 
 type Position = tuple[str, int, int]
 
+NAME_BYTES: Final = 3  # Apart from its characters.
+SHARED_NAMES_BYTES: Final = 64
 _ORDER: Final = struct.Struct("<QQ")
 _COLUMNS: Final = "last, major, minor, id, content, crc"
 _new = tuple.__new__
@@ -35,9 +40,9 @@ class Bundle(msgspec.Struct, array_like=True, gc=False):
     """The content of a row."""
 
     sessions: list[str]
-    ends: list[int]  # For each session, the offset after its last item.
+    ends: Sequence[int]  # For each session, the offset after its last item.
     items: bytes
-    sender_ids: list[str]
+    senders: bytes  # Packed, because many reads do not need them: the names and the origins, each a list or one for all.
 
     def of(self, session: str) -> bytes:
         """Return the session's items, which may be none."""
@@ -45,6 +50,17 @@ class Bundle(msgspec.Struct, array_like=True, gc=False):
         if at == len(self.sessions) or self.sessions[at] != session:
             return b""
         return self.items[self.ends[at - 1] if at else 0 : self.ends[at]]
+
+    def part_of(self, session: str) -> IndexPart | None:
+        """Return the session's entries."""
+        return _new(IndexPart, (entries, *self.sender_columns())) if (entries := self.of(session)) else None
+
+    def sender_columns(self) -> tuple[list[str], list[str]]:
+        senders, origins = _decode_senders(self.senders)
+        count = len(self.items) // ENTRY_BYTES
+        return [senders] * count if isinstance(senders, str) else senders, [origins] * count if isinstance(
+            origins, str
+        ) else origins
 
 
 class BundleRow(NamedTuple):
@@ -54,6 +70,49 @@ class BundleRow(NamedTuple):
 
 
 _decode: Final = msgspec.msgpack.Decoder(Bundle).decode
+_decode_senders: Final = msgspec.msgpack.Decoder(tuple[str | list[str], str | list[str]]).decode
+
+
+class Items(NamedTuple):
+    """Sorted entries or keys. Entries have one name and one origin each, whatever their own field `sender` says."""
+
+    sessions: list[str]
+    ends: Sequence[int]  # As in a bundle.
+    packed: Packed
+    senders: list[str]
+    origins: list[str]
+
+    @classmethod
+    def of_entries(cls, sessions: list[str], entries: Sequence[Packed], senders: list[str], origins: list[str]) -> Items:
+        """Join the entries of these sessions, which refer to `senders` and `origins`."""
+        own = senders_in(packed := b"".join(entries)).tolist()
+        columns = ([*map(column.__getitem__, own)] for column in (senders, origins))
+        return cls(sessions, [*accumulate(map(len, entries))], packed, *columns)
+
+    def part(self, start: int, stop: int, item_bytes: int) -> Items:
+        """Return the items from `start` up to but excluding `stop`."""
+        low, high = start * item_bytes, min(stop * item_bytes, len(self.packed))
+        first, last = bisect_right(self.ends, low), bisect_left(self.ends, high)
+        ends = [*map(sub, self.ends[first:last], repeat(low)), high - low]
+        columns = self.packed[low:high], self.senders[start:stop], self.origins[start:stop]
+        return _new(Items, (self.sessions[first : last + 1], ends, *columns))
+
+    def bundles(self, item_bytes: int, bytes_max: int) -> Iterator[Bundle]:
+        """Cut one or more items into bundles of about this size."""
+        count = len(self.packed) // item_bytes
+        names = self.sessions, *(column for column in (self.senders, self.origins) if type(_shared(column)) is list)
+        size_bytes = len(self.packed) + sum(len("".join(column)) + NAME_BYTES * len(column) for column in names)
+        step = max(1, (bytes_max - SHARED_NAMES_BYTES) * count // size_bytes)
+        positions = memoryview(array("I", range(min(step, count))))
+        for start in range(0, count, step):
+            sessions, ends, packed, senders, origins = self.part(start, start + step, item_bytes)
+            if senders:
+                senders_in(packed := bytearray(packed))[:] = positions[: len(senders)]
+            yield Bundle(sessions, ends, bytes(packed), msgspec.msgpack.encode((_shared(senders), _shared(origins))))
+
+
+def _shared(column: list[str]) -> str | list[str]:
+    return column[0] if column and column[0] == column[-1] and column.count(column[0]) == len(column) else column
 
 
 def schema_of(table: str) -> tuple[str, str]:
@@ -171,7 +230,10 @@ class BundleTable:
             parts = dict(zip(bundle.sessions, (bundle.items[a:b] for a, b in pairwise([0, *bundle.ends])), strict=True))
             parts[session] = b"".join([own[k * size : (k + 1) * size] for k, value in enumerate(values) if value >= before])
             if parts := {name: items for name, items in parts.items() if items}:
-                rest = Bundle([*parts], [*accumulate(map(len, parts.values()))], b"".join(parts.values()), bundle.sender_ids)
+                if size == ENTRY_BYTES:
+                    [rest] = Items.of_entries([*parts], [*parts.values()], *bundle.sender_columns()).bundles(size, 1 << 24)
+                else:
+                    rest = Bundle([*parts], [*accumulate(map(len, parts.values()))], b"".join(parts.values()), bundle.senders)
                 self._write("REPLACE", segment, [row_id], [rest])
             else:
                 self._searched.pop(segment, None)

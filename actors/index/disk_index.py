@@ -26,7 +26,7 @@ reordering a join.
 import contextlib
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import takewhile
+from itertools import compress, count, takewhile
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -282,13 +282,17 @@ class DiskIndex:
 
     def newest_part(self, segments: Sequence[int], session: str) -> IndexPart | None:
         for segment in reversed(segments):
-            if (row := self.entries.last_of(segment, session)) is not None and (entries := row.bundle.of(session)):
-                return tuple.__new__(IndexPart, (entries, row.bundle.sender_ids))
+            if (row := self.entries.last_of(segment, session)) is not None and (
+                part := row.bundle.part_of(session)
+            ) is not None:
+                return part
         return None
 
     def last_seq(self, segments: Sequence[int], session: str) -> int:
-        part = self.newest_part(segments, session)
-        return last_seq_in(part.entries) if part is not None else 0
+        for segment in reversed(segments):
+            if (row := self.entries.last_of(segment, session)) is not None and (entries := row.bundle.of(session)):
+                return last_seq_in(entries)
+        return 0
 
     def parts(self, segments: Iterable[int], session: str, *, seq: int = 0, frame: int = 0) -> Iterator[IndexPart]:
         """Yield the session's entries from this last seq, or else from this frame, and perhaps a few before."""
@@ -299,8 +303,9 @@ class DiskIndex:
         """Yield the session and the location of each entry of one frame. This reads all entries of the frame's segment."""
         for segment in self.segments_of(partition, frame_index - 1)[:1]:
             for row in self.entries.rows_from(segment, ("", 0, 0)):
+                columns = row.bundle.sender_columns()
                 for session in row.bundle.sessions:
-                    later = IndexPart(row.bundle.of(session), row.bundle.sender_ids).places(FRAME_WORD, frame_index)
+                    later = IndexPart(row.bundle.of(session), *columns).places(FRAME_WORD, frame_index)
                     yield from ((session, one) for one in takewhile(lambda one: one.frame_index == frame_index, later))
 
     # ------------------------------------------------------------------ senders
@@ -471,15 +476,13 @@ class DiskIndex:
 
 def _parts_in(rows: Iterable[BundleRow], session: str) -> Iterator[IndexPart]:
     for _, _, bundle in rows:
-        if entries := bundle.of(session):
-            yield tuple.__new__(IndexPart, (entries, bundle.sender_ids))
+        if (part := bundle.part_of(session)) is not None:
+            yield part
 
 
 def _sent_by(rows: Iterable[BundleRow], session: str, sender_id: str) -> Iterator[RecordLocation]:
     for part in _parts_in(rows, session):
-        if sender_id in part.sender_ids:
-            wanted = part.sender_ids.index(sender_id)
-            yield from (part.place(k) for k, sender in enumerate(part.senders()) if sender == wanted)
+        yield from map(part.place, compress(count(), map(sender_id.__eq__, part.sender_ids())))
 
 
 def _checked(session: str, row: tuple[Any, ...]) -> tuple[str, int, int, int]:

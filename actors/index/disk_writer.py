@@ -7,25 +7,27 @@ An interrupted flush or merge leaves orphaned rows. They are deleted later, and 
 """
 
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from itertools import accumulate, chain, count, islice
 from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
 from zlib_ng.zlib_ng import crc32
 
-from trilogue.actors.index.bundles import Bundle, BundleTable, Position
+from trilogue.actors.index.bundles import Bundle, BundleTable, Items, Position
 from trilogue.actors.index.disk_index import DiskIndex, Segment, numbering_of
 from trilogue.actors.index.entries import KEY_BYTES, LAST_SEQ_WORD, SEQ_WORD, IndexPart
 from trilogue.actors.index.folds import CountedFold
 from trilogue.actors.index.recent import Recent
 from trilogue.actors.index.rows import Job, crc_of, insert, segments_in, transaction
+from trilogue.actors.protocol.ids import is_streamed
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.timing.log_clock import expiry_cutoff_us
 from trilogue.actors.runtime.clocks import wall_us
 
 if TYPE_CHECKING:
-    from trilogue.actors.index.columns import GrowingFilter, Items
+    from trilogue.actors.index.columns import GrowingFilter, SortedItems
 
 LEVELS_MAX: Final = 3
 RELEASES_AT_ONCE: Final = 8
@@ -71,7 +73,7 @@ class DiskIndexWriter:
 
     def flush(self, partition: int, recent: Recent) -> Job:
         """Write `recent` as the partition's newest segment. `recent` must not change until the job has finished."""
-        from trilogue.actors.index.columns import GrowingFilter
+        from trilogue.actors.index.columns import GrowingFilter, sorted_keys
 
         floor, expiries = recent.watermarks
         newest = recent.upto, recent.frame_crc, recent.last_stored_at_us, floor
@@ -80,8 +82,9 @@ class DiskIndexWriter:
         made = GrowingFilter(
             len(sessions.entries) + len(sessions.numbered) + sum(map(len, sessions.keys.values())) // KEY_BYTES
         )
-        yield from self._flush_items(entries, segment.id, sessions.entries, sessions.sender_ids, made)
-        yield from self._flush_items(keys, segment.id, sessions.keys, (), made)
+        joined = partial(Items.of_entries, senders=sessions.senders, origins=sessions.origins)
+        yield from self._flush_items(entries, segment.id, sessions.entries, joined, made)
+        yield from self._flush_items(keys, segment.id, sessions.keys, sorted_keys, made)
         for table, numbers in ("streams", recent.streams), ("trims", recent.trims):
             yield from self._insert(table, ((segment.id, *row, crc_of(*row)) for row in sorted(numbers.items())))
         packed = ((name, one.revision, msgpack.packb(one)) for name, one in sorted(recent.properties.items()))
@@ -94,35 +97,43 @@ class DiskIndexWriter:
         self._register(segment, made, [])
 
     def _flush_items(
-        self, table: BundleTable, segment: int, items: Mapping[str, bytearray], sender_ids: Sequence[str], made: GrowingFilter
+        self,
+        table: BundleTable,
+        segment: int,
+        items: Mapping[str, bytearray],
+        joined: Callable[..., Items],
+        made: GrowingFilter,
     ) -> Job:
-        from trilogue.actors.index.columns import Items
-
-        step = self._limits.index_step_entries_max
+        step, item_bytes = self._limits.index_step_entries_max, table.item_bytes
         for names in _sorted(items, step):
             packed = [*map(items.__getitem__, names)]
             ends = [0, *accumulate(map(len, packed))]
             first = 0
             while first < len(names):
-                end = bisect_left(ends, ends[first] + step * table.item_bytes, first + 1)
-                some = Items.of_sessions(names[first:end], packed[first:end], table.item_bytes, sender_ids)
-                some = some if sender_ids else some.sorted()  # Entries are in order already.
-                steps = max(1, len(some) // step)
+                end = bisect_left(ends, ends[first] + step * item_bytes, first + 1)
+                some = joined(names[first:end], packed[first:end])
+                total = len(some.packed) // item_bytes
+                steps = max(1, total // step)  # The last session may be long.
                 for k in range(steps):
-                    self._add(table, segment, some.chosen(slice(k * len(some) // steps, (k + 1) * len(some) // steps)), made)
+                    self._add(
+                        table,
+                        segment,
+                        some.part(k * total // steps, (k + 1) * total // steps, item_bytes) if steps > 1 else some,
+                        made,
+                    )
                     yield
                 first = end
             yield
 
     def _add(self, table: BundleTable, segment: int, items: Items, made: GrowingFilter) -> None:
-        """Write sorted items that follow those which the segment has."""
-        if not len(items):
+        """Write items that follow those which the segment has."""
+        if not items.packed:
             return
-        bundles, hashes = items.bundled(self._limits.index_bundle_bytes_max)
-        made.add(hashes)
+        made.add(items)
+        bundles = [*items.bundles(table.item_bytes, self._limits.index_bundle_bytes_max)]
         with transaction(self._database):
             listed = zip(table.add(segment, bundles), bundles, strict=True)
-            rows = [row for row_id, one in listed if one.sender_ids and len(one.sessions) == 1 for row in _senders(row_id, one)]
+            rows = [row for row_id, one in listed if items.senders and len(one.sessions) == 1 for row in _senders(row_id, one)]
             insert(self._database, "INSERT INTO senders", [(segment, *row, crc_of(*row)) for row in rows])
 
     def merge(self) -> Job | None:
@@ -145,7 +156,7 @@ class DiskIndexWriter:
         )
         entries, keys = self._maps
         for items in self._merged_items(entries, ids):
-            self._add(entries, new.id, items, made)
+            self._add(entries, new.id, items.items(), made)
             yield
         over_us = expiry_cutoff_us(new.jumps, new.last_stored_at_us, wall_us(), self._limits.key_kept_us)
         for items in self._merged_items(keys, ids):
@@ -155,7 +166,7 @@ class DiskIndexWriter:
                 if not len(released) % RELEASES_AT_ONCE:
                     yield
             # A purge may have come in between. The keys that it has removed are folded, so no search returns them.
-            self._add(keys, new.id, items.without_keys(released, over_us) if released else items, made)
+            self._add(keys, new.id, (items.without_keys(released, over_us) if released else items).items(), made)
             yield
         for table in _COPIED:
             after: str | None = ""
@@ -164,9 +175,9 @@ class DiskIndexWriter:
                 yield
         self._register(new, made, old)
 
-    def _merged_items(self, table: BundleTable, old: list[int]) -> Iterator[Items]:
+    def _merged_items(self, table: BundleTable, old: list[int]) -> Iterator[SortedItems]:
         """Yield the segments' items in order, a few at a time. Each step reads anew, because a purge may come in between."""
-        from trilogue.actors.index.columns import Items
+        from trilogue.actors.index.columns import SortedItems
 
         after: Position | None = "", 0, 0
         while after is not None:
@@ -178,7 +189,7 @@ class DiskIndexWriter:
                     if end is not None and row.position > end:
                         break
             if bundles:
-                yield Items.of_bundles(bundles, table.item_bytes).between(after, end)
+                yield SortedItems.of(bundles, table.item_bytes).between(after, end)
             after = end
 
     def sweep(self) -> Job | None:
@@ -319,8 +330,9 @@ def _list(ids: Iterable[int]) -> str:
 
 def _senders(row_id: int, bundle: Bundle) -> list[tuple[str, str, int, int, int]]:
     """Return the rows of `senders` for a bundle of one session, without their segment and their CRC."""
-    part = IndexPart(bundle.items, bundle.sender_ids)
-    names = [*map([*map(numbering_of, bundle.sender_ids)].__getitem__, part.senders())]
+    part = IndexPart(bundle.items, *bundle.sender_columns())
+    is_one_stream = len({*part.origins}) == 1 and is_streamed(part.origins[0])
+    names = [numbering_of(part.origins[0])] * len(part) if is_one_stream else [*map(numbering_of, part.sender_ids())]
     firsts = dict(zip(reversed(names), count(len(names) - 1, -1)))
     lasts = dict(zip(names, count()))
     [session] = bundle.sessions

@@ -3,13 +3,15 @@
 A run's *entry* has its numbers, and the place and the CRC of the record that holds it, which is usually a block. A skip or an
 alias has an entry without messages. For a key, the index has only a hash, with the seq and the time of its message.
 
-Both begin with the two numbers by which a session's items are sorted. An entry's sender is a position in a list of sender ids.
+Both begin with the two numbers by which a session's items are sorted. An entry's sender is a position in two lists,
+which have the name and the origin of its sender id.
 """
 
 import struct
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from itertools import count
+from operator import add
 from typing import Final, NamedTuple
 
 from zlib_ng.zlib_ng import crc32
@@ -99,7 +101,8 @@ class IndexPart(NamedTuple):
     """One or more consecutive entries of one session."""
 
     entries: Packed
-    sender_ids: Sequence[str]
+    senders: Sequence[str]
+    origins: Sequence[str]
 
     def __len__(self) -> int:
         return len(self.entries) // ENTRY_BYTES
@@ -111,30 +114,34 @@ class IndexPart(NamedTuple):
     def place(self, k: int) -> RecordLocation:
         """Unpack an entry. A negative `k` counts from the end."""
         last, frame, first, n, time_us, offset, size, crc, share, row, sender = ENTRY.unpack_from(self.entries, k * ENTRY_BYTES)
-        fields = first, n, frame, offset, size, crc, self.sender_ids[sender], last + 1 - first, share, row, time_us
-        return _new(RecordLocation, fields)
+        sender_id = self.senders[sender] + self.origins[sender]
+        return _new(RecordLocation, (first, n, frame, offset, size, crc, sender_id, last + 1 - first, share, row, time_us))
 
     def places(self, word: int = LAST_SEQ_WORD, least: int = 0) -> Iterator[RecordLocation]:
         """Unpack the entries from the first whose last seq, or whose frame, is at least `least`."""
         return map(self.place, range(bisect_left(memoryview(self.entries).cast("Q")[word::_WORDS], least), len(self)))
 
-    def senders(self) -> list[int]:
-        """Return each entry's position in `sender_ids`."""
-        return memoryview(self.entries).cast("I")[2 * _WORDS - 1 :: 2 * _WORDS].tolist()
+    def sender_ids(self) -> Iterator[str]:
+        """Yield each entry's sender id."""
+        own = senders_in(self.entries).tolist()
+        return map(add, map(self.senders.__getitem__, own), map(self.origins.__getitem__, own))
 
     def last_ns(self) -> dict[str, int]:
         """Return each sender that is not streamed, with the `n` of its last message."""
-        ids = self.sender_ids
-        last = dict(zip(self.senders(), count()))
-        return {ids[sender]: self.place(k).last_n for sender, k in last.items() if not is_streamed(ids[sender])}
+        last = dict(zip(self.sender_ids(), count()))
+        return {sender_id: self.place(k).last_n for sender_id, k in last.items() if not is_streamed(sender_id)}
+
+
+def senders_in(entries: Packed) -> memoryview:
+    return memoryview(entries).cast("I")[2 * _WORDS - 1 :: 2 * _WORDS]
 
 
 def last_seq_in(entries: Packed) -> int:
-    seq: int = _first_word(entries, -ENTRY_BYTES)[0]
+    seq: int = first_word(entries, -ENTRY_BYTES)[0]
     return seq
 
 
-_first_word: Final = struct.Struct("<Q").unpack_from
+first_word: Final = struct.Struct("<Q").unpack_from
 
 
 def name_hash(session: str) -> int:

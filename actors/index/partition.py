@@ -548,7 +548,7 @@ class PartitionIndex:
         found = [*self._disk_index.written_in(self.partition, frame_index)]
         for memory in self.memories:
             for session, entries in memory.sessions.entries.items():
-                later = IndexPart(entries, memory.sessions.sender_ids).places(FRAME_WORD, frame_index)
+                later = IndexPart(entries, memory.sessions.senders, memory.sessions.origins).places(FRAME_WORD, frame_index)
                 found += ((session, one) for one in takewhile(lambda one: one.frame_index == frame_index, later))
         records: list[list[Any]] = (
             [[OMITTED, [], self.upto, 0]] if self.has_folds else []

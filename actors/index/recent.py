@@ -6,16 +6,16 @@ as trimmed.
 
 from bisect import bisect_left, insort
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate, chain, count, islice, repeat
 from operator import add, sub
-from typing import Annotated, Any, Final, NamedTuple, cast
+from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 from msgspec import Meta, Raw
 from zlib_ng.zlib_ng import crc32
 
-from trilogue.actors.index.entries import ENTRY, EditEntry, FoldEntry, last_seq_in
+from trilogue.actors.index.entries import ENTRY, ENTRY_BYTES, EditEntry, FoldEntry, first_word
 from trilogue.actors.index.recent_sessions import HELD_ENTRY_BYTES, NUMBERED_BYTES, SESSION_BYTES, RecentSessions
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import payload_of_records, records_at
@@ -59,8 +59,8 @@ INSERTED_NAMES_MAX = 256
 """Up to this many new names are inserted into the sorted list one by one, which is faster than sorting it again."""
 
 type _Positive = Annotated[int, Meta(gt=0)]
-type _IndexedRun = tuple[str, str, int, int, int, int, int, int, int, int, int]
-"""session, sender_id, first_n, first_seq, messages, stored_at_us, and the record's offset, size and CRC, share_bytes, row"""
+type _IndexedRun = tuple[str, int, int, int, int, int, int, int, int, int, int]
+"""session, sender, first_n, first_seq, stored_at_us, messages, and the record's offset, size and CRC, share_bytes, row"""
 
 
 class _Block(msgspec.Struct, array_like=True, tag=BATCH, gc=False):
@@ -182,25 +182,23 @@ class Recent:
     def take(self, frame: bytes, last_seq_before: LastSeq, trimmed_before: TrimmedBefore) -> None:
         """Index the next frame, which is intact. Raises `ProtocolError` for a malformed record."""
         sessions, frame_index = self.sessions, self.upto + 1
-        entries, senders, pack = sessions.entries, sessions.sender_numbers, ENTRY.pack
+        entries, pack = sessions.entries, ENTRY.pack
         numbered, added_bytes = len(sessions.numbered), 0
         runs = chain.from_iterable(self._runs_in(frame, last_seq_before, trimmed_before))
         try:
-            for session, sender_id, n, seq, messages, stored_at_us, offset, size, crc, share_bytes, row in runs:
+            for session, sender, n, seq, stored_at_us, messages, offset, size, crc, share_bytes, row in runs:
                 if (own := entries.get(session)) is None:
                     if (self._is_first and seq > 1) or self.whole_from >= frame_index:
                         self._allow_gap(session, last_seq_before(session), seq)
                     own = entries[session] = bytearray()
                     added_bytes += SESSION_BYTES + len(session)
-                elif (last_seq := last_seq_in(own)) != seq - 1:
+                elif (last_seq := first_word(own, -ENTRY_BYTES)[0]) != seq - 1:
                     self._allow_gap(session, last_seq, seq)
-                sender = senders[sender_id]
                 own += pack(seq + messages - 1, frame_index, seq, n, stored_at_us, offset, size, crc, share_bytes, row, sender)
                 added_bytes += HELD_ENTRY_BYTES
         except ValueError as error:
             raise ProtocolError(f"frame {frame_index} has a malformed record: {error}") from None
         sessions.size_bytes += added_bytes + NUMBERED_BYTES * (len(sessions.numbered) - numbered)
-        sessions.list_new_senders()
         at = records_at(frame)
         self.upto, self.frame_crc = last_index_of(frame, frame_index), int.from_bytes(frame[at - 4 : at], "little")
 
@@ -222,10 +220,10 @@ class Recent:
                     yield self._take_block(decoded, offset, size, crc)
                 else:
                     session, sender_id, n, seq, time_us, _, bodies, *keys = msgspec.structs.astuple(decoded)
-                    self._note_run(session, sender_id, n + len(bodies) - 1, time_us)
+                    sender = self._note_run(session, sender_id, n + len(bodies) - 1, time_us)
                     if keys:
                         self.sessions.add_keys(zip(repeat(session), *keys, count(seq), repeat(time_us)))
-                    yield [(session, sender_id, n, seq, len(bodies), time_us, offset, size, crc, size, 0)]
+                    yield [(session, sender, n, seq, time_us, len(bodies), offset, size, crc, size, 0)]
             offset += size
 
     def _take_block(self, block: _Block, offset: int, size: int, crc: int) -> Iterable[_IndexedRun]:
@@ -233,34 +231,38 @@ class Recent:
         sessions, senders, origins, ns, seqs, times_us, _, bodies, keys, headers = columns = msgspec.structs.astuple(block)
         rows = len(bodies)
         if list not in map(type, columns[:6]):  # One run, such as a lone send.
-            self._note_run(sessions, origins, ns + rows - 1, times_us)
+            sender = self._note_run(sessions, senders + origins, ns + rows - 1, times_us)
             if keys:
                 self.sessions.add_keys(zip(repeat(sessions), keys, count(seqs), repeat(times_us)))
-            return [(sessions, senders + origins, ns, seqs, rows, times_us, offset, size, crc, size, 0)]
+            return [(sessions, sender, ns, seqs, times_us, rows, offset, size, crc, size, 0)]
         batch = Batch(*columns)
         batch.check()
-        sessions, times_us = batch.listed(sessions), batch.listed(times_us)
-        ns, seqs = batch.numbers(ns), batch.numbers(seqs)
-        self.last_stored_at_us = max(self.last_stored_at_us, max(times_us))
+        time_us = times_us if isinstance(times_us, int) else max(times_us)
+        sessions, times_us, ns, seqs = batch.listed(sessions), batch.listed(times_us), batch.numbers(ns), batch.numbers(seqs)
+        self.last_stored_at_us = max(self.last_stored_at_us, time_us)
         if isinstance(origins, str) and is_streamed(origins):
-            self._note_stream(origins, max(ns))
-        elif not any(map(is_streamed, {origins} if isinstance(origins, str) else {*origins})):
-            self.sessions.numbered.update(sessions)
+            self._note_stream(origins, ns[-1] if isinstance(ns, range) else max(ns))
         else:
-            for session, origin, n in zip(sessions, origins, ns, strict=True):
-                self._note_run(session, origin, n, 0)
+            for session, origin, n in zip(sessions, batch.listed(origins), ns, strict=True):
+                if is_streamed(origin):
+                    self._note_stream(origin, n)
+                else:
+                    self.sessions.numbered.add(session)
         if keys:
             self.sessions.add_keys(zip(sessions, keys, seqs, times_us, strict=True))
+        if isinstance(senders, str) and isinstance(origins, str):
+            positions: Sequence[int] = [self.sessions.add_sender(senders + origins)] * rows
+        else:
+            positions = self.sessions.add_senders(batch.listed(senders), batch.listed(origins))
         contents = [*map(len, bodies)] if not headers else [*map(add, map(len, bodies), map(len, headers))]
-        shares: Iterable[int] = map(((size - sum(contents)) // rows).__add__, contents)
-        firsts: list[Any] = [sessions, batch.listed(batch.sender_ids), ns, seqs]
+        shares: Iterable[int] = map(add, contents, repeat((size - sum(contents)) // rows))
+        firsts: tuple[Any, ...] = sessions, positions, ns, seqs, times_us
         messages: Iterable[int] = repeat(1)
         if len(starts := run_starts(batch)) < rows:
-            *firsts, times_us = (map(column.__getitem__, starts) for column in (*firsts, times_us))
+            firsts = tuple([map(column.__getitem__, starts) for column in firsts])
             ends, sums = [*starts[1:], rows], [0, *accumulate(shares)].__getitem__
             messages, shares = map(sub, ends, starts), map(sub, map(sums, ends), map(sums, starts))
-        runs = zip(*firsts, messages, times_us, repeat(offset), repeat(size), repeat(crc), shares, starts, strict=False)
-        return cast(Iterable[_IndexedRun], runs)
+        return zip(*firsts, messages, repeat(offset), repeat(size), repeat(crc), shares, starts, strict=False)
 
     def _take_other(
         self,
@@ -287,17 +289,19 @@ class Recent:
             n, seq, messages, keys = record.first_n, record.first_seq, record.messages, [one[:2] for one in record.keyed]  # type: ignore[misc]
         else:
             n, seq, messages = record.n, last_seq_before(session) + 1, 0
-        self._note_run(session, record.sender_id, n + (messages or 1) - 1, time_us)
+        sender = self._note_run(session, record.sender_id, n + (messages or 1) - 1, time_us)
         self.sessions.add_keys((session, key, seq + k, time_us) for k, key in keys)
-        return [(session, record.sender_id, n, seq, messages, time_us, *where, share_bytes, row)]
+        return [(session, sender, n, seq, time_us, messages, *where, share_bytes, row)]
 
-    def _note_run(self, session: str, sender_id: str, last_n: int, stored_at_us: int) -> None:
+    def _note_run(self, session: str, sender_id: str, last_n: int, stored_at_us: int) -> int:
+        """Note a run's time and numbers, and return the position of its sender."""
         if stored_at_us > self.last_stored_at_us:
             self.last_stored_at_us = stored_at_us
         if is_streamed(sender_id):
             self._note_stream(sender_id, last_n)
         else:
             self.sessions.numbered.add(session)
+        return self.sessions.add_sender(sender_id)
 
     def _note_stream(self, sender_id: str, last_n: int) -> None:
         known = self.streams.get(stream := sender_id[-OUTBOX_ID_HEX_DIGITS:], 0)

@@ -9,19 +9,23 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import count, islice
+from itertools import filterfalse, islice
 from typing import Final
 
-from trilogue.actors.index.entries import ENTRY_BYTES, HASH_WORD, KEY, KEY_BYTES, SEQ_WORD, IndexPart, RecordLocation, key_hash
-from trilogue.actors.protocol.ids import is_streamed
+from zlib_ng.zlib_ng import crc32
+
+from trilogue.actors.index.entries import ENTRY_BYTES, HASH_WORD, KEY, KEY_BYTES, SEQ_WORD, IndexPart, RecordLocation
+from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, is_streamed
 
 # The memory of an item apart from its name, measured with tracemalloc. A byte array has room for an eighth more.
 SESSION_BYTES: Final = 160
-SENDER_BYTES: Final = 130
+SENDER_BYTES: Final = 60
+SENDER_ID_BYTES: Final = 280
 NUMBERED_BYTES: Final = 50
 HELD_ENTRY_BYTES: Final = ENTRY_BYTES * 9 // 8
 HELD_KEY_BYTES: Final = KEY_BYTES * 9 // 8
 LINKED_KEY_BYTES: Final = 110
+_ORIGIN: Final = -OUTBOX_ID_HEX_DIGITS - 1
 _KEY_WORDS: Final = KEY_BYTES // 8
 
 
@@ -31,8 +35,8 @@ class _SenderPositions:
     __slots__ = "by_sender", "entries", "numbered"
 
     def __init__(self) -> None:
-        self.by_sender: defaultdict[int, array[int]] = defaultdict(partial(array, "i"))
-        self.numbered: list[int] = []  # The senders that are not streamed.
+        self.by_sender: defaultdict[str, array[int]] = defaultdict(partial(array, "i"))
+        self.numbered: list[str] = []  # The senders that are not streamed.
         self.entries = 0
 
 
@@ -43,19 +47,29 @@ class RecentSessions:
         self.size_bytes = 0
         self.entries: dict[str, bytearray] = {}
         self.keys: defaultdict[str, bytearray] = defaultdict(bytearray)
-        self.sender_numbers: defaultdict[str, int] = defaultdict(count().__next__)
-        self.sender_ids: list[str] = []
+        self.senders: list[str] = []  # They may repeat, because a search for each would cost more than its memory.
+        self.origins: list[str] = []
+        self._lone_senders: dict[str, int] = {}
         self.numbered: set[str] = set()  # The sessions that have a sender which is not streamed.
         self._items_min = searched_items_min
         self._positions: dict[str, _SenderPositions] = {}
         self._links: dict[str, tuple[dict[int, int], array[int]]] = {}  # A hash's newest key, and each key's previous one.
 
-    def list_new_senders(self) -> None:
-        """Extend `sender_ids` by those that `sender_numbers` has gained."""
-        if lacking := len(self.sender_numbers) - len(self.sender_ids):
-            new = [*islice(reversed(self.sender_numbers), lacking)]
-            self.sender_ids += reversed(new)
-            self.size_bytes += SENDER_BYTES * lacking + sum(map(len, new))
+    def add_sender(self, sender_id: str) -> int:
+        """Return the position of a sender in `senders`, and add it unless an earlier call has."""
+        if (position := self._lone_senders.get(sender_id)) is None:
+            position = self._lone_senders[sender_id] = len(self.senders)
+            self.senders.append(sender_id[:_ORIGIN])
+            self.origins.append(sender_id[_ORIGIN:])
+            self.size_bytes += SENDER_ID_BYTES + len(sender_id)
+        return position
+
+    def add_senders(self, senders: list[str], origins: list[str]) -> range:
+        """Add senders, and return their positions."""
+        self.senders += senders
+        self.origins += origins
+        self.size_bytes += SENDER_BYTES * len(senders) + len("".join(senders))
+        return range(len(self.senders) - len(senders), len(self.senders))
 
     def add_keys(self, rows: Iterable[tuple[str, str | None, int, int]]) -> None:
         """Append (session, key, seq, time) for each row that has a key."""
@@ -63,13 +77,13 @@ class RecentSessions:
         known, added = len(keys), 0
         for session, key, seq, stored_at_us in rows:
             if key is not None:
-                keys[session] += pack(key_hash(session, key), seq, stored_at_us)
+                keys[session] += pack(crc32((session + key).encode()), seq, stored_at_us)  # `key_hash`
                 added += 1
         self.size_bytes += HELD_KEY_BYTES * added + SESSION_BYTES * (len(keys) - known)
 
     def part(self, session: str) -> IndexPart | None:
         entries = self.entries.get(session)
-        return None if entries is None else tuple.__new__(IndexPart, (entries, self.sender_ids))
+        return None if entries is None else tuple.__new__(IndexPart, (entries, self.senders, self.origins))
 
     # ------------------------------------------------------------------ senders
 
@@ -78,7 +92,7 @@ class RecentSessions:
         if session not in self.numbered:
             return {}
         part, own = self._positions_in(session)
-        return {self.sender_ids[one]: part.place(own.by_sender[one][-1]).last_n for one in own.numbered[:most]}
+        return {one: part.place(own.by_sender[one][-1]).last_n for one in own.numbered[:most]}
 
     def numbers(self, session: str, sender_id: str, first_n: int) -> Iterator[RecordLocation]:
         """Yield the sender's locations, from the first that has the number `first_n` or a higher one."""
@@ -91,25 +105,24 @@ class RecentSessions:
         return part.place(positions[-1]).last_n if positions else 0
 
     def _of_sender(self, session: str, sender_id: str) -> tuple[IndexPart, Sequence[int]]:
-        if (sender := self.sender_numbers.get(sender_id)) is None or session not in self.entries:
-            return IndexPart(b"", ()), ()
+        if session not in self.entries:
+            return IndexPart(b"", (), ()), ()
         part, own = self._positions_in(session)
-        return part, own.by_sender.get(sender, ())
+        return part, own.by_sender.get(sender_id, ())
 
     def _positions_in(self, session: str) -> tuple[IndexPart, _SenderPositions]:
-        part = IndexPart(self.entries[session], self.sender_ids)
+        part = IndexPart(self.entries[session], self.senders, self.origins)
         own = self._positions.get(session) or _SenderPositions()
         if len(part) > own.entries:
             by_sender, known = own.by_sender, len(own.by_sender)
-            new = IndexPart(part.entries[own.entries * ENTRY_BYTES :], ()).senders()
-            for position, sender in enumerate(new, own.entries):
-                by_sender[sender].append(position)
-            new_senders = islice(reversed(by_sender), len(by_sender) - known)
-            own.numbered += [one for one in new_senders if not is_streamed(self.sender_ids[one])]
+            new = IndexPart(part.entries[own.entries * ENTRY_BYTES :], self.senders, self.origins)
+            for position, sender_id in enumerate(new.sender_ids(), own.entries):
+                by_sender[sender_id].append(position)
+            own.numbered += filterfalse(is_streamed, islice(reversed(by_sender), len(by_sender) - known))
             own.entries = len(part)
             if own.entries >= self._items_min:
                 self._positions[session] = own
-                self.size_bytes += 5 * len(new) + SESSION_BYTES * (len(by_sender) - known)
+                self.size_bytes += 5 * len(new) + SENDER_ID_BYTES * (len(by_sender) - known)
         return part, own
 
     # ------------------------------------------------------------------ keys

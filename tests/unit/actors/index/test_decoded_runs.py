@@ -98,6 +98,6 @@ def test_following_edits_reads_each_burst_once(body: bytes | None) -> None:
     query = PageQuery(LogPosition(before), [["s"]], 1 << 30, ChangePosition(expiry_known=before + 1))
     index = log.index()
     entries, *_ = PatternScan(index, log.read, query, (), lambda: True).page(before + 1, log.frame)
-    changes = [(one.seq, one.sent_at_us, one.body) for *_, change in entries for one in messages_of(change.item)]
+    changes = [(one.item.first_seq, one.item.sent_at_us, *one.item.bodies) for *_, one in entries]
     assert changes == [(seq, seq, body or b"") for seq in log.order]
     assert log.read_bytes <= log.stored_bytes

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from indexed_log import FOR_EVER, SENDERS, TINY, Log
+from indexed_log import FOR_EVER, SENDERS, SMALL, TINY, Log
 from trilogue.actors.index import disk_index
 from trilogue.actors.index.disk_index import FILE, DiskIndex, DiskIndexDamaged, Segment, crc_of
 from trilogue.actors.index.disk_writer import DiskIndexWriter
@@ -161,7 +161,7 @@ def test_on_a_full_disk_recent_entries_are_served_from_memory(tmp_path: Path) ->
     log = Log([(k % 3, k % 2, 1) for k in range(3000)])
     written(log, tmp_path, 10)
     now = 0.0
-    keeper = IndexManager(tmp_path, "mark", log.crc_at, TINY, lambda: now)
+    keeper = IndexManager(tmp_path, "mark", log.crc_at, tuned(SMALL, index_step_entries_max=100), lambda: now)
     log.index(keeper, 2000)
     database = keeper.disk_index.database
     (pages,) = database.execute("PRAGMA page_count").fetchone()
@@ -202,7 +202,7 @@ def test_memory_is_bounded_while_a_long_journal_is_read() -> None:
 
 def test_disk_space_of_merged_segments_is_freed(tmp_path: Path) -> None:
     log = Log([(k % 3, k % 2, 1) for k in range(8000)])
-    keeper = log.keeper(tmp_path)
+    keeper = log.keeper(tmp_path, limits=SMALL)
     for upto in range(1000, 8001, 1000):
         log.index(keeper, upto)
         while keeper.tidy(FOR_EVER, rest=True):

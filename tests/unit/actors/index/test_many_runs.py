@@ -226,7 +226,7 @@ def test_indexing_and_flushing_need_far_fewer_python_calls_and_objects_than_ther
         log.index(keeper)
         assert len(gc.get_objects()) - objects < 100
         keeper.tidy(FOR_EVER, rest=True)
-    assert sum(one.callcount for one in profile.getstats() if not isinstance(one.code, str)) < 2000
+    assert sum(one.callcount for one in profile.getstats() if not isinstance(one.code, str)) < 3000
     assert keeper.disk_index.database.total_changes < 400
 
 

@@ -54,7 +54,7 @@ async def flush_indexes(system):
 
     while await reader.answer(flush_as_if_long_idle):
         pass
-    assert all(index._disk_index.newest(log) and not index.recent.sessions for log, index in reader._indexes.indexes.items())
+    assert all(index._disk_index.newest(log) and not index.recent.size_bytes for log, index in reader._indexes.indexes.items())
 
 
 async def check_every_kind_of_session(system, state):

@@ -150,7 +150,7 @@ class Partition(PartitionAccess):
     def _store(self, records: list[Any]) -> None:
         self.records.append(unpack_items(pack_records(records)))
         self._log.append(records)
-        self._index.catch_up(len(self.records), self._log.frame)
+        self._index.take(self._log.frame(len(self.records)))
 
     async def write(self, run: list[Any], answer: Answer) -> None:
         self._unanswered.append(answer)

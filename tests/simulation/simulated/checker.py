@@ -14,6 +14,8 @@ from typing import Any, NamedTuple
 
 import msgpack
 
+from history_checker.batches import records_in
+
 BODY_BYTES_MAX = 64
 NO_FACTS = {
     "opened", "followed", "subscribed", "pushed", "heads", "begun", "answered",
@@ -63,7 +65,7 @@ def read_log(frames: list[bytes]) -> Log:
     over: set[tuple[str, int]] = set()
     jumps: list[list[int]] = []
     for index, thin, payload in _payloads(frames, wrong):
-        for record in records_in(payload):
+        for record in records_in(msgpack.unpackb(payload)):
             if record[0] in (2, 4, 5, 13):  # Skips, low watermarks and trims also carry the log time (seed 4506).
                 now_us = record[-1]
             if record[0] in (4, 13):
@@ -112,31 +114,6 @@ def read_log(frames: list[bytes]) -> Log:
     log.old.update(number for number, stored_us in gone_at.items() if _age_us(jumps, stored_us, now_us) >= KEY_HONOURED_US)
     _find_beginnings(log, runs, before_seq, expiries)
     return log
-
-
-def records_in(payload: bytes) -> Iterator[list[Any]]:
-    """Yield a frame's records, with keyed runs in place of its batches."""
-    for record in msgpack.unpackb(payload):
-        if record[0] == 20:
-            _, batch, counts, keyed = record
-            runs = zip(_runs_of(batch), counts, strict=True)
-            yield from ([7, *run[1:6], count, keyed.pop(0)] if count else run for run, count in runs)
-        else:
-            yield from _runs_of(record) if record[0] == 19 else [record]
-
-
-def _runs_of(batch: list[Any]) -> list[list[Any]]:
-    _, *columns, bodies, keys, _ = batch
-    runs: list[list[Any]] = []
-    for row, body in enumerate(bodies):
-        fields = [one[row] if type(one) is list else one + row if at in (3, 4) else one for at, one in enumerate(columns)]
-        session, sender, origin, n, seq, stored_us, sent_us = fields
-        size = len(runs[-1][7]) if runs else 0
-        if not runs or runs[-1][1:6] != [session, sender + origin, n - size, seq - size, stored_us]:
-            runs.append([6, session, sender + origin, n, seq, stored_us, [], [], []])
-        for column, item in zip(runs[-1][6:], (sent_us, body, keys and keys[row]), strict=True):
-            column.append(item)
-    return runs
 
 
 def _payloads(frames: list[bytes], wrong: list[str]) -> Iterator[tuple[int, bool, bytes]]:

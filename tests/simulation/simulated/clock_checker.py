@@ -7,7 +7,9 @@ anomalies.
 
 from typing import Any
 
-from simulated.checker import records_in
+import msgpack
+
+from history_checker.batches import records_in
 from simulated.witness import crc_of
 
 HONOURED_MS = 600
@@ -32,7 +34,7 @@ def check_log_clock(history: list[tuple[Any, ...]], frames: list[bytes], made_ms
     for frame in frames:
         made = made_ms[crc_of(frame)]
         newest = youngest[-1]
-        for record in records_in(frame[64 : 64 + int.from_bytes(frame[44:48], "little")]):
+        for record in records_in(msgpack.unpackb(frame[64 : 64 + int.from_bytes(frame[44:48], "little")])):
             if record[0] in (1, 6):
                 _, session, sender_id, first_n, *_ = record
                 newest = max(newest, *(handed[session, sender_id, first_n + k] for k in range(len(record[7]))))

@@ -40,6 +40,8 @@ from zlib import crc32
 
 import msgpack
 
+from history_checker.batches import records_in
+
 HEADER = struct.Struct("<IBBHQIQQIIIQII")
 MAGIC = b"\x7fTRL"
 FRAME, HEAD, FENCE, RAISED, JOIN, FILL, THIN, CLOSED = 0, 1, 2, 4, 8, 16, 32, 64
@@ -422,9 +424,9 @@ class _Log:
                 records = msgpack.unpackb(record.payload[HEADER.size * (record.flags == THIN) :], raw=False, use_list=True)
             except ValueError as error:
                 raise _Bad(f"undecodable records: {error}") from None
-            if len(records) != header.count and not any(one[0] == 18 for one in records):
+            if len(records) != header.count and record.flags != THIN:
                 raise _Bad(f"{len(records)} records where the header says {header.count}")
-        fields = header.epoch, header.crc, header.committed_upto, records, header.prev_crc
+        fields = header.epoch, header.crc, header.committed_upto, [*records_in(records)], header.prev_crc
         extent = number, record.offset, record.following
         return header.index, Frame(*fields, record.flags == THIN, record.payload is None, extent)
 

@@ -1,0 +1,34 @@
+"""Decodes batches from the format description alone. Their headers are left out.
+
+BATCH [19, sessions, senders, origins, ns, seqs, stored times, send times, bodies, keys, headers] has a list or one item for
+each column. One item in place of `ns` or `seqs` is the first of consecutive numbers. THINNED [20, batch, counts, keyed] gives
+each run of its batch a count, which is 0 unless the run is trimmed.
+"""
+
+from collections.abc import Iterator
+from typing import Any
+
+
+def records_in(records: list[Any]) -> Iterator[list[Any]]:
+    """Yield a frame's records, with runs in place of its batches."""
+    for record in records:
+        if record[0] == 20:
+            _, batch, counts, keyed = record
+            runs = zip(_runs_of(batch), counts, strict=True)
+            yield from ([7, *run[1:6], count, keyed.pop(0)] if count else run for run, count in runs)
+        else:
+            yield from _runs_of(record) if record[0] == 19 else [record]
+
+
+def _runs_of(batch: list[Any]) -> list[list[Any]]:
+    _, *columns, bodies, keys, _ = batch
+    runs: list[list[Any]] = []
+    for row, body in enumerate(bodies):
+        fields = [one[row] if type(one) is list else one + row if at in (3, 4) else one for at, one in enumerate(columns)]
+        session, sender, origin, n, seq, stored_us, sent_us = fields
+        size = len(runs[-1][7]) if runs else 0
+        if not runs or runs[-1][1:6] != [session, sender + origin, n - size, seq - size, stored_us]:
+            runs.append([6, session, sender + origin, n, seq, stored_us, [], [], []])
+        for column, item in zip(runs[-1][6:], (sent_us, body, keys and keys[row]), strict=True):
+            column.append(item)
+    return [run if any(run[8]) else [1, *run[1:8]] for run in runs]

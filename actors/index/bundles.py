@@ -13,6 +13,7 @@ that of its last item, so the first row at or after a position has the item ther
 
 import sqlite3
 import struct
+import sys
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
@@ -83,11 +84,14 @@ class Items(NamedTuple):
     origins: list[str]
 
     @classmethod
-    def of_entries(cls, sessions: list[str], entries: Sequence[Packed], senders: list[str], origins: list[str]) -> Items:
-        """Join the entries of these sessions, which refer to `senders` and `origins`."""
-        own = senders_in(packed := b"".join(entries)).tolist()
-        columns = ([*map(column.__getitem__, own)] for column in (senders, origins))
-        return cls(sessions, [*accumulate(map(len, entries))], packed, *columns)
+    def joined(cls, sessions: list[str], items: Sequence[Packed]) -> Items:
+        """Join the items of these sessions. Entries then need `with_senders`."""
+        return cls(sessions, [*accumulate(map(len, items))], b"".join(items), [], [])
+
+    def with_senders(self, senders: list[str], origins: list[str]) -> Items:
+        """Give the entries the names and the origins that they refer to in these lists."""
+        own = senders_in(self.packed).tolist()
+        return self._replace(senders=[*map(senders.__getitem__, own)], origins=[*map(origins.__getitem__, own)])
 
     def part(self, start: int, stop: int, item_bytes: int) -> Items:
         """Return the items from `start` up to but excluding `stop`."""
@@ -230,11 +234,9 @@ class BundleTable:
             parts = dict(zip(bundle.sessions, (bundle.items[a:b] for a, b in pairwise([0, *bundle.ends])), strict=True))
             parts[session] = b"".join([own[k * size : (k + 1) * size] for k, value in enumerate(values) if value >= before])
             if parts := {name: items for name, items in parts.items() if items}:
-                if size == ENTRY_BYTES:
-                    [rest] = Items.of_entries([*parts], [*parts.values()], *bundle.sender_columns()).bundles(size, 1 << 24)
-                else:
-                    rest = Bundle([*parts], [*accumulate(map(len, parts.values()))], b"".join(parts.values()), bundle.senders)
-                self._write("REPLACE", segment, [row_id], [rest])
+                rest = Items.joined([*parts], [*parts.values()])
+                rest = rest.with_senders(*bundle.sender_columns()) if size == ENTRY_BYTES else rest
+                self._write("REPLACE", segment, [row_id], [*rest.bundles(size, sys.maxsize)])
             else:
                 self._searched.pop(segment, None)
                 self._database.execute(f"DELETE FROM {self._table} WHERE id = ?", (deleted := row_id,))

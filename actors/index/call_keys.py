@@ -1,10 +1,10 @@
-"""Starts the lifetime of a call's idempotency key when the call ends. A store reads that time from the actor's commits. Rules:
+"""Starts the lifetime of a call's idempotency key when the call ends. A store reads that time from the actor's commits.
 
-1. A call has ended once the cursor of its actor's commit has reached its seq. That also holds for a deleted call.
-2. If the commit that ended a call is gone, the newest commit bounds the time of that end (``late_calls``).
-3. Index merges, compaction and folding keep an old key until its call has been over for a key's lifetime. They also keep it if
-   the commits cannot be read.
-4. An expired key stays for as long as its message does, so that its next use differs from this one (``restricted_calls``).
+- A call has ended once the cursor of its actor's commit has reached its seq. That also holds for a deleted call.
+- If the commit that ended a call is gone, the newest commit bounds the time of that end (``late_calls``).
+- Index merges, compaction and folding keep an old key until its call has been over for a key's lifetime. They also keep it if
+  the commits cannot be read.
+- An expired key stays for as long as its message does, so that its next use differs from this one (``restricted_calls``).
 """
 
 from bisect import bisect_left, bisect_right

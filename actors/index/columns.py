@@ -71,19 +71,18 @@ class SortedItems(NamedTuple):
 
     @property
     def _times_us(self) -> Column:
-        return self.words[self.order, TIME_WORD].view(np.int64)
+        times_us: Column = self.words[self.order, TIME_WORD].view(np.int64)
+        return times_us
 
     def items(self) -> Items:
-        counts, order = np.bincount(self.owners[self.order]), self.order.tolist()
+        counts, order = np.bincount(self.owners[self.order]), self.order.tolist() if self.senders else []
         ends = counts[counts > 0].cumsum() * 8 * self.words.shape[1]
-        columns = ([*map(column.__getitem__, order)] if column else [] for column in (self.senders, self.origins))
+        columns = ([*map(column.__getitem__, order)] for column in (self.senders, self.origins))
         return Items([*compress(self.sessions, counts.tolist())], ends.tolist(), self.words[self.order].tobytes(), *columns)
 
 
-def sorted_keys(sessions: list[str], keys: Sequence[bytearray]) -> Items:
-    """Join and sort the keys of these sessions."""
-    whole = Bundle(sessions, [*accumulate(map(len, keys))], b"".join(keys), b"")
-    return SortedItems.of([whole], KEY_BYTES).items()
+def sorted_keys(keys: Items) -> Items:
+    return SortedItems.of([Bundle(keys.sessions, keys.ends, bytes(keys.packed), b"")], KEY_BYTES).items()
 
 
 class GrowingFilter:

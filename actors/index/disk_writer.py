@@ -8,7 +8,6 @@ An interrupted flush or merge leaves orphaned rows. They are deleted later, and 
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import partial
 from itertools import accumulate, chain, count, islice
 from typing import TYPE_CHECKING, Any, Final
 
@@ -73,7 +72,7 @@ class DiskIndexWriter:
 
     def flush(self, partition: int, recent: Recent) -> Job:
         """Write `recent` as the partition's newest segment. `recent` must not change until the job has finished."""
-        from trilogue.actors.index.columns import GrowingFilter, sorted_keys
+        from trilogue.actors.index.columns import GrowingFilter
 
         floor, expiries = recent.watermarks
         newest = recent.upto, recent.frame_crc, recent.last_stored_at_us, floor
@@ -82,9 +81,12 @@ class DiskIndexWriter:
         made = GrowingFilter(
             len(sessions.entries) + len(sessions.numbered) + sum(map(len, sessions.keys.values())) // KEY_BYTES
         )
-        joined = partial(Items.of_entries, senders=sessions.senders, origins=sessions.origins)
-        yield from self._flush_items(entries, segment.id, sessions.entries, joined, made)
-        yield from self._flush_items(keys, segment.id, sessions.keys, sorted_keys, made)
+        for some in self._in_steps(entries, sessions.entries):
+            self._add(entries, segment.id, some.with_senders(sessions.senders, sessions.origins), made)
+            yield
+        for some in self._in_steps(keys, sessions.keys):
+            self._add(keys, segment.id, some, made)
+            yield
         for table, numbers in ("streams", recent.streams), ("trims", recent.trims):
             yield from self._insert(table, ((segment.id, *row, crc_of(*row)) for row in sorted(numbers.items())))
         packed = ((name, one.revision, msgpack.packb(one)) for name, one in sorted(recent.properties.items()))
@@ -96,34 +98,25 @@ class DiskIndexWriter:
         yield from self._disk_index.folds.write(partition, folds)
         self._register(segment, made, [])
 
-    def _flush_items(
-        self,
-        table: BundleTable,
-        segment: int,
-        items: Mapping[str, bytearray],
-        joined: Callable[..., Items],
-        made: GrowingFilter,
-    ) -> Job:
+    def _in_steps(self, table: BundleTable, items: Mapping[str, bytearray]) -> Iterator[Items]:
+        """Yield the items in order, a few at a time. While the names are being sorted, a step has none."""
+        from trilogue.actors.index.columns import sorted_keys
+
         step, item_bytes = self._limits.index_step_entries_max, table.item_bytes
         for names in _sorted(items, step):
+            if not names:
+                yield Items.joined([], [])
             packed = [*map(items.__getitem__, names)]
             ends = [0, *accumulate(map(len, packed))]
             first = 0
             while first < len(names):
                 end = bisect_left(ends, ends[first] + step * item_bytes, first + 1)
-                some = joined(names[first:end], packed[first:end])
+                some = Items.joined(names[first:end], packed[first:end])
+                some = sorted_keys(some) if table is self._disk_index.keys else some
                 total = len(some.packed) // item_bytes
                 steps = max(1, total // step)  # The last session may be long.
-                for k in range(steps):
-                    self._add(
-                        table,
-                        segment,
-                        some.part(k * total // steps, (k + 1) * total // steps, item_bytes) if steps > 1 else some,
-                        made,
-                    )
-                    yield
+                yield from (some.part(k * total // steps, (k + 1) * total // steps, item_bytes) for k in range(steps))
                 first = end
-            yield
 
     def _add(self, table: BundleTable, segment: int, items: Items, made: GrowingFilter) -> None:
         """Write items that follow those which the segment has."""

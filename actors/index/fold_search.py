@@ -1,10 +1,10 @@
-"""Finds the sessions whose deleted messages are worth folding, and builds their folds (``protocol.format.folds``). Rules:
+"""Finds the sessions whose deleted messages are worth folding, and builds their folds (``protocol.format.folds``).
 
-1. A fold must cover `RECORDS_MIN` new records, or `OLD_RECORDS_MIN` if they begin in a closed journal segment. So folds add
-   little to what a busy session writes, and little remains of a session that has become idle.
-2. Extending a fold rewrites it, so it needs one new record for every `REWRITTEN_BYTES_MAX` of its size.
-3. A session with idempotency keys is folded only up to the last frame whose keys have expired, and not beyond a call
-   that may still need its key (``call_keys``).
+- A fold must cover `RECORDS_MIN` new records, or `OLD_RECORDS_MIN` if they begin in a closed journal segment. So folds add
+  little to what a busy session writes, and little remains of a session that has become idle.
+- Extending a fold rewrites it, so it needs one new record for every `REWRITTEN_BYTES_MAX` of its size.
+- A session with idempotency keys is folded only up to the last frame whose keys have expired, and not beyond a call that may
+  still need its key (``call_keys``).
 """
 
 from collections.abc import Callable, Iterator

@@ -1,19 +1,20 @@
 """Manages the indexes of all partitions of one store and the on-disk index that they share (``disk_index``).
 
-Only `status` is thread-safe. Rules:
+Only `status` is thread-safe.
 
-1. Together, the in-memory indexes use about `index_recent_bytes_max` bytes, or twice that during a flush. When they reach the
-   limit, the largest index is flushed to disk, and indexing pauses until memory is available.
-2. A partition's on-disk index is used if its last frame matches the journal's frame at that index. Frames form a chain, so all
-   earlier frames then match too.
-3. A damaged on-disk index is deleted and rebuilt from the journal. If the disk is full, the file is left unchanged, new entries
-   stay in memory, and the flush is retried. If no file can be created, the SQLite database is kept in memory.
-4. Work is done in slices: each call returns soon after its deadline.
-5. The compactor counts how many bytes it could reclaim, and saves these counts in the index file. For each partition, it also
-   saves the frame up to which it has counted. The saved counts are reused only if the journal still holds that frame, and the
-   on-disk index does not extend past it. The trims in later frames are then reported to the compactor again.
-6. Folds free space only once they are flushed. So a busy store flushes an index with folds early, if its sessions have enough
-   entries to make that cheap.
+- *Bounded memory.* Together, the in-memory indexes use about `index_recent_bytes_max` bytes, or twice that during a flush. When
+  they reach the limit, the largest index is flushed to disk, and indexing pauses until memory is available.
+- *Matching the journal.* A partition's on-disk index is used if its last frame matches the journal's frame at that index.
+  Frames form a chain, so all earlier frames then match too.
+- *Damage and full disks.* A damaged on-disk index is deleted and rebuilt from the journal. If the disk is full, the file is
+  left unchanged, new entries stay in memory, and the flush is retried. If no file can be created, the SQLite database is kept
+  in memory.
+- *Slices.* Work is done in slices: each call returns soon after its deadline.
+- *Saved counts.* The compactor counts how many bytes it could reclaim, and saves these counts in the index file. For each
+  partition, it also saves the frame up to which it has counted. The saved counts are reused only if the journal still holds
+  that frame, and the on-disk index does not extend past it. The trims in later frames are then reported to the compactor again.
+- *Early flushes.* Folds free space only once they are flushed. So a busy store flushes an index with folds early, if its
+  sessions have enough entries to make that cheap.
 """
 
 import contextlib
@@ -50,7 +51,7 @@ IDLE_FLUSH_S = 60.0
 """An idle store writes new index entries to disk at this interval, however few there are."""
 EARLY_FLUSH_SHARE = 8
 EARLY_FLUSH_SESSION_BYTES_MIN = 1536
-"""Rule 6 applies from 1 / EARLY_FLUSH_SHARE of an index's memory on, if its average session takes this much."""
+"""An early flush is due from 1 / EARLY_FLUSH_SHARE of an index's memory on, if its average session takes this much."""
 OVERDUE_MERGES_MAX = 4
 
 
@@ -98,7 +99,7 @@ class IndexManager:
         self.disk_index.close()
 
     def of(self, partition: int) -> PartitionIndex:
-        """Return the partition's index. The first call validates the on-disk index against the journal (rule 2)."""
+        """Return the partition's index. The first call validates the on-disk index against the journal."""
         index = self.indexes.get(partition)
         if index is None:
             newest = self.disk_index.newest(partition)
@@ -145,7 +146,7 @@ class IndexManager:
             self._tidying = None
 
     def discard(self, reason: object) -> None:
-        """Discard all indexes, so that they are rebuilt from the journal (rule 3)."""
+        """Discard all indexes, so that they are rebuilt from the journal."""
         logger.error("the index is rebuilt from the journal: %s", reason)
         self.rebuilds += 1
         self.disk_index.close()
@@ -199,7 +200,7 @@ class IndexManager:
         return max(flushed.values(), default=0) > most and not self.write_error
 
     def _flushed_early(self) -> PartitionIndex | None:
-        """Return an index to which rule 6 applies."""
+        """Return an index that is due for an early flush."""
         for index in self.indexes.values():
             recent = index.recent
             if recent.folds and recent.size_bytes >= EARLY_FLUSH_SESSION_BYTES_MIN * len(recent.sessions.entries):
@@ -303,7 +304,7 @@ class IndexManager:
             self.disk_index.folds.compacted(journal_segment)
 
     def counted(self) -> tuple[dict[int, tuple[int, Watermarks]], dict[int, int]]:
-        """Return the compactor's counts saved by `note_counted`, omitting those that no longer match the journal (rule 5)."""
+        """Return the compactor's counts saved by `note_counted`, omitting those that no longer match the journal."""
         try:
             values = self.disk_index.counted()
         except (DiskIndexDamaged, sqlite3.Error) as damage:

@@ -1,17 +1,22 @@
-"""Searches a partition's index: for sessions by name, and for their messages by time or by sender."""
+"""Searches a partition's index: for sessions by name, for their messages by time or by sender, and for valid keys."""
 
 from collections.abc import Iterator
+from functools import lru_cache
 from heapq import merge
 from itertools import groupby, islice
 from typing import Any
 
+from trilogue.actors.index.call_keys import CallKeys
 from trilogue.actors.index.entries import ReadRecord
 from trilogue.actors.index.folds import read_fold
 from trilogue.actors.index.partition import MayContinue, PartitionIndex
 from trilogue.actors.index.rows import DiskIndexDamaged
+from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.folds import FoldedNumbers
 from trilogue.actors.protocol.ids import sender_of
+from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES, NameFilter, just_after
+from trilogue.actors.protocol.timing.log_clock import ago
 from trilogue.wire import Among, Fact
 
 
@@ -126,3 +131,37 @@ def _runs_from(index: PartitionIndex, session: str, seq: int, read: ReadRecord) 
         seq = fold.before
     for location in index.locations_from(session, seq):
         yield location.sender_id, range(location.first_seq, location.first_seq + location.messages)
+
+
+def valid_keys(
+    index: PartitionIndex, after: tuple[str, str], now_us: int, limits: Limits, may_continue: MayContinue, read: ReadRecord
+) -> list[Any]:
+    """Build the KEYS response: a page of keys, and the `after` of the next page, if there may be one.
+
+    `after` is a session, and a seq in decimal digits or nothing. `may_continue` gets the number of keys examined.
+    """
+    start, digits = after
+    if digits and not (digits.isdecimal() and len(digits) <= len(str(1 << 64))):
+        raise ProtocolError("a request for keys continues at an unknown place")
+    over_us = ago(index.recent.jumps, now_us, limits.key_honoured_ms * 1000)
+    kept_us = ago(index.recent.jumps, now_us, limits.key_kept_us)
+    calls = CallKeys(index, read)
+
+    @lru_cache(1)
+    def bounds_of(session: str) -> tuple[int, int, int | None]:
+        released_upto = calls.released_upto(session, kept_us) if calls.is_actor(session) else None
+        return index.deleted_upto(session), index.first_available(session), released_upto
+
+    valid, examined = [], 0
+    for session, last_seq, keys in index.keys.after(start, int(digits or 0)):
+        deleted_upto, first_seq, released_upto = bounds_of(session)
+        for key, (seq, stored_at_us, digest, *_) in keys.items():
+            if released_upto is None:
+                is_valid = seq > deleted_upto and stored_at_us > over_us
+            else:  # A call's key is kept for longer than it holds, so it may have been used again.
+                is_valid = (seq > released_upto or stored_at_us > kept_us) and index.keys.is_newest(session, key, seq)
+            if is_valid:
+                valid.append([session, key, seq, stored_at_us, digest if seq < first_seq else b""])
+        if not may_continue(examined := examined + max(1, len(keys))):
+            return [valid, [session, str(last_seq)]]
+    return [valid, None]

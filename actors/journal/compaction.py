@@ -1,16 +1,16 @@
 """Rewrites a closed segment without the bodies of trimmed messages.
 
-1. Each record is read and verified before it is copied, and the order is preserved. Frames may be compacted
-   (``protocol.format.compacted_frame``); in other records, only the embedded location (segment and offset) changes.
-2. The new segment is completely written and read back before it atomically replaces the old one. Both segments have exactly the
-   same frames, in the same order, except that a GAP record replaces those of dropped logs, and those that precede the
-   release of their log.
-3. Compaction also repairs a damaged or missing segment: it replaces unreadable or misplaced records with a GAP record. After
-   such a gap, it also drops each frame that the store has since replaced. The caller must ensure that nothing dropped is still
-   needed.
-4. The last segment is never compacted, because it is still growing.
-5. Emptied frames merge into a span (``protocol.format.spans``) if no control record and no other frame of their log lies
-   between them. So a replay passes through the same states, apart from those within the span.
+- Each record is read and verified before it is copied, and the order is preserved. Frames may be compacted
+  (``protocol.format.compacted_frame``); in other records, only the embedded location (segment and offset) changes.
+- The new segment is completely written and read back before it atomically replaces the old one. Both segments have exactly the
+  same frames, in the same order, except that a GAP record replaces those of dropped logs, and those that precede the release of
+  their log.
+- Compaction also repairs a damaged or missing segment: it replaces unreadable or misplaced records with a GAP record. After
+  such a gap, it also drops each frame that the store has since replaced. The caller must ensure that nothing dropped is still
+  needed.
+- The last segment is never compacted, because it is still growing.
+- Emptied frames merge into a span (``protocol.format.spans``) if no control record and no other frame of their log lies between
+  them. So a replay passes through the same states, apart from those within the span.
 """
 
 import contextlib

@@ -1,23 +1,22 @@
 """The journal's *control records*: the store's own bookkeeping. They have the layout of a frame, with a header flag set.
 
-1. A record without flags is a frame of a partition's log. A record with exactly one known flag is a control record.
-2. A control record embeds its own location: the header's `count` is its segment, and `index` is its offset. This detects a
-   misdirected write. (A misplaced frame is detected because it does not continue its chain.)
-3. HEAD is the first record of each segment. Its field `previous_bytes` is the end offset of the previous segment's records, so
-   truncation of that segment can be detected. HEAD is followed by the fences that were in effect when the segment was created,
-   and its field `fences` gives their count.
-4. A frame that is backfilled below a partition's base does not continue the chain. It is therefore wrapped in a FILL record,
-   which embeds its own location.
-5. A JOIN record says that the store joins a partition's replicas. It names the frame at which the store's copy of the log
-   resumes, and the ranges of earlier frames that the store keeps. Replay thus has these facts even if earlier records are
-   damaged. A JOIN also acts as a fence. Later segments repeat only that fence (rule 3). A *release* is a JOIN that
-   keeps no frame.
-6. A compacted frame (``protocol.format.compacted_frame``) is part of its partition's chain and embeds its location. Inside a
-   FILL, the embedded location is optional.
-7. The HEAD of a compacted segment records the segment's end offsets before and after compaction. The next segment's
-   `previous_bytes` remains the offset before compaction (``compaction``).
-8. Every segment except the newest ends with CLOSED. So if the log ends with CLOSED, its newest segment was lost.
-9. GAP marks where a compaction dropped unreadable data.
+- A record without flags is a frame of a partition's log. A record with exactly one known flag is a control record.
+- A control record embeds its own location: the header's `count` is its segment, and `index` is its offset. This detects a
+  misdirected write. (A misplaced frame is detected because it does not continue its chain.)
+- HEAD is the first record of each segment. Its field `previous_bytes` is the end offset of the previous segment's records, so
+  truncation of that segment can be detected. HEAD is followed by the fences that were in effect when the segment was created,
+  and its field `fences` gives their count.
+- A frame that is backfilled below a partition's base does not continue the chain. It is therefore wrapped in a FILL record,
+  which embeds its own location.
+- A JOIN record says that the store joins a partition's replicas. It names the frame at which the store's copy of the log
+  resumes, and the ranges of earlier frames that the store keeps. Replay thus has these facts even if earlier records are
+  damaged. A JOIN also acts as a fence. Later segments repeat only that fence. A *release* is a JOIN that keeps no frame.
+- A compacted frame (``protocol.format.compacted_frame``) is part of its partition's chain and embeds its location. Inside a
+  FILL, the embedded location is optional.
+- The HEAD of a compacted segment records the segment's end offsets before and after compaction. The next segment's
+  `previous_bytes` remains the offset before compaction (``compaction``).
+- Every segment except the newest ends with CLOSED. So if the log ends with CLOSED, its newest segment was lost.
+- GAP marks where a compaction dropped unreadable data.
 
 Payloads (msgpack, except FILL):  HEAD [format, store, incarnation, previous_bytes, fences, original end, current end] (the last
 two are 8 bytes each, and 0 if never compacted) · FENCE [writer, address] · INCARNATION [incarnation] · JOIN [writer, address,
@@ -93,7 +92,7 @@ class FenceRecord(NamedTuple):
 
 
 class JoinRecord(NamedTuple):
-    """Records that the store joins a partition's replicas, starting at frame `first`. It also acts as a fence (rule 5).
+    """Records that the store joins a partition's replicas, starting at frame `first`. It also acts as a fence.
 
     `intervals` are the ranges of earlier frames that the store keeps.
     """

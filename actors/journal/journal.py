@@ -1,15 +1,15 @@
 """Appends to and reads from a store's log. Appended data is on disk when `append` returns.
 
-The log is a sequence of segments. One thread appends; any thread may read. Rules:
+The log is a sequence of segments. One thread appends; any thread may read.
 
-1. Each `append` is one write and one sync to a single segment, which is enlarged if necessary.
-2. After `JournalBroken`, nothing is written or retried.
-3. After `JournalFull`, the segment ends where the last successful append ended.
-4. Each segment starts with the fences in effect when it was created.
-5. The store may have lost acknowledged data if the log is damaged, or if the backend reports a loss. The store's incarnation is
-   then raised on disk before any truncation or append.
-6. An `append` with the release of a partition starts a new segment, so that the partition's former frames can be removed from
-   closed segments. Those that share the `append` lie before the release in the new segment.
+- Each `append` is one write and one sync to a single segment, which is enlarged if necessary.
+- After `JournalBroken`, nothing is written or retried.
+- After `JournalFull`, the segment ends where the last successful append ended.
+- Each segment starts with the fences in effect when it was created.
+- The store may have lost acknowledged data if the log is damaged, or if the backend reports a loss. The store's incarnation is
+  then raised on disk before any truncation or append.
+- An `append` with the release of a partition starts a new segment, so that the partition's former frames can be removed from
+  closed segments. Those that share the `append` lie before the release in the new segment.
 """
 
 import contextlib

@@ -2,11 +2,11 @@
 
 A log is a sequence of *segments*, numbered from 1. Only the last one grows; the others are closed. Every backend guarantees:
 
-1. After `lock`, only this process can modify the log. Each write checks ownership atomically, so a former owner cannot change
-   anything when it wakes from a pause.
-2. A write that has returned is on disk. After `JournalFull`, the write did not happen. After `JournalBroken`, its outcome is
-   unknown: all further writes stop, and the process exits.
-3. Any thread may read. One thread appends. Closed segments are replaced by the store's reader thread.
+- After `lock`, only this process can modify the log. Each write checks ownership atomically, so a former owner cannot change
+  anything when it wakes from a pause.
+- A write that has returned is on disk. After `JournalFull`, the write did not happen. After `JournalBroken`, its outcome is
+  unknown: all further writes stop, and the process exits.
+- Any thread may read. One thread appends. Closed segments are replaced by the store's reader thread.
 """
 
 from collections.abc import Sequence

@@ -1,12 +1,12 @@
 """Collects consecutive frames of a segment, so that they can be replayed as one batch at startup.
 
 Replaying frames one by one takes several times as long as verifying them. The speed matters because a restarted store cannot
-act as a spare until its journal is open. Rules:
+act as a spare until its journal is open.
 
-1. Only intact records of two kinds are collected. The first is a frame that extends its partition's chain. The second is a
-   backfilled frame (a FILL record) that extends a non-empty chain backwards by one index, and overlaps no stored frame.
-   Replaying one kind before the other does not change the result.
-2. Any other record ends the batch. ``scan`` replays the batch and then handles that record.
+- Only intact records of two kinds are collected. The first is a frame that extends its partition's chain. The second is a
+  backfilled frame (a FILL record) that extends a non-empty chain backwards by one index, and overlaps no stored frame.
+  Replaying one kind before the other does not change the result.
+- Any other record ends the batch. ``scan`` replays the batch and then handles that record.
 """
 
 from array import array
@@ -101,7 +101,7 @@ class ReplayBatch:
         return is_own and self.filled(inner, offset + HEADER_BYTES, size)
 
     def filled(self, header: Header, offset: int, size: int) -> bool:
-        """Add a verified, backfilled frame if it directly precedes the partition's chain (rule 1). Return True if added."""
+        """Add a verified, backfilled frame if it directly precedes the partition's chain. Return True if added."""
         state = self._states.get(header.partition)
         index = header.index
         if state is None or header.is_span or index <= (state.older[-1].last if state.older else 0):

@@ -3,24 +3,25 @@
 A record is *intact* if its header CRC, payload CRC, padding and log_id are valid and it lies entirely within its segment. A
 control record must also embed its own location (``control_records``).
 
-A range of unreadable bytes is called a *hole*. The scan skips each hole and resumes after it. Rules:
+A range of unreadable bytes is called a *hole*. The scan skips each hole and resumes after it.
 
-1. After a hole, the next frame of each partition may start a new chain (`ChainBroken`). A later frame may do so too if it has a
-   higher epoch. The missing frames are backfilled from other stores (``protocol.storage.partition_state``). Any other frame
-   that does not continue its chain is a *stray*, the result of a misdirected write, and is skipped.
-2. A hole may have held a FENCE or JOIN record, or the end of the log, so the store's incarnation is raised. `Scanner.lost`
-   gives the reason. Damage that precedes an INCARNATION record does not raise the incarnation again.
-3. If the damaged record's header is intact, it identifies the record. A damaged frame stays in its chain, and only its bytes
-   are backfilled (`FrameUnreadable`). However, a damaged frame that was backfilled or compacted is treated as missing. A
-   damaged frame raises the incarnation only if the frame is not known to be committed. If the incarnation stayed the same, a
-   new writer that reaches only this store would wait for that frame forever.
-4. Damage at the end of the last segment may be a torn write, which was never acknowledged. The segment is truncated there, and
-   the incarnation is raised. The damage is not a torn write if one of these follows it, and so proves that it had been synced:
-   - An intact frame header that reports a commit (`committed_upto`) beyond the partition's last replayed frame.
-   - An intact frame header from a newer epoch than the last replayed frame, if it reports a new commit at or above the chain's
-     base. A lower commit is enough here, because the newer writer's lost frames may have replaced the last replayed frame.
-   - An INCARNATION record (rule 2).
-5. The end is clean if the last record is followed only by zeros or by the end of the segment.
+- *Broken chains.* After a hole, the next frame of each partition may start a new chain (`ChainBroken`). A later frame may do so
+  too if it has a higher epoch. The missing frames are backfilled from other stores (``protocol.storage.partition_state``). Any
+  other frame that does not continue its chain is a *stray*, the result of a misdirected write, and is skipped.
+- *Lost promises.* A hole may have held a FENCE or JOIN record, or the end of the log, so the store's incarnation is raised.
+  `Scanner.lost` gives the reason. Damage that precedes an INCARNATION record does not raise the incarnation again.
+- *Intact headers.* If the damaged record's header is intact, it identifies the record. A damaged frame stays in its chain, and
+  only its bytes are backfilled (`FrameUnreadable`). However, a damaged frame that was backfilled or compacted is treated as
+  missing. A damaged frame raises the incarnation only if the frame is not known to be committed. If the incarnation stayed the
+  same, a new writer that reaches only this store would wait for that frame forever.
+- *Torn writes.* Damage at the end of the last segment may be a torn write, which was never acknowledged. The segment is
+  truncated there, and the incarnation is raised. The damage is not a torn write if one of these follows it, and so proves that
+  it had been synced:
+  - An intact frame header that reports a commit (`committed_upto`) beyond the partition's last replayed frame.
+  - An intact frame header from a newer epoch than the last replayed frame, if it reports a new commit at or above the chain's
+    base. A lower commit is enough here, because the newer writer's lost frames may have replaced the last replayed frame.
+  - An INCARNATION record.
+- *Clean ends.* The end is clean if the last record is followed only by zeros or by the end of the segment.
 
 A user's message may contain bytes that look like a record, so the scan must choose carefully where to resume. If the damaged
 record's header is intact, the scan resumes after that record. Otherwise it resumes at the next intact record that belongs at
@@ -153,10 +154,10 @@ class Scanner:
     older_bytes: int = 0  # Total size of the records in all segments except the last.
     partitions: dict[int, PartitionState] = field(default_factory=dict)
     lost: str = ""
-    """The reason why the store may have lost acknowledged data (rule 2), or "" if it lost none."""
+    """The reason why the store may have lost acknowledged data, or "" if it lost none."""
     damage: list[Damage] = field(default_factory=list)
     """All unreadable ranges, including those before the last INCARNATION record."""
-    _may_break: bool = False  # True once unreadable data has been skipped (rule 1).
+    _may_break: bool = False  # True once unreadable data has been skipped.
     _settled: set[int] = field(default_factory=set)  # Partitions that have had a frame since the last damage.
     _unread: list[tuple[int, int]] = field(default_factory=list)  # Unreadable frames since the last INCARNATION record.
     _is_closed: bool = False  # True if the last record was CLOSED, so another segment must follow.
@@ -314,7 +315,7 @@ class Scanner:
     # ------------------------------------------------------------------ damage
 
     def _lose(self, segment: int, start: int, end: int, what: str) -> None:
-        """Record damage that may have destroyed any kind of record (rule 2)."""
+        """Record damage that may have destroyed any kind of record."""
         self.damage.append(Damage(segment, start, end, what))
         self.lost = self.lost or f"segment {segment} of {self.medium.name} is damaged at byte {start}: {what}"
         self._allow_chain_break()
@@ -324,7 +325,7 @@ class Scanner:
         self._settled.clear()
 
     def _skip_damage(self, file: SegmentReader, unread: _UnreadableRecord, behind: int) -> None:
-        """Record unreadable data. If the damaged record's header is intact, use it to identify what was lost (rule 3)."""
+        """Record unreadable data. If the damaged record's header is intact, use it to identify what was lost."""
         offset, header = unread.offset, unread.header
         if header is not None and not unread.is_stray:
             with contextlib.suppress(_UnreadableRecord, ProtocolError):
@@ -355,7 +356,7 @@ class Scanner:
         return is_newer or state.wants(header) or not state.problem(header)
 
     def _was_on_disk(self, file: SegmentReader, unread: _UnreadableRecord) -> bool:
-        """Return True if a later record proves that the damage is not a torn write (rule 4)."""
+        """Return True if a later record proves that the damage is not a torn write."""
         damaged = unread.header if not unread.is_stray else None
         for offset, header, _ in self._intact_headers(file, unread.behind):
             if header.flags:

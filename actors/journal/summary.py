@@ -1,12 +1,12 @@
 """Summaries of closed segments (`journal-00000001.sum`), so that startup need not read every segment.
 
-1. A summary is built from an intact closed segment, after all of its records have been read and verified.
-2. A summary is used only if its own CRC is valid and it matches the segment. The segment's HEAD record, size and last record
-   must be the same as in the summary. The summary's end offset must also match the one in the next segment's HEAD record.
-3. A summary holds the epoch, CRC and location of each frame, so the chain is still verified at startup. Damage in an old
-   segment is detected later, by a read or by the store's background check (``store.scrubber``).
-4. A summary may be deleted; the segment is then read instead. Summaries are in the store's directory even if the log is on
-   Redis.
+- A summary is built from an intact closed segment, after all of its records have been read and verified.
+- A summary is used only if its own CRC is valid and it matches the segment. The segment's HEAD record, size and last record
+  must be the same as in the summary. The summary's end offset must also match the one in the next segment's HEAD record.
+- A summary holds the epoch, CRC and location of each frame, so the chain is still verified at startup. Damage in an old segment
+  is detected later, by a read or by the store's background check (``store.scrubber``).
+- A summary may be deleted; the segment is then read instead. Summaries are in the store's directory even if the log is on
+  Redis.
 
     File layout: crc32 u32 of the rest · msgpack [format, store, log_id, number, head_crc, size, end, last_offset, last_crc,
     records, [item …]]. Items are in journal order, and each is one of:
@@ -216,7 +216,7 @@ def summarise(medium: Medium, number: int, identity: Identity) -> Iterator[None]
 
 
 def load_summary(medium: Medium, file: SegmentReader, identity: Identity, head_crc: int, end: int) -> Summary | None:
-    """Return a segment's summary, or None if it is missing or unusable (rule 2)."""
+    """Return a segment's summary, or None if it is missing or unusable."""
     with contextlib.suppress(OSError, ValueError, TypeError, Corrupt, msgpack.exceptions.UnpackException):
         data = summary_path(medium.directory, file.number).read_bytes()
         if crc32(data[_CRC_BYTES:]) != int.from_bytes(data[:_CRC_BYTES], "little"):

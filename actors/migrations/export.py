@@ -9,15 +9,15 @@ Format number 1 was used for two layouts:
 Neither layout has the column `headers`, and format 2 lacks the column `text`. Every field of their manifests also exists in the
 current manifest. A migration follows these rules:
 
-1. The new manifest is written only after all other files are written and verified. `manifest.json` is removed once the new
-   manifest has been read back. The rest of the folder `_trilogue` is removed last. An interrupted migration is run again, and
-   then skips the data files that are finished.
-2. While both manifests exist, `manifest.json` takes precedence if it names more files. That happens only if an earlier release
-   continued the export after the new manifest was written.
-3. Each data file is rewritten under the same name with the current columns. All files need the same columns, because readers
-   take a dataset's schema from one of its files. Most take the first, and ignore further columns in the others, so the files
-   are rewritten last to first. The copy replaces the original only after their rows have been compared.
-4. A missing or damaged file stays missing or damaged, and `verify --export` reports it.
+- The new manifest is written only after all other files are written and verified. `manifest.json` is removed once the new
+  manifest has been read back. The rest of the folder `_trilogue` is removed last. An interrupted migration is run again, and
+  then skips the data files that are finished.
+- While both manifests exist, `manifest.json` takes precedence if it names more files. That happens only if an earlier release
+  continued the export after the new manifest was written.
+- Each data file is rewritten under the same name with the current columns. All files need the same columns, because readers
+  take a dataset's schema from one of its files. Most take the first, and ignore further columns in the others, so the files are
+  rewritten last to first. The copy replaces the original only after their rows have been compared.
+- A missing or damaged file stays missing or damaged, and `verify --export` reports it.
 """
 
 import contextlib
@@ -97,7 +97,7 @@ def read_file(location: Location, path: str) -> bytes | None:
 
 
 def json_manifest_is_valid(location: Location, json_paths: set[str], parquet_paths: set[str]) -> bool:
-    """Return True if the JSON manifest overrides the Parquet manifest (rule 2). Raises `UsageError` if they conflict."""
+    """Return True if the JSON manifest overrides the Parquet manifest. Raises `UsageError` if they conflict."""
     if json_paths - parquet_paths and parquet_paths - json_paths:
         text = f"{location.name} has two manifests that name different files"
         raise UsageError(f"{text}: remove {JSON_MANIFEST} and the files that it names, or name another directory")
@@ -151,7 +151,7 @@ def _add_columns(migration: Migration, manifest: Fields) -> Fields:
             migration.progress(f"migrating the export: file {done} of {len(files)}")
             _update_columns(migration, path, check_alone)
             continue
-        with contextlib.suppress(pa.ArrowInvalid):  # A damaged file stays damaged (rule 4).
+        with contextlib.suppress(pa.ArrowInvalid):  # A damaged file stays damaged.
             if (content := location.read(path)) is not None:  # The metadata files need the new columns too.
                 check_alone()
                 _write_verified(location, path, content)
@@ -254,7 +254,7 @@ def _update_columns(migration: Migration, path: str, check_alone: Callable[[], N
 
 
 def _rewrite(migration: Migration, path: str, check_alone: Callable[[], None]) -> None:
-    """Rewrite one data file, one row group at a time (rule 3). Raises `_UnreadableFile`."""
+    """Rewrite one data file, one row group at a time. Raises `_UnreadableFile`."""
     location = migration.location
     schema = migration.schema
     if location.system.get_file_info(f"{location.root}/{path}").type == fs.FileType.NotFound:

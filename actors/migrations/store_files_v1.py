@@ -3,9 +3,9 @@
 The frames are unchanged. But the first record of each segment changes size, and control records contain their own offsets, so
 the whole journal is rewritten:
 
-1. The new journal is built in `migration.tmp` and verified. After a crash, that directory is discarded.
-2. The directory is renamed to `migration.done`. After this step, an interrupted migration is completed, not discarded.
-3. The files in that directory replace the old files. Each replacement can be repeated after a crash.
+- The new journal is built in `migration.tmp` and verified. After a crash, that directory is discarded.
+- The directory is renamed to `migration.done`. After this step, an interrupted migration is completed, not discarded.
+- The files in that directory replace the old files. Each replacement can be repeated after a crash.
 
 Damage is handled in the same way as when a store opens. Unreadable records are left out, the incarnation is raised, and the
 missing frames are backfilled from other stores.

@@ -2,15 +2,15 @@
 
 It serves VOTER_SET, FOUND, PREPARE and ACCEPT requests. ``protocol.register`` defines the voting rules.
 
-1. A response is sent only after its transaction has committed. The write-ahead log is synced per commit (`synchronous=FULL`).
-2. The file and the acceptor's id are created in one transaction. A store whose directory was wiped therefore gets a new
-   acceptor id. It cannot vote in voter sets that name the old id (``protocol.register.voter_set``, rule 1).
-3. A dedicated thread accesses the file and runs all queued requests in one transaction, so the event loop never blocks.
-4. If a row fails its CRC or SQLite reports corruption, votes may be lost, so the acceptor never votes again (`Corrupt`).
-5. Once an acceptor knows of a rescue, it stops voting in the voter sets from before the rescue. It still reports the values
-   that it accepted in those sets.
-6. If the disk is full, the transaction is rolled back and its requests are refused. Any other disk error makes the process
-   exit, because the file's state is unknown after a failed sync.
+- A response is sent only after its transaction has committed. The write-ahead log is synced per commit (`synchronous=FULL`).
+- The file and the acceptor's id are created in one transaction. A store whose directory was wiped therefore gets a new acceptor
+  id. It cannot vote in voter sets that name the old id (``protocol.register.voter_set``).
+- A dedicated thread accesses the file and runs all queued requests in one transaction, so the event loop never blocks.
+- If a row fails its CRC or SQLite reports corruption, votes may be lost, so the acceptor never votes again (`Corrupt`).
+- Once an acceptor knows of a rescue, it stops voting in the voter sets from before the rescue. It still reports the values that
+  it accepted in those sets.
+- If the disk is full, the transaction is rolled back and its requests are refused. Any other disk error makes the process exit,
+  because the file's state is unknown after a failed sync.
 """
 
 import asyncio
@@ -274,7 +274,7 @@ class Acceptor:
         return [vote.ok, list(vote.promised)]
 
     def _check_era(self, number: int) -> None:
-        """Refuse to vote in a voter set that a rescue has replaced (rule 5)."""
+        """Refuse to vote in a voter set that a rescue has replaced."""
         known = [c for c in (self._voter_sets.newest, *self._learned) if c is not None]
         newest = max(known, key=lambda voter_set: voter_set.number, default=None)
         if is_retired_era(number, newest):

@@ -1,25 +1,25 @@
 """A store's process, which writes frames to disk and serves reads.
 
 ``protocol.storage.store_state`` decides how to handle a writer's requests. The journal does the writing, and the module
-``reader`` serves the reads. Rules:
+``reader`` serves the reads.
 
-1. All pending writes share one `append` and one `fdatasync`, after which the responses are sent (``write_queue``).
-2. Reads run in a dedicated thread and see only committed frames.
-3. When the disk is nearly full (or Redis is out of memory), the store has its writers refuse new messages (``space_keeper``).
-   If even its reserve runs out, it refuses appends and fences but serves reads. Once space is available, the process then
-   exits, and the restarted process reopens the journal.
-4. If the journal cannot be opened, every request is refused and `status` gives the reason. The process exits when a retry may
-   succeed (``opening``).
-5. The register's acceptor has its own file. The acceptor keeps serving while the journal is full or cannot be opened. Likewise,
-   the journal keeps working if the acceptor cannot be opened.
-6. If the store's directory is removed or replaced, its acknowledged data is lost. The process exits, and restarts as a new
-   store.
-7. The store records when it last received a request or heartbeat from each partition's current writer. A spare SessionActor
-   asks for this time (`HEARD`) before it takes over. A writer whose connection is closed counts as unresponsive.
-8. A new or damaged store reports its missing frames to the partition's writer (`LACKS`). The writer backfills them from other
-   stores (`FILL`). The store accepts a backfilled frame only if it already knows the frame's CRC.
-9. A Supervisor tells the store the system's `Layouts`, as a fence. Once that is on disk, the store refuses all requests about
-   the logs that were dropped, and frees their space.
+- All pending writes share one `append` and one `fdatasync`, after which the responses are sent (``write_queue``).
+- Reads run in a dedicated thread and see only committed frames.
+- When the disk is nearly full (or Redis is out of memory), the store has its writers refuse new messages (``space_keeper``). If
+  even its reserve runs out, it refuses appends and fences but serves reads. Once space is available, the process then exits,
+  and the restarted process reopens the journal.
+- If the journal cannot be opened, every request is refused and `status` gives the reason. The process exits when a retry may
+  succeed (``opening``).
+- The register's acceptor has its own file. The acceptor keeps serving while the journal is full or cannot be opened. Likewise,
+  the journal keeps working if the acceptor cannot be opened.
+- If the store's directory is removed or replaced, its acknowledged data is lost. The process exits, and restarts as a new
+  store.
+- The store records when it last received a request or heartbeat from each partition's current writer. A spare SessionActor asks
+  for this time (`HEARD`) before it takes over. A writer whose connection is closed counts as unresponsive.
+- A new or damaged store reports its missing frames to the partition's writer (`LACKS`). The writer backfills them from other
+  stores (`FILL`). The store accepts a backfilled frame only if it already knows the frame's CRC.
+- A Supervisor tells the store the system's `Layouts`, as a fence. Once that is on disk, the store refuses all requests about
+  the logs that were dropped, and frees their space.
 """
 
 import asyncio
@@ -68,7 +68,7 @@ _NAMING_A_LOG = wire.LogRead, wire.Inspect, wire.Lacks, wire.Heard, wire.Fence, 
 
 
 class _Heard(NamedTuple):
-    """The connection and the failure detector of a partition's writer (rule 7)."""
+    """The connection and the failure detector of a partition's writer."""
 
     link: Connection
     detector: FailureDetector
@@ -232,7 +232,7 @@ class StoreActor:
         spawn(self._scrubber.run(), "the scrubber")
 
     def _follow_layouts(self) -> None:
-        """Adopt the layouts that the journal has, and drop the logs that they exclude (rule 9)."""
+        """Adopt the layouts that the journal has, and drop the logs that they exclude."""
         if (state := self._held.state.partitions.get(LAYOUTS_LOG)) is None or not state.fence.epoch or self._reader is None:
             return
         layouts = _layouts_in(state.fence.writer)

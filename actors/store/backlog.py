@@ -1,15 +1,15 @@
 """Decides whether a store's background work keeps up with its writes. Pure: the time and the counts are passed in.
 
 A store that is *pressed* stops pausing its background work (``pacing``). If it gets *behind* anyway, the writers slow their
-heavy senders (``protocol.replication.sender_limit``). Rules:
+heavy senders (``protocol.replication.sender_limit``).
 
-1. Only the growth of a backlog counts, not its size. So a rebuilt index or a large deletion slows nobody while it shrinks.
-2. Work that cannot proceed, as on a full disk, is no backlog.
-3. Indexing is behind once its backlog has stayed above its lowest point for `GROWING_S_MAX`. It is pressed after half of that.
-4. Reclaiming is behind once the store has written half a segment more than it has freed, without ever running out of work. It
-   is pressed after half of that.
-5. The same allowance applies to a sweep for folds (``session.folding``). It grows with each session that the sweep examines
-   and each record that it folds. The next sweep is due when the store has written what the last one's sessions allowed.
+- Only the growth of a backlog counts, not its size. So a rebuilt index or a large deletion slows nobody while it shrinks.
+- Work that cannot proceed, as on a full disk, is no backlog.
+- Indexing is behind once its backlog has stayed above its lowest point for `GROWING_S_MAX`. It is pressed after half of that.
+- Reclaiming is behind once the store has written half a segment more than it has freed, without ever running out of work. It is
+  pressed after half of that.
+- The same allowance applies to a sweep for folds (``session.folding``). It grows with each session that the sweep examines and
+  each record that it folds. The next sweep is due when the store has written what the last one's sessions allowed.
 """
 
 from dataclasses import dataclass
@@ -57,7 +57,7 @@ class StoreBacklog:
         self._warm = _Lag()
         self._others = _Lag()
         self._lowest_bytes = 0  # The least difference between written and freed bytes, while work remains.
-        self._used = 0.0  # The largest share of an allowance that is used (rules 3 and 4).
+        self._used = 0.0  # The largest share of an allowance that is used.
         self._sweeps: dict[int, _Sweep] = {}
         self._credit_bytes = 0  # What all sweeps have added to the allowance. They share the store's time.
 

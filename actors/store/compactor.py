@@ -1,30 +1,31 @@
 """Frees the disk space of trimmed messages by deciding which journal segments to compact, and when.
 
-``reclaimable`` counts the reclaimable bytes of each segment. The compactor runs in small steps in the reader thread. Rules:
+``reclaimable`` counts the reclaimable bytes of each segment. The compactor runs in small steps in the reader thread.
 
-1. A segment is compacted when about a quarter of its current size is reclaimable. If its messages are trimmed gradually, it is
-   compacted repeatedly and keeps shrinking. If a compaction saves too little space, the old segment is kept. A damaged segment
-   is compacted as soon as all of its frames have been backfilled into later segments.
-2. The indexes determine which messages are trimmed. A frame is compacted only if it is indexed and this store itself knows that
-   it is committed. Other frames are left intact even if they are indexed, because the next writer may still need to replicate
-   them.
-3. The bytes that a trim makes reclaimable are counted once. The counts are stored in the index file and survive restarts. The
-   counts are only estimates. If they are lost, everything is recounted.
-4. A segment that contains an erased body is compacted even if that saves little space. If it is the last segment, it is closed
-   first. Erasures are collected for `erase_every_ms` and handled together, to avoid rewriting a whole segment for each one.
-   Backfill can bring an erased body back into the journal, so backfilled frames are checked too. The messages of a deleted
-   session count as erased, and so do those of a dropped log, whose frames are removed whole.
-5. The frames of a released log are removed in the same way, but only those before the release, because the store may have
-   become a replica again.
-6. The records that a fold covers are counted from their index entries. Those entries are deleted once the counts are saved.
-   Compaction then removes the records (``folded_records``), and merges the emptied frames into spans.
-7. While the store is full, a much smaller gain is worthwhile, and the last segment is closed for it if necessary. A compaction
-   that has run out of space is repeated after `NO_SPACE_RETRY_S`.
-8. A busy store defers a compaction by rule 1 until it has written half a segment, or for `compaction_deferred_ms`.
-   Retention and folding advance meanwhile, so one pass does the work of several. At most `DEFERRED_SEGMENTS_MAX` segments wait.
-9. A failover can leave *obsolete* frames, which no index covers. So a log's next erasure compacts their segments too. A frame
-   that was never committed then loses all its bodies. A second copy of a committed frame is remembered, and erased with the
-   first. It keeps its other bodies, because a replay may fall back on it after damage.
+- *Worthwhile.* A segment is compacted when about a quarter of its current size is reclaimable. If its messages are trimmed
+  gradually, it is compacted repeatedly and keeps shrinking. If a compaction saves too little space, the old segment is kept. A
+  damaged segment is compacted as soon as all of its frames have been backfilled into later segments.
+- *Committed frames only.* The indexes determine which messages are trimmed. A frame is compacted only if it is indexed and this
+  store itself knows that it is committed. Other frames are left intact even if they are indexed, because the next writer may
+  still need to replicate them.
+- *Counted once.* The bytes that a trim makes reclaimable are counted once. The counts are stored in the index file and survive
+  restarts. The counts are only estimates. If they are lost, everything is recounted.
+- *Erasures.* A segment that contains an erased body is compacted even if that saves little space. If it is the last segment, it
+  is closed first. Erasures are collected for `erase_every_ms` and handled together, to avoid rewriting a whole segment for each
+  one. Backfill can bring an erased body back into the journal, so backfilled frames are checked too. The messages of a deleted
+  session count as erased, and so do those of a dropped log, whose frames are removed whole.
+- *Released logs.* The frames of a released log are removed in the same way, but only those before the release, because the
+  store may have become a replica again.
+- *Folds.* The records that a fold covers are counted from their index entries. Those entries are deleted once the counts are
+  saved. Compaction then removes the records (``folded_records``), and merges the emptied frames into spans.
+- *Full stores.* While the store is full, a much smaller gain is worthwhile, and the last segment is closed for it if necessary.
+  A compaction that has run out of space is repeated after `NO_SPACE_RETRY_S`.
+- *Deferral.* A busy store defers a compaction that is merely worthwhile until it has written half a segment, or for
+  `compaction_deferred_ms`. Retention and folding advance meanwhile, so one pass does the work of several. At most
+  `DEFERRED_SEGMENTS_MAX` segments wait.
+- *Obsolete frames.* A failover can leave *obsolete* frames, which no index covers. So a log's next erasure compacts their
+  segments too. A frame that was never committed then loses all its bodies. A second copy of a committed frame is remembered,
+  and erased with the first. It keeps its other bodies, because a replay may fall back on it after damage.
 """
 
 import logging
@@ -86,8 +87,8 @@ class Compactor:
         self._merged = merged or held.merge
         self.segments_compacted = 0
         self.progress_bytes = 0  # The bytes freed, and the size of each segment that was rewritten for another reason.
-        self.is_urgent = False  # True while the store is full (rule 7).
-        self.is_busy = False  # True while the store is writing (rule 8).
+        self.is_urgent = False  # True while the store is full.
+        self.is_busy = False  # True while the store is writing.
         self._due_since: dict[int, tuple[float, int]] = {}  # segment -> (the time, the bytes written) when it became due
         self._deferred_s = limits.compaction_deferred_ms / 1000
         self._retry_at_s: float | None = None
@@ -113,7 +114,7 @@ class Compactor:
         self._folded_in: dict[int, int] = {}  # partition -> the last flushed frame, once no fold up to it is pending
         self._erase_every_s = limits.erase_every_ms / 1000
         self._erase_at_s = 0.0
-        self._erasing: set[int] = set()  # The segments that are now being compacted to remove erased bodies (rule 4).
+        self._erasing: set[int] = set()  # The segments that are now being compacted to remove erased bodies.
 
     @property
     def erases_upto(self) -> int:
@@ -129,7 +130,7 @@ class Compactor:
         return self._erasing | {segment for segment, gone in counts if gone & HAS_ERASED}
 
     def hasten_erasures(self, partition: int, upto: int, segments: list[int] | None, deadline: float) -> list[int] | None:
-        """Stop collecting erasures (rule 4) in these segments, or in all. Return those of them that still have erased bodies,
+        """Stop collecting erasures in these segments, or in all. Return those of them that still have erased bodies,
         or None if the partition's erasures up to frame `upto` are not counted by the deadline."""
         while self._job is None and monotonic() < deadline and self.reclaimable.count_step():
             pass
@@ -201,7 +202,7 @@ class Compactor:
         return None
 
     def _take_folds(self, index: PartitionIndex, folds: list[tuple[str, FoldEntry]]) -> Generator[None]:
-        """Count what these folds free, and delete the entries that they cover (rule 6). On a full disk, wait for a flush."""
+        """Count what these folds free, and delete the entries that they cover. On a full disk, wait for a flush."""
         upto = self._indexes.disk_index.newest(index.partition)
         counted = yield from self.reclaimable.count_folds(index, folds)
         is_saved = self._save_counts()
@@ -247,7 +248,7 @@ class Compactor:
         return next((one for one in first if one not in deferred), None)
 
     def _is_deferred(self, segment: int) -> bool:
-        """Apply rule 8."""
+        """Return whether a busy store still waits with this compaction."""
         journal = self._journal
         since_s, since_bytes = self._due_since.setdefault(segment, (monotonic(), journal.bytes_written))
         is_recent = (
@@ -256,7 +257,7 @@ class Compactor:
         return is_recent and self.is_busy and not self.is_urgent
 
     def _make_room(self, last_segment: int) -> None:
-        """Apply rule 7."""
+        """Repeat the compactions that have lacked space, and have a full store close its last segment."""
         if self._retry_at_s is not None and monotonic() >= self._retry_at_s:
             self._retry_at_s = None
             while self._postponed:

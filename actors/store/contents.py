@@ -1,9 +1,9 @@
 """The contents of one store: the frames that it holds (`state`) and their journal positions (`places`).
 
-1. `state` includes everything that was submitted to the journal. `places` includes only what is on disk, because the method
-   `stored` updates it after the sync.
-2. A replay of the journal restores `state` and `places` to what they were before the restart
-   (``protocol.storage.partition_state``).
+- `state` includes everything that was submitted to the journal. `places` includes only what is on disk, because the method
+  `stored` updates it after the sync.
+- A replay of the journal restores `state` and `places` to what they were before the restart
+  (``protocol.storage.partition_state``).
 """
 
 from collections import defaultdict, deque

@@ -1,13 +1,13 @@
-"""Decides which records of one log a compaction removes because later records restate them (``protocol.format.folds``). Rules:
+"""Decides which records of one log a compaction removes because later records restate them (``protocol.format.folds``).
 
-1. Only folds in the on-disk index count, and only frames before its last one change. So the index still matches the journal
-   after a restart.
-2. A fold covers its session's runs, skips, aliases, trims and edits, and properties that have changed since. Erasures stay,
-   because an export learns from them which rows to remove.
-3. The first run of a session with a long name stays. A division needs that name before it meets the internal sessions that have
-   only its digest (``protocol.format.inherited_frames``).
-4. A fold is removed once another supersedes it, and a watermark once a later one removes as much.
-5. Nothing changes in a log without folds.
+- Only folds in the on-disk index count, and only frames before its last one change. So the index still matches the journal
+  after a restart.
+- A fold covers its session's runs, skips, aliases, trims and edits, and properties that have changed since. Erasures stay,
+  because an export learns from them which rows to remove.
+- The first run of a session with a long name stays. A division needs that name before it meets the internal sessions that have
+  only its digest (``protocol.format.inherited_frames``).
+- A fold is removed once another supersedes it, and a watermark once a later one removes as much.
+- Nothing changes in a log without folds.
 """
 
 from functools import cache, partial
@@ -52,7 +52,7 @@ class FoldedRecords:
         self._index = index
         newest = disk_index.newest(index.partition)
         self.below = newest.upto if newest is not None and index.partition in disk_index.folds.partitions else 0
-        """Only the frames below this one may change or merge (rules 1 and 5)."""
+        """Only the frames below this one may change or merge."""
         self._fold_below = cache(partial(disk_index.folds.below, index.partition))
         self._covered_upto: dict[str, int] = {}  # session -> the last frame that its folds cover
 

@@ -1,14 +1,13 @@
 """The journal positions of one partition's frames: its newest unbroken chain of frames, and any older frames.
 
-``protocol.storage.partition_state`` decides which frames the store holds. Rules:
+``protocol.storage.partition_state`` decides which frames the store holds.
 
-1. The event loop updates the positions after a write is on disk; any thread may read them. Only the reader thread moves frames,
-   after compacting their segment (`move`).
-2. If the event loop changes the chain during a lookup, the lookup may return None. It never returns another frame's position.
-3. The lock is held only briefly, because the event loop also waits for it. Loops over many frames release the lock
-   periodically.
-4. Segment and offset are packed into one integer. A position that does not fit violates an invariant.
-5. All frames of a span have the span's position, and share one entry.
+- The event loop updates the positions after a write is on disk; any thread may read them. Only the reader thread moves frames,
+  after compacting their segment (`move`).
+- If the event loop changes the chain during a lookup, the lookup may return None. It never returns another frame's position.
+- The lock is held only briefly, because the event loop also waits for it. Loops over many frames release the lock periodically.
+- Segment and offset are packed into one integer. A position that does not fit violates an invariant.
+- All frames of a span have the span's position, and share one entry.
 """
 
 from array import array

@@ -1,10 +1,10 @@
 """Locks a store's directory and opens its journal, in files or on a Redis server.
 
-1. If the previous process still holds the directory lock, locking is retried for up to `directory_lock_wait_ms`.
-2. If a Redis server is unreachable or not configured for durability, opening is retried every second. Meanwhile the store
-   refuses all requests and gives the reason.
-3. If the store's data on a Redis server is unusable, the store polls that data every second. Once the data has been removed or
-   replaced, the process exits, and the restarted process opens the journal.
+- If the previous process still holds the directory lock, locking is retried for up to `directory_lock_wait_ms`.
+- If a Redis server is unreachable or not configured for durability, opening is retried every second. Meanwhile the store
+  refuses all requests and gives the reason.
+- If the store's data on a Redis server is unusable, the store polls that data every second. Once the data has been removed or
+  replaced, the process exits, and the restarted process opens the journal.
 """
 
 import asyncio

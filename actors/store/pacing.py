@@ -1,16 +1,17 @@
 """Decides how long a store pauses between slices of background work: indexing, summarising and compacting.
 
-Pure: time is passed in. A partition's index is *warm* if the partition's next writer would query this store first. Rules:
+Pure: time is passed in. A partition's index is *warm* if the partition's next writer would query this store first.
 
-1. While a request is waiting for an index, or a backlog keeps growing (``backlog``), the store does not pause.
-2. While the store is writing, background work gets a quarter of the time, because it competes with appends.
-3. Once the warm indexes have lagged for `BEHIND_S`, background work gets half of the time. If the indexing backlog still grows,
-   the store stops pausing until the backlog has shrunk again. A takeover waits for the index, so this keeps its duration
-   independent of the log's length.
-4. An idle store spends only half of its time on indexes that are not warm. The store may be a restarted spare, and indexing at
-   full speed could slow down the active replicas on its machine. An idle store does all other work without pausing.
-5. After a burst of writes, a store still counts as writing for as long as the burst has lasted, from `QUIET_S_MIN` up to
-   `QUIET_S_MAX`. The readers of that data come next, and need about as long.
+- *Urgent work.* While a request is waiting for an index, or a backlog keeps growing (``backlog``), the store does not pause.
+- *Writing.* While the store is writing, background work gets a quarter of the time, because it competes with appends.
+- *Lagging warm indexes.* Once the warm indexes have lagged for `BEHIND_S`, background work gets half of the time. If the
+  indexing backlog still grows, the store stops pausing until the backlog has shrunk again. A takeover waits for the index, so
+  this keeps its duration independent of the log's length.
+- *Idle stores.* An idle store spends only half of its time on indexes that are not warm. The store may be a restarted spare,
+  and indexing at full speed could slow down the active replicas on its machine. An idle store does all other work without
+  pausing.
+- *Bursts.* After a burst of writes, a store still counts as writing for as long as the burst has lasted, from `QUIET_S_MIN` up
+  to `QUIET_S_MAX`. The readers of that data come next, and need about as long.
 """
 
 from typing import Final, NamedTuple
@@ -37,7 +38,7 @@ class Pacing:
 
     def __init__(self, now_s: float = 0.0) -> None:
         self._behind_since_s: float | None = None
-        self._lowest_frames: int | None = None  # The smallest indexing backlog since indexing fell behind (rule 3).
+        self._lowest_frames: int | None = None  # The smallest indexing backlog since indexing fell behind.
         self.wrote_at_s = now_s
         self._burst_began_s = now_s
 
@@ -48,14 +49,14 @@ class Pacing:
         self.wrote_at_s = now_s
 
     def is_busy(self, now_s: float) -> bool:
-        """Return whether the store counts as writing (rule 5)."""
+        """Return whether the store counts as writing."""
         burst_s = self.wrote_at_s - self._burst_began_s
         return now_s - self.wrote_at_s < min(max(burst_s, QUIET_S_MIN), QUIET_S_MAX)
 
     def rest_s(self, done: Slice, now_s: float, *, busy: bool, asked: bool) -> float:
         """Return the pause after a slice, in seconds.
 
-        `busy` is True if the store wrote recently. `asked` is True if rule 1 applies.
+        `busy` is True if the store wrote recently. `asked` is True if there is urgent work.
         """
         if not done.warm_frames:
             self._behind_since_s = self._lowest_frames = None

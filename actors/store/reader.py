@@ -1,27 +1,30 @@
-"""Serves a store's reads in a dedicated thread: frames, runs, session states, and the originals of retried messages.
+"""Serves a store's reads in a dedicated thread: frames, pages, session states, and the originals of retried messages.
 
-The same thread maintains the indexes and compacts the journal. Rules:
+All returned data is verified by its CRC. The same thread maintains the indexes and compacts the journal.
 
-1. Only this thread uses the indexes. A frame is indexed once the store, or a requesting writer, knows that it is committed.
-2. All returned data is verified by CRC after it is read.
-3. A partition is indexed only if the store has its log from frame 1. With an incomplete log, the store could wrongly report
-   that a session does not exist, so index queries fail with `Unavailable`. Individual frames are always served.
-4. The indexes are updated in the background (``pacing``), so that a takeover need not wait for them. While the store is
-   writing, it indexes only the partitions whose next writer would query this store first. (Indexing on all three stores would
-   add 80 µs of latency when messages are sent one at a time.) If a request needs an index that is far behind, the request is
-   refused as retryable. The index then catches up immediately.
-5. An index that lags by more than one journal segment is updated even while the store is writing, because the space of trimmed
-   messages cannot be freed until the trims are indexed.
-6. Closed segments are summarised (``journal.summary``) even while indexes lag, because a restart must read every segment that
-   has no summary. Only the newest one waits while the store is writing, because summarising drops the cached pages that its
-   readers need. Closed segments are compacted in small steps (``compactor``): when there is no other work or the store
-   is pressed (``backlog``), and otherwise in every `COMPACTS_EVERY_SLICES`-th step. So a busy store still frees its disk.
-7. `found_bad` is called in this thread for each unreadable frame, so that the frame is backfilled.
-8. All other reads of the journal also run in this thread, because compaction moves frames in this thread.
-9. At most `records_pages_at_once_max` pages of records are in flight. A client gets no new page until it has read its previous
-   page.
-10. An index that has met removed records answers only once it has the later records that restate them (``format.folds``).
-11. A read is skipped if its asker has disconnected, or if it has waited for this thread until its request has timed out.
+- *One thread.* Only this thread uses the indexes. A frame is indexed once the store, or a requesting writer, knows that it is
+  committed.
+- *Whole logs.* A partition is indexed only if the store has its log from frame 1. With an incomplete log, the store could
+  wrongly report that a session does not exist, so index queries fail with `Unavailable`. Individual frames are always served.
+- *Warm indexes.* The indexes are updated in the background (``pacing``), so that a takeover need not wait for them. While the
+  store is writing, it indexes only the partitions whose next writer would query this store first. (Indexing on all three stores
+  would add 80 µs of latency when messages are sent one at a time.) If a request needs an index that is far behind, the request
+  is refused as retryable. The index then catches up immediately.
+- *Lagging indexes.* An index that lags by more than one journal segment is updated even while the store is writing, because the
+  space of trimmed messages cannot be freed until the trims are indexed.
+- *Summaries and compaction.* Closed segments are summarised (``journal.summary``) even while indexes lag, because a restart
+  must read every segment that has no summary. Only the newest one waits while the store is writing, because summarising drops
+  the cached pages that its readers need. Closed segments are compacted in small steps (``compactor``): when there is no other
+  work or the store is pressed (``backlog``), and otherwise in every `COMPACTS_EVERY_SLICES`-th step. So a busy store still
+  frees its disk.
+- *Bad frames.* `found_bad` is called in this thread for each unreadable frame, so that the frame is backfilled.
+- *Moving frames.* All other reads of the journal also run in this thread, because compaction moves frames in this thread.
+- *Pages in flight.* At most `records_pages_at_once_max` bulk pages are in flight. A client gets no new page until it has
+  read its previous page.
+- *Restated records.* An index that has met removed records answers only once it has the later records that restate them
+  (``format.folds``).
+- *Abandoned reads.* A read is skipped if its asker has disconnected, or if it has waited for this thread until its request has
+  timed out.
 """
 
 import asyncio
@@ -40,10 +43,9 @@ from trilogue.actors.index.call_keys import CallKeys
 from trilogue.actors.index.disk_index import DiskIndexDamaged
 from trilogue.actors.index.entries import RecordLocation
 from trilogue.actors.index.fold_search import FoldSearch
-from trilogue.actors.index.key_pages import valid_keys
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.index.partition import SEQ_END, PartitionIndex, ReadRecord
-from trilogue.actors.index.search import fact_of, list_names, sent_by
+from trilogue.actors.index.search import fact_of, list_names, sent_by, valid_keys
 from trilogue.actors.journal.control_records import Position
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.net.connection import Connection
@@ -219,7 +221,7 @@ class StoreReader:
         return left
 
     def keep_warm(self, partition: int, warm: bool) -> None:
-        """Record whether this store is the first that the partition's next writer would query (rule 4)."""
+        """Record whether this store is the first that the partition's next writer would query."""
         if warm:
             self._warm.add(partition)
         else:
@@ -255,7 +257,7 @@ class StoreReader:
                 self._indexes.drop(log)
 
     async def keep_up(self) -> None:
-        """Run background work in an endless loop to keep the indexes up to date (rule 4)."""
+        """Run background work in an endless loop to keep the indexes up to date."""
         self._loop = asyncio.get_running_loop()
         clock = self._loop.time
         pacing = Pacing(clock())
@@ -362,7 +364,7 @@ class StoreReader:
         return 0
 
     def _check_held(self, partition: int, upto: int) -> None:
-        """Raise `Unavailable` unless the store has the log from its start up to frame `upto` (rule 3)."""
+        """Raise `Unavailable` unless the store has the log from its start up to frame `upto`."""
         places = self._places.get(partition)
         if places is not None and places.base != 1:
             raise Unavailable(f"this store holds partition {partition} from frame {places.base} on only: ask another store")
@@ -384,7 +386,7 @@ class StoreReader:
             raise Unavailable(f"this store is rebuilding its index of partition {partition}: ask again") from damage
 
     def _advance_until_whole(self, partition: int, deadline: float) -> bool:
-        """Index the committed frames that restate removed records (rule 10). Return False if the deadline came first."""
+        """Index the committed frames that restate removed records. Return False if the deadline came first."""
         index = self._indexes.of(partition)
         while index.recent.whole_from > index.upto:
             upto = min(index.recent.whole_from, self._held.committed_upto(partition), self._places[partition].last_index)
@@ -563,7 +565,7 @@ class StoreReader:
 
 
 def read_if_awaited(read: Callable[[], Any], asker: Connection, timeout_s: float) -> Callable[[], Any]:
-    """Return a function that serves a read which has just arrived, or raises `Unavailable` under rule 11."""
+    """Return a function that serves a read which has just arrived, or raises `Unavailable` if it is abandoned."""
     deadline = monotonic() + timeout_s
 
     def checked() -> Any:

@@ -1,11 +1,11 @@
 """Finds a partition's newest frame that exceeds the retention limit for age or size. ``session.retention`` uses the result.
 
-The search runs in the reader thread. Rules:
+The search runs in the reader thread.
 
-1. A search always finishes. Its work is bounded by counts and not by time, so a slow machine gets the same result.
-2. The result does not advance over a few frames that hold only retention's own records. Otherwise an idle partition would log
-   low watermarks forever: the frame that holds one watermark would expire, and cause the next.
-3. The search remembers those frames, so an idle partition does not read them again for rule 2.
+- A search always finishes. Its work is bounded by counts and not by time, so a slow machine gets the same result.
+- The result does not advance over a few frames that hold only retention's own records. Otherwise an idle partition would log
+  low watermarks forever: the frame that holds one watermark would expire, and cause the next.
+- The search remembers those frames, so an idle partition does not read them again.
 """
 
 from collections.abc import Callable
@@ -15,7 +15,7 @@ from trilogue.actors.protocol.format.compacted_frame import holds_only_watermark
 from trilogue.actors.store.frame_positions import FramePositions
 
 IDLE_FRAMES_MAX: Final = 256
-"""How many frames rule 2 applies to. It must exceed 68: each of 34 rules may log a watermark, which takes two frames."""
+"""How many frames of watermarks the search steps back over. It must exceed 68: each of 34 rules may log a watermark, which takes two frames."""
 
 type ReadFrame = Callable[[int], bytes]
 
@@ -55,7 +55,7 @@ class RetentionSearch:
         return low
 
     def _before_idle(self, floor: int, old: int) -> int:
-        """Step back from frame `old` over the frames that hold only watermarks (rule 2). Return `old` if they are too many."""
+        """Step back from frame `old` over the frames that hold only watermarks. Return `old` if they are too many."""
         at = old
         while at > floor and (at in self._idle or holds_only_watermarks(self._frame(at))):
             at -= 1

@@ -1,9 +1,9 @@
 """Slowly and continuously rereads a store's frames to detect corruption.
 
-1. The scrubber reads at most `scrub_bytes_per_s`. Each frame counts as its size plus `FRAME_COST_BYTES`. A new pass over all
-   frames starts at most once per `scrub_round_ms`.
-2. It reads only frames that are known to be committed, because those are never replaced.
-3. It reads in the reader thread (``reader``), because compaction moves frames in that thread.
+- The scrubber reads at most `scrub_bytes_per_s`. Each frame counts as its size plus `FRAME_COST_BYTES`. A new pass over all
+  frames starts at most once per `scrub_round_ms`.
+- It reads only frames that are known to be committed, because those are never replaced.
+- It reads in the reader thread (``reader``), because compaction moves frames in that thread.
 """
 
 import asyncio

@@ -1,15 +1,15 @@
-"""Writes what a store has accepted to its journal, and then sends the responses. Rules:
+"""Writes what a store has accepted to its journal, and then sends the responses.
 
-1. All pending writes form one *batch*, which takes one `append` and one `fdatasync`. One batch is written at a time.
-2. A fast disk is written on the event loop's thread, because switching to another would cost 84 µs. While syncs are slow
-   (``protocol.timing.slow_syncs``), another thread writes, so that the store takes in frames and serves reads meanwhile.
-3. That applies only to frames. For a fence, a join or a backfill, the loop waits for the disk, because the store's other
-   responses reflect those at once.
-4. The loop also waits once `QUEUED_BYTES_MAX` are pending, or a sync hangs. The store then stops reading and responding.
-5. If the disk is full, the following batch fails too, because its frames continue the lost ones.
-6. A batch is written at the end of the event loop iteration, so that the writers whose frames arrive together share a sync.
-   A *lone* writer, which has sent the last `LONE_REQUESTS_MIN` requests, has nobody to wait for. Its frame is written at once,
-   unless it is large or more bytes have arrived, because the next frame may then follow in this iteration.
+- All pending writes form one *batch*, which takes one `append` and one `fdatasync`. One batch is written at a time.
+- A fast disk is written on the event loop's thread, because switching to another would cost 84 µs. While syncs are slow
+  (``protocol.timing.slow_syncs``), another thread writes, so that the store takes in frames and serves reads meanwhile.
+- That applies only to frames. For a fence, a join or a backfill, the loop waits for the disk, because the store's other
+  responses reflect those at once.
+- The loop also waits once `QUEUED_BYTES_MAX` are pending, or a sync hangs. The store then stops reading and responding.
+- If the disk is full, the following batch fails too, because its frames continue the lost ones.
+- A batch is written at the end of the event loop iteration, so that the writers whose frames arrive together share a sync. A
+  *lone* writer, which has sent the last `LONE_REQUESTS_MIN` requests, has nobody to wait for. Its frame is written at once,
+  unless it is large or more bytes have arrived, because the next frame may then follow in this iteration.
 """
 
 import asyncio
@@ -134,7 +134,7 @@ class WriteQueue:
             self._flush_now()
 
     def wait_if_hung(self) -> None:
-        """Block the loop if the running sync hangs (rule 4). Call this regularly."""
+        """Block the loop if the running sync hangs. Call this regularly."""
         if self._syncing is not None and monotonic() - self._syncing_since_s >= HUNG_SYNC_S:
             self._continue_after(self._syncing)
 

@@ -6,20 +6,19 @@ A store has these keys, all in one hash slot:
                                         (the number of appends and truncations)
     trilogue:{CLUSTER/NAME}:STORE:1 …   the segments. STORE is the store's UUID, so another store's old segments are never used
 
-1. Each write is one atomic script. The script succeeds only if the caller owns the log, and the log ends where the caller
-   expects. A process that opens a log becomes its owner and locks out the former owner.
-2. A write returns once it is on the server's disk, because the server syncs before it responds. The sync settings can change at
-   any time, so they are read with every write. If the URL asks for N replicas, WAITAOF also waits until N replicas have synced
-   the write.
-3. If a script is refused because the server is out of memory, it is repeated beyond the server's limit, as far as the reserve
-   allows. After that, the store still serves reads (`JournalFull`). Any other failure stops all writes (`JournalBroken`).
-4. The server is checked every second. The process exits if the server was flushed, restored or made less durable, or if another
-   process took ownership. The check uses each of the store's connections, so that the server does not close any of them as
-   idle.
-5. `witness.json` in the store's directory records what the server has acknowledged (`Witness`). If the server has less data, it
-   was restored from a backup or was a lagging replica, so the store may have lost data. A loss is also assumed if the witness
-   file is missing. The store must then raise its incarnation: `next_incarnation` holds the new number until that number is
-   saved in the store's identity.
+- Each write is one atomic script. The script succeeds only if the caller owns the log, and the log ends where the caller
+  expects. A process that opens a log becomes its owner and locks out the former owner.
+- A write returns once it is on the server's disk, because the server syncs before it responds. The sync settings can change at
+  any time, so they are read with every write. If the URL asks for N replicas, WAITAOF also waits until N replicas have synced
+  the write.
+- If a script is refused because the server is out of memory, it is repeated beyond the server's limit, as far as the reserve
+  allows. After that, the store still serves reads (`JournalFull`). Any other failure stops all writes (`JournalBroken`).
+- The server is checked every second. The process exits if the server was flushed, restored or made less durable, or if another
+  process took ownership. The check uses each of the store's connections, so that the server does not close any of them as idle.
+- `witness.json` in the store's directory records what the server has acknowledged (`Witness`). If the server has less data, it
+  was restored from a backup or was a lagging replica, so the store may have lost data. A loss is also assumed if the witness
+  file is missing. The store must then raise its incarnation: `next_incarnation` holds the new number until that number is saved
+  in the store's identity.
 """
 
 import contextlib
@@ -236,7 +235,7 @@ class RedisMedium:
         self.reserve: RedisReserve | None = None
 
     def keep_reserve(self) -> None:
-        """Allow appends beyond the server's `maxmemory` (rule 3)."""
+        """Allow appends beyond the server's `maxmemory`."""
         self.reserve = RedisReserve()
         self.reserve.note(self._server.promise)
 

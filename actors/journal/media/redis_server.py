@@ -1,16 +1,16 @@
 """Connects to the Redis server or Redis Cluster node that holds a store's keys, and checks its settings.
 
-1. A connection is never reused after a failure, because the outcome of the commands in flight is unknown.
-2. An error reply from the server is returned as a response (`RedisErrorReply`), not raised.
-3. No error message contains a user name or password.
-4. A server is used only if it guarantees durability (`inspect_redis_server`): acknowledged writes are on its disk and stay
-   there. The server must write an append-only file, and sync it before it responds. It must not skip syncs, evict keys or be a
-   replica. It must have as many replicas with an append-only file as the URL specifies. A setting that the server does not
-   reveal counts as unsafe. `appendfsync always` is required even if the server has the WAITAOF command. With
-   `appendfsync everysec`, Valkey 8.0 responds to WAITAOF before it has synced.
-5. All keys of a store are in one hash slot. The node with that slot is looked up when the store connects. If the slot moves
-   later, commands get the `RedisErrorReply` MOVED. If the node in the URL is gone or has become a replica, the other known
-   cluster nodes are tried.
+- A connection is never reused after a failure, because the outcome of the commands in flight is unknown.
+- An error reply from the server is returned as a response (`RedisErrorReply`), not raised.
+- No error message contains a user name or password.
+- A server is used only if it guarantees durability (`inspect_redis_server`): acknowledged writes are on its disk and stay
+  there. The server must write an append-only file, and sync it before it responds. It must not skip syncs, evict keys or be a
+  replica. It must have as many replicas with an append-only file as the URL specifies. A setting that the server does not
+  reveal counts as unsafe. `appendfsync always` is required even if the server has the WAITAOF command. With `appendfsync
+  everysec`, Valkey 8.0 responds to WAITAOF before it has synced.
+- All keys of a store are in one hash slot. The node with that slot is looked up when the store connects. If the slot moves
+  later, commands get the `RedisErrorReply` MOVED. If the node in the URL is gone or has become a replica, the other known
+  cluster nodes are tried.
 """
 
 import contextlib

@@ -1,12 +1,12 @@
-"""The file `reserve`, which holds disk space for freeing a full store (``protocol.replication.disk_space``). Rules:
+"""The file `reserve`, which holds disk space for freeing a full store (``protocol.replication.disk_space``).
 
-1. The file is allocated but never written, so no other program can take its space. It has no content, and may be deleted.
-2. The file shrinks only just before its space is used, and only by that much. It grows again as soon as there is room.
-3. SQLite and small files cannot allocate in advance. For them, the file gives up enough to keep `SLACK_BYTES` free. Regular
-   checks give up at most half of `METADATA_BYTES` in that way, because another program may take whatever is free.
-4. The file's size is its only state, so a process that must write `cluster.json` can shrink it too.
-5. The stores on one disk pool their reserves, because the last one to grow its file may have found no space.
-6. Empty files, `.reserve-1` and so on, hold inodes in the same way. Some are removed just before a file is created.
+- The file is allocated but never written, so no other program can take its space. It has no content, and may be deleted.
+- The file shrinks only just before its space is used, and only by that much. It grows again as soon as there is room.
+- SQLite and small files cannot allocate in advance. For them, the file gives up enough to keep `SLACK_BYTES` free. Regular
+  checks give up at most half of `METADATA_BYTES` in that way, because another program may take whatever is free.
+- The file's size is its only state, so a process that must write `cluster.json` can shrink it too.
+- The stores on one disk pool their reserves, because the last one to grow its file may have found no space.
+- Empty files, `.reserve-1` and so on, hold inodes in the same way. Some are removed just before a file is created.
 """
 
 import contextlib
@@ -81,7 +81,7 @@ class ReserveFile:
                     path.unlink()
 
     def _hold_inodes(self) -> int | None:
-        """Create the files of rule 6 if there is room. Return the number of free inodes, or None if it is unlimited."""
+        """Create the empty files that hold inodes if there is room. Return the number of free inodes, or None if it is unlimited."""
         free = None
         with contextlib.suppress(OSError):
             free = free_inodes(self._directory)
@@ -175,7 +175,7 @@ def free_inodes(directory: Path) -> int | None:
 
 
 def make_room_in(data: Path) -> None:
-    """Make room for a small file in a data directory, from the reserves of the stores on the same disk (rule 4)."""
+    """Make room for a small file in a data directory, from the reserves of the stores on the same disk."""
     with contextlib.suppress(OSError):
         if shutil.disk_usage(data).free >= SMALL_WRITE_BYTES and free_inodes(data) != 0:
             return

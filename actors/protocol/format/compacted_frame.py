@@ -1,15 +1,15 @@
 """*Compacted* frames: frames without the bodies of trimmed and erased messages.
 
-1. A compacted frame contains the original frame's header byte for byte, so the CRC chain that stores compare does not change.
-   The compacted frame also has its own CRCs, which cover the remaining content.
-2. Unaffected records keep their content and order. A trimmed run loses its bodies, but keeps its seqs and sender numbers
-   (`TrimmedRun`). The log therefore still has everything that is needed to order messages, detect duplicates and respond to
-   retries.
-3. Only committed frames are compacted, and only if that saves space or erases a body. A frame can be compacted repeatedly.
-4. Stores keep compacted frames and use them to backfill other stores. A writer never sends one in an APPEND.
-5. A frame that is lost on every store is replaced by a compacted frame without bodies, rebuilt from a store's index
-   (`lost_frame`).
-6. Once a later record restates their numbers, whole records are removed too (``folds``), and emptied frames merge (``spans``).
+- A compacted frame contains the original frame's header byte for byte, so the CRC chain that stores compare does not change.
+  The compacted frame also has its own CRCs, which cover the remaining content.
+- Unaffected records keep their content and order. A trimmed run loses its bodies, but keeps its seqs and sender numbers
+  (`TrimmedRun`). The log therefore still has everything that is needed to order messages, detect duplicates and respond to
+  retries.
+- Only committed frames are compacted, and only if that saves space or erases a body. A frame can be compacted repeatedly.
+- Stores keep compacted frames and use them to backfill other stores. A writer never sends one in an APPEND.
+- A frame that is lost on every store is replaced by a compacted frame without bodies, rebuilt from a store's index
+  (`lost_frame`).
+- Once a later record restates their numbers, whole records are removed too (``folds``), and emptied frames merge (``spans``).
 
 A compacted frame has the normal frame layout with `FLAG_COMPACTED` set. Its header records its location in the journal (segment
 number and offset), as the journal's control records do. Its payload is the original 64-byte header followed by the records.

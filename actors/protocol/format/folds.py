@@ -1,16 +1,16 @@
 """*Folding* replaces the records of a session's deleted messages by one `Fold` record, which restates their numbers. Pure.
 
-1. A fold *covers* all records of its session in the frames after `after_frame` and up to `upto_frame`. Their messages are
-   trimmed, and their keys have expired. A late retry still gets its original seq (G5).
-2. The writer logs a fold like any record, so it is replicated, backfilled, backed up and divided with the frames it covers.
-   A store could not make one for itself: a backfill could then combine one store's emptied frames with another's that lack it.
-3. The session's next run after `upto_frame` is trimmed, and begins at the seq `before`. That run stays, so a pattern reader
-   that has missed folded messages still meets a gap, and the index still has the session. The fold also restates the skips and
-   aliases that precede the run in its frame, such as the one that begins each frame of an import.
-4. A fold with the same `after_frame` and a higher `upto_frame` supersedes the earlier one. Once a fold is full, the next one
-   begins where it ends.
-5. Each store then removes the covered records, whenever it compacts their frames. An `Omitted` record takes their place. It
-   keeps the positions of pattern readers, and says that the log is whole only with the frames up to `known_upto`.
+- A fold *covers* all records of its session in the frames after `after_frame` and up to `upto_frame`. Their messages are
+  trimmed, and their keys have expired. A late retry still gets its original seq.
+- The writer logs a fold like any record, so it is replicated, backfilled, backed up and divided with the frames it covers. A
+  store could not make one for itself: a backfill could then combine one store's emptied frames with another's that lack it.
+- The session's next run after `upto_frame` is trimmed, and begins at the seq `before`. That run stays, so a pattern reader that
+  has missed folded messages still meets a gap, and the index still has the session. The fold also restates the skips and
+  aliases that precede the run in its frame, such as the one that begins each frame of an import.
+- A fold with the same `after_frame` and a higher `upto_frame` supersedes the earlier one. Once a fold is full, the next one
+  begins where it ends.
+- Each store then removes the covered records, whenever it compacts their frames. An `Omitted` record takes their place. It
+  keeps the positions of pattern readers, and says that the log is whole only with the frames up to `known_upto`.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -92,7 +92,7 @@ class FoldedNumbers:
         return numbers
 
     def is_full(self, pieces_max: int) -> bool:
-        """Return whether later records need a new fold (rule 4)."""
+        """Return whether later records need a new fold."""
         return len(self._sizes) >= pieces_max or self.name_bytes >= FULL_NAME_BYTES
 
     def add(self, sender_id: str, first_n: int, size: int) -> None:
@@ -158,7 +158,7 @@ class _Omission:
 
 
 def without_covered(frame: bytes, is_covered: Callable[[list[Any]], bool], known_upto: int) -> bytes:
-    """Return the frame without the records that `is_covered` selects (rule 5), or the same frame if there are none."""
+    """Return the frame without the records that `is_covered` selects, or the same frame if there are none."""
     records = [*items_of(frame)]
     dropped = [is_covered(item) for item, _, _ in records]
     if not any(dropped):

@@ -1,10 +1,10 @@
 """The layout of a frame: a 64-byte header, a payload, and padding to a multiple of 8 bytes.
 
-1. The header CRC covers all preceding header fields. No length is used before this CRC has been checked.
-2. `prev_crc` is the `header_crc` of the partition's previous frame (0 for the first frame), so frames form a chain.
-3. The fields `log_id`, `partition` and `index` show where a frame belongs, so a misplaced frame is detected.
-4. A frame's bytes never change once it has been sent.
-5. Padding consists of zeros and is verified, so every byte of a frame is checked.
+- The header CRC covers all preceding header fields. No length is used before this CRC has been checked.
+- `prev_crc` is the `header_crc` of the partition's previous frame (0 for the first frame), so frames form a chain.
+- The fields `log_id`, `partition` and `index` show where a frame belongs, so a misplaced frame is detected.
+- A frame's bytes never change once it has been sent.
+- Padding consists of zeros and is verified, so every byte of a frame is checked.
 
 A store's own journal records (fences, incarnations) use the same layout with a flag set; see ``journal``.
 """

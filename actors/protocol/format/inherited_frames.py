@@ -1,12 +1,12 @@
-"""Builds a child's frames from those of its parent, when a partition is divided (``layout``). Pure. Rules:
+"""Builds a child's frames from those of its parent, when a partition is divided (``layout``). Pure.
 
-1. The child's frame k has those records of the parent's frame k that concern the child, in order and unchanged, except that
-   internal sessions are renamed (`name_in_partition`).
-2. The commits, results and states of a session follow that session. A handler group's other internal sessions describe the
-   whole partition, so each child gets a copy, and ignores what concerns the others (``stored_kinds``).
-3. Each such frame begins with an `Inherited` record, which keeps positions and marks valid.
-4. A parent's log ends with frames that hold only a `Sealed` record. The first one becomes the child's last inherited frame.
-5. So the first record of a log's last frame tells whether the log may take messages (`ending_of`).
+- The child's frame k has those records of the parent's frame k that concern the child, in order and unchanged, except that
+  internal sessions are renamed (`name_in_partition`).
+- The commits, results and states of a session follow that session. A handler group's other internal sessions describe the whole
+  partition, so each child gets a copy, and ignores what concerns the others (``stored_kinds``).
+- Each such frame begins with an `Inherited` record, which keeps positions and marks valid.
+- A parent's log ends with frames that hold only a `Sealed` record. The first one becomes the child's last inherited frame.
+- So the first record of a log's last frame tells whether the log may take messages (`ending_of`).
 """
 
 from collections.abc import Iterable
@@ -61,7 +61,7 @@ def marker_in(frame: bytes) -> Inherited | Sealed | None:
 
 
 def ending_of(frame: bytes) -> Inherited | Sealed | None:
-    """Return the record by which a log that ends with this frame takes no messages, or None if it takes them (rule 5)."""
+    """Return the record by which a log that ends with this frame takes no messages, or None if it takes them."""
     marker = marker_in(frame)
     return None if isinstance(marker, Inherited) and marker.is_last else marker
 

@@ -193,7 +193,7 @@ class ClockJumps(NamedTuple):
 
 
 class TrimmedRun(NamedTuple):
-    """A run whose bodies were removed by compaction. Its seqs and sender numbers remain, to recognize retries (G5)."""
+    """A run whose bodies were removed by compaction. Its seqs and sender numbers remain, to recognize retries."""
 
     kind: int
     session: str

@@ -1,12 +1,12 @@
-"""*Spans*: one compacted frame that stands for consecutive frames which folding has emptied (``folds``). Pure. Rules:
+"""*Spans*: one compacted frame that stands for consecutive frames which folding has emptied (``folds``). Pure.
 
-1. A span's frames are committed, and have one epoch. Its inner header has the index and the CRC of the last frame, and the
-   `prev_crc` of the first. So it continues a chain like a frame.
-2. The CRCs of the other frames are unknown. Each store merges frames differently, so a span may cover more than its receiver
-   needs. The receiver then compares epochs instead, and *clips* the span with the CRCs of its own neighbouring frames.
-3. A span has one `Omitted` record, with the message counts of its last `COUNTED_FRAMES_MAX` frames. A pattern reader's position
-   counts messages across the frames that were committed together, which are fewer.
-4. Both headers have the version `SPAN_VERSION`.
+- A span's frames are committed, and have one epoch. Its inner header has the index and the CRC of the last frame, and the
+  `prev_crc` of the first. So it continues a chain like a frame.
+- The CRCs of the other frames are unknown. Each store merges frames differently, so a span may cover more than its receiver
+  needs. The receiver then compares epochs instead, and *clips* the span with the CRCs of its own neighbouring frames.
+- A span has one `Omitted` record, with the message counts of its last `COUNTED_FRAMES_MAX` frames. A pattern reader's position
+  counts messages across the frames that were committed together, which are fewer.
+- Both headers have the version `SPAN_VERSION`.
 """
 
 from collections.abc import Iterable
@@ -45,7 +45,7 @@ class Span(NamedTuple):
     omitted: Omitted
 
     def messages_in(self, first: int, last: int) -> int | None:
-        """Return how many messages a pattern reader counts in these frames, or None if they lie too far back (rule 3)."""
+        """Return how many messages a pattern reader counts in these frames, or None if they lie too far back."""
         if self.link.last - first >= COUNTED_FRAMES_MAX:
             return None
         counts = self.omitted.messages

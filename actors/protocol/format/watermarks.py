@@ -1,13 +1,13 @@
 """Tracks which messages retention has removed from one partition.
 
 Retention logs *watermarks*: frame indexes up to which messages are removed. A FLOOR record has one watermark. An EXPIRY record
-has a list of rules, each with a session pattern and its own watermark (``records``). Rules:
+has a list of rules, each with a session pattern and its own watermark (``records``).
 
-1. A FLOOR record applies to every session. In an EXPIRY record, each session is subject only to the first rule whose pattern
-   matches its name.
-2. Removed messages stay removed: a message is gone if any record so far removes it.
-3. EXPIRY records with the same list of patterns are merged, so `Watermarks` grows only when that list changes. An earlier list
-   of rules is dropped once the current list removes every message that the earlier one removed.
+- A FLOOR record applies to every session. In an EXPIRY record, each session is subject only to the first rule whose pattern
+  matches its name.
+- Removed messages stay removed: a message is gone if any record so far removes it.
+- EXPIRY records with the same list of patterns are merged, so `Watermarks` grows only when that list changes. An earlier list
+  of rules is dropped once the current list removes every message that the earlier one removed.
 """
 
 from collections.abc import Iterable, Sequence

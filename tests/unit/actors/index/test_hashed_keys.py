@@ -7,7 +7,7 @@ import pytest
 
 from indexed_log import FOR_EVER, TINY, Log
 from trilogue.actors.index.entries import SEQ_WORD
-from trilogue.actors.index.key_pages import valid_keys
+from trilogue.actors.index.search import valid_keys
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError
 from trilogue.actors.protocol.format.records import KEYED
 from trilogue.actors.protocol.limits import tuned

@@ -15,7 +15,7 @@ from trilogue.actors.protocol.format.compacted_frame import holds_only_watermark
 from trilogue.actors.store.frame_positions import FramePositions
 
 IDLE_FRAMES_MAX: Final = 256
-"""How many frames of watermarks the search steps back over. It must exceed 68: each of 34 rules may log a watermark, which takes two frames."""
+"""How many frames of watermarks the search steps back over. It must exceed 68: each of 34 rules may log one, in two frames."""
 
 type ReadFrame = Callable[[int], bytes]
 

@@ -81,7 +81,7 @@ class ReserveFile:
                     path.unlink()
 
     def _hold_inodes(self) -> int | None:
-        """Create the empty files that hold inodes if there is room. Return the number of free inodes, or None if it is unlimited."""
+        """Create the files that hold inodes if there is room. Return how many inodes are free, or None if unlimited."""
         free = None
         with contextlib.suppress(OSError):
             free = free_inodes(self._directory)

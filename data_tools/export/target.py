@@ -23,7 +23,7 @@ from pyarrow import fs
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.runtime.private_files import create_folder, make_private
 from trilogue.client.calls.call_column import calls_of
-from trilogue.client.reading.tables import SCHEMA, with_headers_column
+from trilogue.client.pages.columns import SCHEMA, with_headers_column
 from trilogue.cluster.files import locked
 from trilogue.data_tools.export.manifest import is_ours, is_read
 from trilogue.data_tools.external_files.file_trees import FileTree

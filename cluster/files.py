@@ -13,11 +13,13 @@ contents before acting on them.
 """
 
 import contextlib
+import errno
 import json
 import operator
 import os
 import secrets
-from collections.abc import Mapping
+import time
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from types import MappingProxyType
@@ -28,6 +30,7 @@ from trilogue.actors.journal.media.redis_address import is_redis
 from trilogue.actors.journal.media.reserve_file import NO_SPACE, make_room_in
 from trilogue.actors.net.tokens import read_token
 from trilogue.actors.protocol.errors import (
+    DirectoryInUse,
     DirectoryUnusable,
     InvalidSettings,
     NewerFormat,
@@ -44,6 +47,7 @@ from trilogue.actors.protocol.retention_policy import RetentionPolicy, Retention
 from trilogue.actors.release import RELEASE
 from trilogue.actors.runtime import system_calls
 from trilogue.actors.runtime.clocks import wall_us
+from trilogue.actors.runtime.locks import holder_of, lock_directory
 from trilogue.actors.runtime.private_files import create_folder, private
 from trilogue.actors.runtime.system_calls import sync_path
 from trilogue.actors.text_files import TextFileError, read_text
@@ -56,12 +60,13 @@ from trilogue.cluster.file_owners import hand_over, other_owner
 from trilogue.cluster.status_types import RayStatus, RunFacts
 
 GATEWAYS: Final = "gateway/"  # prefix of a gateway's actor name; its machine follows
+RECORD, TOKEN, APPS = "cluster.json", "token", "apps.json"
 WORKERS: Final = "worker/"  # prefix of a worker's actor name
 SUPERVISOR, STANDBY = SUPERVISORS
 RECORD_FORMAT: Final = 9
 """Every start writes the record, so a program that knows only lower formats refuses all data in the directory."""
 BACKUP_FORMAT: Final = 10
-"""The format that marks the record in a backup (``restoring``). It has the same fields."""
+"""The format that marks the record in a backup (``backups.manifest``). It has the same fields."""
 RUN_FORMAT: Final = 1
 NO_NAME: Final = "default"
 PROGRAM: Final = "program"
@@ -81,9 +86,13 @@ PRIVATE_FILES: Final = (
 """What the data directory's ignore files list. They do not list everything, because the directory may be a project's own."""
 MEMORY_DEFAULT: Final = 1 << 20
 """Bytes that Ray reserves per actor. Without a reservation, Ray's autoscaler considers the node idle and terminates it."""
+_NO_LOCKS: Final = errno.ENOLCK, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS, errno.EROFS
 
 # ---------------------------------------------------------------------- cluster record
 SETBACK_JITTER_US: Final = 100_000
+_LEFT_OUT_IF_EMPTY: Final = (
+    "divisions", "is_adding_copies", "backed_up_ms", "restore_id", "ray_moves", "drill_id", "encrypts", *Setbacks._fields
+)  # fmt: skip
 
 
 class Places(NamedTuple):
@@ -97,7 +106,6 @@ class Places(NamedTuple):
 
     @property
     def machines(self) -> int:
-        """The number of machines that have stores."""
         return len(set(self.hosts.values()))
 
 
@@ -192,7 +200,6 @@ class ClusterRecord(NamedTuple):
         return self.places is None and self.changes > 0
 
     def started_at(self, places: Places) -> ClusterRecord:
-        """Return the record for a start at these places."""
         record = self.set_back()._replace(restore_id=secrets.token_hex(8)) if self.is_from_backup else self
         return record._replace(places=places, changes=self.changes + 1)
 
@@ -261,7 +268,6 @@ class Desired:
 
     @property
     def places(self) -> Places:
-        """The stores' machines and the actors' ports."""
         assert self.record.places is not None
         return self.record.places
 
@@ -312,7 +318,6 @@ def read_record(data: Path) -> ClusterRecord | None:
 
 
 def record_of(fields: Mapping[str, Any]) -> ClusterRecord | None:
-    """Build a record from `fields`, or return None if they are invalid."""
     with contextlib.suppress(KeyError, TypeError, ProtocolError):
         record = _record_of(fields)
         return record if record.is_sound else None
@@ -336,11 +341,9 @@ def fields_of(record: ClusterRecord) -> dict[str, Any]:
     If there are retention rules, `keep_s` and `keep_bytes` move into the field `keep_rules`.
     """
     fields = record._asdict()
-    for name in ("divisions", "is_adding_copies", "backed_up_ms", "restore_id", "ray_moves", "drill_id", *Setbacks._fields):
+    for name in _LEFT_OUT_IF_EMPTY:
         if not fields[name]:
             del fields[name]
-    if not record.encrypts:
-        del fields["encrypts"]
     if rules := fields.pop("keep_rules"):
         kept = {"rules": [*map(list, rules)], "keep_s": record.keep_s, "keep_bytes": record.keep_bytes}
         fields |= {"keep_s": 0, "keep_bytes": 0, "keep_rules": kept}
@@ -378,7 +381,6 @@ def overwritten_error(where: str, recorded: str, stores: Mapping[str, str]) -> W
 
 
 def record_text(record: ClusterRecord, *, in_backup: bool = False) -> str:
-    """Return the content of cluster.json."""
     version = BACKUP_FORMAT if in_backup else RECORD_FORMAT
     return json.dumps({"format": version, **fields_of(record), "written_by": RELEASE}, indent=1) + "\n"
 
@@ -468,7 +470,7 @@ class RunFile:
         """Write the run file to `path`, readable only by this user."""
         read_by_clients = {"addresses": self.addresses, "ray_address": self.ray.address}
         make_directory(path.parent)
-        _write_json(path, {"format": RUN_FORMAT, **asdict(self), **read_by_clients})
+        write_whole(path, (json.dumps({"format": RUN_FORMAT, **asdict(self), **read_by_clients}, indent=1) + "\n").encode())
 
     def token(self) -> str:
         """Read the system's token. Raises `NotAuthorized` if the token file is missing."""
@@ -577,8 +579,25 @@ def make_directory(path: Path) -> None:
         raise DirectoryUnusable(f"cannot create {path}: {error.strerror}; choose another directory") from None
 
 
-def _write_json(path: Path, fields: dict[str, Any]) -> None:
-    write_whole(path, (json.dumps(fields, indent=1) + "\n").encode())
+@contextlib.contextmanager
+def locked(directory: Path, in_use: str = "") -> Iterator[bool]:
+    """Create and lock a directory, and yield whether its file system has locks.
+
+    Raises `DirectoryUnusable`, or `DirectoryInUse`, whose text says `in_use` or else names the lock's holder.
+    """
+    make_directory(directory)
+    with contextlib.ExitStack() as stack:
+        is_locked = False
+        try:
+            stack.callback(lock_directory(directory).release)
+            is_locked = True
+        except DirectoryInUse:
+            in_use = in_use or f"{directory} is in use by {holder_of(directory)}"
+            raise DirectoryInUse(f"{in_use}: wait for it to finish") from None
+        except OSError as error:
+            if error.errno not in _NO_LOCKS:
+                raise DirectoryUnusable(f"cannot lock {directory}: {error.strerror}") from None
+        yield is_locked
 
 
 def _read_json(path: Path, newest: int) -> tuple[int, dict[str, Any]] | None:
@@ -601,3 +620,8 @@ def _read_json(path: Path, newest: int) -> tuple[int, dict[str, Any]] | None:
         advice = f"upgrade trilogue to {writer}, which wrote it" if writer else "upgrade trilogue"
         raise NewerFormat(f"{path} has format {version}, this trilogue reads {newest}: {advice}")
     return version, fields
+
+
+def time_of(unix_ms: int) -> str:
+    """Format a time as records and manifests store it."""
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(unix_ms // 1000))

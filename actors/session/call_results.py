@@ -30,16 +30,16 @@ from trilogue.actors.protocol.format.handler_sessions import (
     plain_name,
     results_in_commit,
 )
-from trilogue.actors.protocol.format.records import Run, unpack_runs
+from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.format.shown_errors import for_restricted
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
 from trilogue.actors.protocol.sequencing.restricted_calls import is_awaited_call
+from trilogue.actors.protocol.sequencing.sequencer_events import AnsweredEffect
 from trilogue.actors.replication.replicated_log import StoresBehind
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.session.open_partition import OpenPartition
 from trilogue.actors.session.own_calls import own_call
-from trilogue.wire import HistoryRange
 
 LOOKUPS_AT_ONCE_MAX: Final = 32
 RETURNED_BYTES_MAX: Final = 1 << 20
@@ -74,6 +74,13 @@ class CallResults:
             self._look_up(connection, lookups)
         if self.waiters.stalls:
             self._send_stalls()
+
+    def answered(self, effect: AnsweredEffect) -> None:
+        """Like `acked`, for the rows of a submission."""
+        sessions = [effect.sessions] * len(effect.seqs) if isinstance(effect.sessions, str) else effect.sessions
+        repeats = {note.row for note in effect.notes}
+        rows = enumerate(zip(sessions, effect.seqs, strict=True))
+        self.acked(effect.source, [(session, "", 0, 1, seq, row in repeats) for row, (session, seq) in rows if "/" in session])
 
     def written(self, write: PendingWrite, acks: Sequence[Sequence[Any]]) -> None:
         """Like `acked`, for the awaited calls in a WRITE. Its one-way calls have no result for which its writer waits."""
@@ -205,12 +212,12 @@ class CallResults:
         return others
 
     async def _bodies(self, seqs: dict[str, int]) -> dict[str, bytes]:
-        """Read one message of each session. The read ends at its size limit, or at a trimmed message."""
+        """Read one message of each session. The read ends at its size limit, and leaves out trimmed messages."""
         if not seqs:
             return {}
-        log, ranges = self._partition.log, [HistoryRange(session, seq - 1, seq, True) for session, seq in sorted(seqs.items())]
-        records, _ = await log.ask(wire.Records(ranges))
-        return {run.session: run.bodies[0] for run in unpack_runs(records) if run.first_seq == seqs[run.session]}
+        wanted = [wire.PageRange(session, seq - 1, 1) for session, seq in sorted(seqs.items())]
+        pages = await self._partition.log.ask(wire.Pages(wanted, is_bulk=True))
+        return {page.session: page.bodies[0] for page in pages if isinstance(page, wire.ReaderBatch)}
 
     def _name_under(self, prefix: str, lookup: ResultLookup) -> str:
         name = f"{prefix}{lookup.group}/{plain_name(lookup.session)}"

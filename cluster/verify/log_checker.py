@@ -1,34 +1,33 @@
-"""Check one partition's frames on all of its stores against the guarantees: the pure part of `trilogue verify`.
+"""Checks one partition's frames on all of its stores against the guarantees: the pure part of `trilogue verify`.
 
-`verify` reads the frames and passes them to the checker, in index order for each store. The checks for each frame:
+It gets each store's frames in index order, and checks that:
 
-1. The frame's CRCs are valid, and it belongs to this log and partition. It has the next index, and its `prev_crc` is the
-   previous frame's CRC.
-2. Its epoch is not lower than the previous frame's, and its `committed_upto` is below its own index.
-3. All stores have the same frame at the same index.
-4. The frame's records can be decoded. A session's seqs are 1, 2, 3 and so on. Each sender's numbers in a session are also 1, 2,
-   3 …, counting skipped numbers. So each `(sender_id, n)` occurs once. Each session is in the partition that its name maps to.
-5. For trimmed messages a store may keep only the numbers (`TrimmedRun`), which are checked too. A trim record must cover those
-   messages. That record may come after the checked frames, because a running system can trim during the check.
-6. Within its lifetime, an idempotency key belongs to one message of its session. An alias (a deduplicated send) refers to such
-   a message and has the same body, as far as compaction has left the key and the body's digest. A deletion frees its keys, and
-   may itself be folded: a fold of the key's first message then stands for it.
-7. A session's revisions are 1, 2, 3 …, except where an import raises them, and a closed session gets no more messages. Unlike
-   a sender's numbers, mutation numbers may have a gap where an HTTP producer starts a new epoch of its own.
-8. Records may be missing only if a fold covers them (``fold_checker``). A span counts as all its frames.
+- Each frame is intact, belongs to this log, continues the CRC chain and the epochs, and is the same on all stores.
+- Each session is in its own partition. Its seqs, each sender's numbers and its revisions are 1, 2, 3 …, and a closed one gets
+  no more messages. An import may raise a revision, and an HTTP producer's new epoch leaves a gap in its mutation numbers.
+- Within its lifetime, an idempotency key belongs to one message of its session. An alias (a deduplicated send) refers to such a
+  message and has the same body, as far as compaction has left the key and the digest. A deletion frees its keys, and may itself
+  be folded: a fold of the key's first message then stands for it.
+- Trimmed messages, of which a store keeps only the numbers, are covered by a trim record. Omitted records are covered by a fold
+  (``protocol.format.folds``). Either may come after the checked frames, because a running system goes on. So once a frame has
+  omitted records, seq 9 after seq 3 is a problem only if no fold turns up for 4 to 8.
+- A session's folds follow each other without a gap, and agree with those that they supersede, and with each sender's first run.
 
-The checker keeps all sessions, senders and unexpired keys in memory. It also keeps each frame's CRC until all stores have
-delivered that frame.
+It keeps all sessions, senders and unexpired keys in memory, and each frame's CRC until all stores have delivered that frame.
 """
 
 import contextlib
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
+
+import msgspec
 
 from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.actors.protocol.format.compacted_frame import header_of, payload_of_records
+from trilogue.actors.protocol.format.compacted_frame import header_of, is_compacted, payload_of_records
+from trilogue.actors.protocol.format.folds import FoldedNumbers
 from trilogue.actors.protocol.format.frames import Header
 from trilogue.actors.protocol.format.handler_sessions import may_be_actor
 from trilogue.actors.protocol.format.idempotency_keys import ERASED_DIGEST, digest_of
@@ -60,9 +59,98 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER
 from trilogue.actors.protocol.timing.log_clock import Times, ago
-from trilogue.cluster.verify.fold_checker import FoldChecker, UnfoldedGap
+
+COMPARED_SENDERS_MAX: Final = 16
+"""So many of a fold's senders are compared with the log, because each takes a pass over it."""
+
+
+class UnfoldedGap(NamedTuple):
+    """A gap that needs a fold of the session which reaches the seq `before`, and the sender's number `last_n`."""
+
+    kind: str
+    where: str
+    text: str
+    before: int = 0
+    last_n: int = 0
+
+
+class FoldChecker:
+    """Checks one partition's folds. `report` gets the kind, the place and the text of each problem."""
+
+    def __init__(self, report: Callable[[str, str, str], None]) -> None:
+        self._report = report
+        self.has_omissions = False
+        self._gaps: dict[tuple[str, str], UnfoldedGap] = {}  # (session, sender_id or kind) -> the last gap
+        self._newest: dict[str, Fold] = {}
+        self._begins: defaultdict[str, dict[int, tuple[int, int, int, str]]] = defaultdict(dict)
+        self._last_n: dict[tuple[str, str], int] = {}
+        self._runs: dict[tuple[str, str], tuple[int, int]] = {}  # (session, sender_id) -> n and seq of a run that remains
+
+    def omitted(self) -> None:
+        """Note that a store has removed records."""
+        self.has_omissions = True
+
+    def gap(self, session: str, sender_id: str, gap: UnfoldedGap) -> None:
+        """Note a gap in the numbers of a sender, or with "" in those of the session."""
+        if self.has_omissions:
+            key = session, sender_id or gap.kind
+            self._gaps[key] = max(gap, self._gaps.get(key, gap), key=lambda one: (one.before, one.last_n))
+        else:
+            self._report(gap.kind, gap.where, gap.text)
+
+    def is_in_gap(self, session: str, seq: int) -> bool:
+        gap = self._gaps.get((session, "seq-gap"))
+        return gap is not None and seq < gap.before
+
+    def run(self, session: str, sender_id: str, n: int, seq: int) -> None:
+        self._runs.setdefault((session, sender_id), (n, seq))
+
+    def fold(self, where: str, fold: Fold) -> None:
+        """Check a fold against the session's earlier folds and runs."""
+        session = fold.session
+        try:
+            numbers = FoldedNumbers.of(fold)
+        except ProtocolError as error:
+            self._report("record", where, str(error))
+            return
+        for sender_id, n, seq in self._known_seqs(fold, numbers):
+            found = [one.first_seq for one in numbers.originals(fold, sender_id, n, n) if isinstance(one, TrimmedRun)]
+            if found != [seq]:
+                text = f"sender {sender_id!r} in {session!r}: n {n} had seq {seq}, but is folded as {found}"
+                self._report("fold", where, text)
+        self._last_n.update(((session, one.sender_id), one.last_n) for one in numbers.senders)
+        self._begins[session][fold.after_frame] = fold.first_seq, fold.upto_frame, fold.before, where
+        self._newest[session] = fold
+
+    def _known_seqs(self, fold: Fold, numbers: FoldedNumbers) -> Iterator[tuple[str, int, int]]:
+        """Yield (sender_id, n, seq) for some messages that the fold must have."""
+        earlier = self._newest.get(fold.session)
+        superseded = FoldedNumbers.of(earlier) if earlier is not None and earlier.after_frame == fold.after_frame else None
+        for sender_id, *_ in numbers.senders[:COMPARED_SENDERS_MAX]:
+            n, seq = self._runs.pop((fold.session, sender_id), (0, 0))
+            if fold.first_seq <= seq < fold.before:
+                yield sender_id, n, seq
+            if earlier is not None and superseded is not None and (n := self._last_n.get((fold.session, sender_id), 0)):
+                runs = superseded.originals(earlier, sender_id, n, n)
+                yield from ((sender_id, n, one.first_seq) for one in runs if isinstance(one, TrimmedRun))
+
+    def problems(self) -> Iterator[UnfoldedGap]:
+        """Yield what the folds so far do not account for."""
+        for (session, sender_id), gap in self._gaps.items():
+            fold = self._newest.get(session)
+            if fold is None or fold.before < gap.before or self._last_n.get((session, sender_id), 0) < gap.last_n:
+                yield gap
+        for session, begins in self._begins.items():
+            reached = 0, 1
+            for after_frame, (first_seq, upto_frame, before, where) in sorted(begins.items()):
+                if (after_frame, first_seq) != reached:
+                    yield UnfoldedGap("fold", where, f"session {session!r}: the fold before seq {first_seq} is missing")
+                reached = upto_frame, before
+
 
 PROBLEMS_KEPT_MAX = 1_000
+
+_decode_raw = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
 class Problem(NamedTuple):
@@ -145,11 +233,9 @@ class PartitionChecker:
         self._trims = TrimChecker(findings)
 
     def next_index(self, store: str) -> int:
-        """Return the index of the next frame expected from `store`."""
         return self._copies[store].index + 1
 
     def take(self, store: str, frames: Sequence[bytes]) -> None:
-        """Check the next frames of `store`."""
         for frame in frames:
             self._take_one(store, frame)
 
@@ -255,8 +341,9 @@ class PartitionChecker:
         except ProtocolError as error:
             self.findings.add("record", where, str(error))
             return False
-        if len(records) != header.count and not any(isinstance(record, Omitted) for record in records):
-            self.findings.add("record", where, f"it has {len(records)} records, but its header says {header.count}")
+        # Compaction may group the runs into other blocks.
+        if not is_compacted(frame) and (count := len(_decode_raw(payload_of_records(frame)))) != header.count:
+            self.findings.add("record", where, f"it has {count} records, but its header says {header.count}")
         for record, item in zip(records, items, strict=True):
             self._check_record(where, index, record)
             if isinstance(record, Run) and (keys := keys_of(item)):

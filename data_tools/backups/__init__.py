@@ -1,8 +1,7 @@
-"""Writes, checks and restores backups. ``cluster.restoring`` defines their files, and ``remote_place`` reaches object stores.
+"""Writes, checks and restores backups.
 
-``writing`` makes one run. ``succession`` decides whether the system may continue the place, and ``copying`` copies the logs in
-rounds, each up to a ``cut``. ``log_source`` reads a log from its stores, and ``planning`` selects the pieces to copy again.
-``destination`` adds the new state, ``history`` selects the earlier ones that stay, and ``last_backup`` tells the system.
-
-``checking`` verifies a backup. ``restore`` reads one state, and ``repeating`` repeats the erasures that later states know.
+A backup's *place* (``places``) holds *snapshots* of one system. ``manifest`` defines their
+files. ``writing`` makes one run: ``copying`` reads the logs, and ``destination`` adds the new snapshot and removes expired
+ones. ``checking`` verifies a place. ``restore`` chooses a snapshot, ``repeating`` applies the erasures that later snapshots
+know, and ``unpacking`` builds the data directory.
 """

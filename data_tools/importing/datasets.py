@@ -1,12 +1,9 @@
 """`write_sessions`: stores the rows of a Ray dataset as messages, each once, although Ray repeats tasks.
 
-1. Each row is sent under an idempotency key from its own data (``block_writer``). A position would not do: a repeated task may
-   get other rows, or the same rows in another order.
-2. The dataset is computed and checked before anything is stored. With `order`, a shuffle then brings all rows of a session into
-   one table. It moves finished messages, because Ray would merge the types of all blocks.
-3. A task returns its error instead of raising it. Ray would wrap it, and may be configured to ignore it.
-
-This module imports Ray only when it is called.
+Each row is sent under an idempotency key from its own data (``block_writer``). A position would not do: a repeated task may get
+other rows, or the same rows in another order. The dataset is computed and checked before anything is stored. With `order`, a
+shuffle then brings all rows of a session into one table. It moves finished messages, because Ray would merge the types of all
+blocks. This module imports Ray only when it is called.
 """
 
 import zlib
@@ -22,11 +19,10 @@ from trilogue.client.client import Client
 from trilogue.client.connection.discovery import DiscoveredSystem, find
 from trilogue.cluster.terminal import run
 from trilogue.data_tools.export.datasets import need_ray_data
-from trilogue.data_tools.importing.block_rows import NULLS, BlockRow, Fields, Kept, rows_of
-from trilogue.data_tools.importing.block_writer import Written, slices, write_rows
+from trilogue.data_tools.importing.block_writer import NULLS, BlockRow, Fields, Kept, Written, rows_of, slices, write_rows
 from trilogue.data_tools.importing.findings import short
-from trilogue.data_tools.importing.kept import kept_among
 from trilogue.data_tools.importing.requests import OUTAGE_S_MAX
+from trilogue.data_tools.importing.values import kept_among
 
 if TYPE_CHECKING:
     import ray.data
@@ -145,7 +141,6 @@ def facts_of(table: pa.Table, fields: Fields, kept: Kept) -> pa.Table:
 
 
 def _applied(write: Callable[[Any], Any], dataset: Any, fields: Fields, kept: Kept) -> Any:
-    """Return the dataset of the results of `write` for each table."""
     from ray.data.context import ShuffleStrategy
 
     if fields.order is None:
@@ -172,7 +167,7 @@ def _rows_in(table: pa.Table, fields: Fields, kept: Kept) -> Iterator[BlockRow]:
 
 
 def write_in_task(table: pa.Table, found: DiscoveredSystem, fields: Fields, kept: Kept = ()) -> Written | TrilogueError:
-    """Send one table's rows through a new client (rule 3)."""
+    """Send one table's rows. An error is returned, because Ray would wrap a raised one, and may be configured to ignore it."""
 
     async def write() -> Written:
         address = ",".join(found.addresses)

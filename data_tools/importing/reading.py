@@ -69,8 +69,6 @@ def in_blocks(entries: Entries) -> Iterator[tuple[list[int], list[Any], list[tup
 
 @dataclass(slots=True)
 class Reading:
-    """The reading of one file."""
-
     columns: Columns
     findings: InputFindings
     name: str  # The file's name, or its path within a folder.
@@ -117,7 +115,6 @@ class Reading:
 
 
 def records_of(columns: Mapping[str, Iterable[Any]]) -> list[dict[str, Any]]:
-    """Return the rows of these columns."""
     return [dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)]
 
 

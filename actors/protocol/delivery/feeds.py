@@ -1,33 +1,35 @@
-"""A partition's *feed*: its newly committed runs, delivered to the workers of each handler group, and to pattern readers.
+"""A partition's *feed*: its newly committed messages, delivered to the workers of each handler group, and to pattern readers.
 
 Pure. In each group, one worker *owns* each of the partition's shares (``shares``), and gets the runs of its sessions. Ownership
-only decides which worker does the work, so two simultaneous owners duplicate work but cause no harm. Rules:
+only decides which worker does the work, so two simultaneous owners duplicate work but cause no harm.
 
-1. The shares are divided among the responsive workers of the newest wire version, because an older worker may be unable to load
-   what they have stored.
-2. After a response, a worker must send its next request within `feed_silent_ms`, or it cannot be the owner. A worker that has
-   lost a share is always notified of the loss before it owns that share again, because its in-memory state is stale. A worker
-   that reports a blocking call keeps that call's share for another `feed_silent_ms`. Otherwise the call would block each worker
-   in turn. One that reports to be busy keeps all its shares in the same way.
-3. Workers use long polling. A request names a frame, and gets a response once there are runs after that frame, when ownership
-   changes, or after `feed_wait_ms`.
-4. The newest runs, up to `feed_bytes_max`, stay in memory while any worker is connected. A worker reads from the stores if a
-   frame is no longer in memory, or was committed before the worker connected.
-5. Internal `$trilogue/` sessions are left out of the feed, except those that schedule handler timers (`ALARMS`). An alarm
-   belongs to the share of the session that it wakes.
-6. After a pattern reader's request, the feed also stays in memory for twice `feed_wait_ms`. A pattern reader must get each
-   message once, and in its current form. It therefore reads from a store if its position is inside a group of frames that were
-   committed together, or before an imported gap, or if one of its sessions was trimmed, edited or deleted after its position.
-   The feed has no changes, so a reader that asks for those reads from a store even if there is no new message.
-7. After a takeover, the workers reconnect one by one, and the placement for some of them differs from that for all. So for
-   `REGROUP_MS`, those that have just served this partition keep it among themselves.
-8. A request concerns only its worker, and a commit only the owners in the groups that want its runs. All workers of a group are
-   *reviewed* only when one of them comes, goes or recovers, and otherwise every `REVIEW_MS`. So idle apps, and workers that
-   serve other partitions, add no cost to a commit.
-9. A worker that names its patterns gets only the runs that concern it (``feed_filters``). Runs that concern no worker are kept
-   only for pattern readers.
-10. A response that *skips* runs, of other shares or other patterns, makes the worker write a checkpoint. A successor must read
-    the log from the last one. So skipped runs end a request after `checkpoint_ms`, once the log has grown by `RESCAN_BYTES`.
+- **Newest version.** The shares are divided among the responsive workers of the newest wire version, because an older worker
+  may be unable to load what they have stored.
+- **Silence.** After a response, a worker must send its next request within `feed_silent_ms`, or it cannot be the owner. A
+  worker that has lost a share is always notified of the loss before it owns that share again, because its in-memory state is
+  stale. A worker that reports a blocking call keeps that call's share for another `feed_silent_ms`. Otherwise the call would
+  block each worker in turn. One that reports to be busy keeps all its shares in the same way.
+- **Long polling.** A worker's request names a frame, and gets a response once there are runs after that frame,
+  when ownership changes, or after `feed_wait_ms`.
+- **Memory.** The newest runs, up to `feed_bytes_max`, stay in memory while any worker is connected. A worker reads from the
+  stores if a frame is no longer in memory, or was committed before the worker connected.
+- **Internal sessions.** Internal `$trilogue/` sessions are left out of the feed, except those that schedule handler timers
+  (`ALARMS`). An alarm belongs to the share of the session that it wakes.
+- **Pattern readers.** After a pattern reader's request, the feed also stays in memory for twice `feed_wait_ms`. A pattern
+  reader must get each message once, and in its current form. It therefore reads from a store if its position is inside a group
+  of frames that were committed together, or before an imported gap, or if one of its sessions was trimmed, edited or deleted
+  after its position. The feed has no changes, so a reader that asks for those reads from a store even if there is no new
+  message.
+- **Regrouping.** After a takeover, the workers reconnect one by one, and the placement for some of them differs from that for
+  all. So for `REGROUP_MS`, those that have just served this partition keep it among themselves.
+- **Reviews.** A request concerns only its worker, and a commit only the owners in the groups that want its runs. All workers of
+  a group are *reviewed* only when one of them comes, goes or recovers, and otherwise every `REVIEW_MS`. So idle apps, and
+  workers that serve other partitions, add no cost to a commit.
+- **Filters.** A worker that names its patterns gets only the runs that concern it (``feed_filters``). No runs are built
+  for other messages.
+- **Skipped runs.** A response that *skips* runs, of other shares or other patterns, makes the worker write a checkpoint. A
+  successor must read the log from the last one. So skipped runs end a request after `checkpoint_ms`, once the log has grown by
+  `RESCAN_BYTES`.
 """
 
 from collections import OrderedDict, deque
@@ -39,9 +41,11 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
+from trilogue.actors.protocol.delivery.excerpts import Excerpt
 from trilogue.actors.protocol.delivery.feed_filters import FeedFilters, unpack_patterns
-from trilogue.actors.protocol.delivery.pattern_pages import Chunk, PageBuilder, chunks_of
+from trilogue.actors.protocol.delivery.pattern_pages import PageBuilder
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, divide, share_of
+from trilogue.actors.protocol.format.blocks import Messages, runs_in, sessions_in
 from trilogue.actors.protocol.format.handler_sessions import ALARMS as ALARMS
 from trilogue.actors.protocol.format.records import SESSION, Run, pack_records, unpack_items
 from trilogue.actors.protocol.ids import HIDDEN, RESERVED
@@ -89,18 +93,16 @@ class FeedResponse(NamedTuple):
 class _PackedRuns(NamedTuple):
     """Some runs of one commit. `by_share` is filled only if a worker owns a part of the partition."""
 
-    pages: list[bytes]
-    size_bytes: int
+    page: bytes
     by_share: dict[int, list[bytes]]
 
     def pages_of(self, shares: int) -> list[bytes]:
         """Return the runs of these shares."""
         if shares == ALL_SHARES:
-            return self.pages
+            return [self.page]
         if not self.by_share:
-            for page in self.pages:
-                for run in unpack_items(page):
-                    self.by_share.setdefault(share_of_run(run), []).append(pack_records(run))
+            for run in unpack_items(self.page):
+                self.by_share.setdefault(share_of_run(run), []).append(pack_records(run))
         runs = [run for share, packed in self.by_share.items() if shares >> share & 1 for run in packed]
         return [b"".join([_ARRAY32, len(runs).to_bytes(4), *runs])] if runs else []
 
@@ -108,14 +110,14 @@ class _PackedRuns(NamedTuple):
 class _Commit(NamedTuple):
     """The runs of the frames from `after` + 1 to `upto`.
 
-    `by_filter` has those that pass each filter, if any do. The filter None passes all. `chunks` wraps the bytes of all runs,
-    and is built only if there are pattern readers.
+    `by_filter` has those that pass each filter, if any do. The filter None passes all. `excerpt` has all messages, and is
+    built only if there are pattern readers.
     """
 
     after: int
     upto: int
     by_filter: dict[bytes | None, _PackedRuns]
-    chunks: list[Chunk]
+    excerpt: Excerpt | None
     size_bytes: int
 
 
@@ -139,11 +141,11 @@ class _Follower:
     blocked_ms: int = 0  # the time at which it last reported that call
     blocking: tuple[str, int] | None = None  # that call's session and the time of its first report, until the next request
     ends: bool = False
-    preferred_until_ms: int = 0  # rule 7
+    preferred_until_ms: int = 0  # while the workers regroup
 
 
 class _Review(NamedTuple):
-    """The result of a group's last review (rule 8)."""
+    """The result of a group's last review."""
 
     until_ms: int
     owners: list[_Follower]
@@ -155,12 +157,12 @@ def _vacant(slots: list[WorkerSlot]) -> int:
 
 
 def in_feed[Record: Sequence[Any]](runs: Iterable[Record]) -> list[Record]:
-    """Filter out the runs of internal `$trilogue/` sessions, except those that schedule handler timers (rule 5)."""
+    """Filter out the runs of internal `$trilogue/` sessions, except those that schedule handler timers."""
     return [run for run in runs if not run[SESSION].startswith(RESERVED) or run[SESSION].startswith(ALARMS)]
 
 
 def share_of_run(run: Sequence[Any]) -> int:
-    """Return the share to which a run belongs (rule 5). All alarms of a run wake the same session."""
+    """Return the share to which a run belongs. All alarms of a run wake the same session."""
     session = run[SESSION]
     if session.startswith(ALARMS):
         try:
@@ -179,7 +181,7 @@ class Feeds:
         self._reviews: dict[str, _Review] = {}  # by group
         self._partition = partition
         self._partitions = partitions
-        self._regrouped_ms = 0  # when rule 7 ends; 0 before the first request
+        self._regrouped_ms = 0  # when the regrouping ends; 0 before the first request
         self._limits = limits
         self.is_kept = False  # whether any worker or pattern reader uses the feed
         self._commits: deque[_Commit] = deque()
@@ -187,11 +189,11 @@ class Feeds:
         self._dropped = self._committed = 0  # the last frame evicted from memory, and the last committed frame
         self._revised = OrderedDict[str, int]()  # the last frame that revised each session, in ascending order
         self._all_revised = 0  # the last frame that may have revised any other session
-        self._gap = 0  # the last frame with seqs that pattern readers cannot get here: an imported gap, or runs of rule 9
+        self._gap = 0  # the last frame that pattern readers cannot get here: it has an imported gap, or no excerpt
         self._groups_by_filter: dict[bytes | None, set[str]] = {}  # for all workers
         self._filters: FeedFilters | None = None  # built by the first commit after a change
         self._unreviewed_bytes = 0  # what the feed has gained since all groups were last answered
-        self._last_with_runs = 0  # the last frame with runs that rule 5 admits
+        self._last_with_runs = 0  # the last frame with messages of sessions that are in the feed
         self._log_bytes = 0
         self._followed_until_ms = 0
 
@@ -236,7 +238,7 @@ class Feeds:
         return self._answers(slot.group, now_ms, one)
 
     def blocked(self, group: str, worker: str, session: str, now_ms: int) -> None:
-        """Note that the session's call blocks the worker with this name, or for "" that the worker is busy (rule 2)."""
+        """Note that the session's call blocks the worker with this name, or for "" that the worker is busy."""
         self._reviews.pop(group, None)
         for one in self.groups.get(group, {}).values():
             if one.slot.worker == worker and not session:
@@ -247,36 +249,33 @@ class Feeds:
                 if one.blocking is None or one.blocking[0] != session:
                     one.blocking = session, now_ms
 
-    def committed(self, upto: int, runs: Iterable[Sequence[Any]], now_ms: int, log_bytes: int = 0) -> list[FeedResponse]:
-        """Add newly committed runs from the frames up to `upto`. Call this only while the feed is in use (`is_kept`).
+    def committed(self, upto: int, messages: Messages, now_ms: int, log_bytes: int = 0) -> list[FeedResponse]:
+        """Add the newly committed messages of the frames up to `upto`. Call this only while the feed is in use (`is_kept`).
 
-        `log_bytes` grows with the log (rule 10).
+        `log_bytes` grows with the log.
         """
         self._log_bytes = log_bytes
         after = self._committed
         self._committed = upto
-        if not (new_runs := in_feed(runs)):
+        if all(name.startswith(RESERVED) and not name.startswith(ALARMS) for name in sessions_in(messages)):
             return []
         self._last_with_runs = upto
-        by_filter: dict[bytes | None, _PackedRuns] = {}
-        chunks = chunks_of(new_runs, self._limits.feed_chunk_runs_max) if now_ms < self._followed_until_ms else []
-        size_bytes = 0
-        if chunks:
-            size_bytes = sum([len(chunk.runs) + len(chunk.sessions) + 2 * PAGE_OVERHEAD_BYTES for chunk in chunks])
-            by_filter[None] = _PackedRuns([chunk.runs for chunk in chunks], size_bytes, {})
-        wanted_by = self._wanted(new_runs)
-        for wants, wanted in wanted_by.items():
-            key = None if len(wanted) == len(new_runs) else wants  # The filters that pass all runs share one copy.
-            if key not in by_filter:
-                page = pack_records(wanted)
-                by_filter[key] = packed = _PackedRuns([page], len(page) + PAGE_OVERHEAD_BYTES, {})
-                size_bytes += packed.size_bytes
-            by_filter[wants] = by_filter[key]
-        if None not in by_filter:
+        excerpt = Excerpt(messages) if now_ms < self._followed_until_ms else None
+        if excerpt is None:
             self._gap = upto
-        if not by_filter:
+        size_bytes = 0 if excerpt is None else excerpt.memory_bytes
+        by_filter: dict[bytes | None, _PackedRuns] = {}
+        count, wanted_by = self._wanted(messages) if self.groups else (0, {})
+        whole = None  # The filters that pass the same runs as all others together share one copy.
+        for wants, wanted in wanted_by.items():
+            if (packed := whole if len(wanted) == count else None) is None:
+                packed = _PackedRuns(pack_records(wanted), {})
+                size_bytes += len(packed.page) + PAGE_OVERHEAD_BYTES
+                whole = packed if len(wanted) == count else whole
+            by_filter[wants] = packed
+        if not size_bytes:
             return []
-        self._commits.append(_Commit(after, upto, by_filter, chunks, size_bytes))
+        self._commits.append(_Commit(after, upto, by_filter, excerpt, size_bytes))
         self._bytes += size_bytes
         self._unreviewed_bytes += size_bytes
         while self._bytes > self._limits.feed_bytes_max:
@@ -288,20 +287,22 @@ class Feeds:
         groups = {group for wants in wanted_by for group in self._groups_by_filter[wants]}
         return [fed for group in sorted(groups) for fed in self._answers(group, now_ms)]
 
-    def _wanted(self, runs: list[Sequence[Any]]) -> dict[bytes | None, list[Sequence[Any]]]:
-        """Return the runs that pass each of the workers' filters, if any do."""
-        wanted: dict[bytes | None, list[Sequence[Any]]] = {None: runs} if None in self._groups_by_filter else {}
-        if len(wanted) == len(self._groups_by_filter):
-            return wanted
+    def _wanted(self, messages: Messages) -> tuple[int, dict[bytes | None, list[Run]]]:
+        """Return the number of runs that any worker wants, and those that pass each of the workers' filters, if any do."""
         if (filters := self._filters) is None:
             filters = self._filters = FeedFilters(filter(None, self._groups_by_filter))
+        wanted: dict[bytes | None, list[Run]] = {}
+        if None in self._groups_by_filter:
+            runs = wanted[None] = in_feed(runs_in(messages))
+        else:
+            runs = runs_in(messages, sessions) if (sessions := {*filter(filters.__getitem__, sessions_in(messages))}) else []
         for run in runs:
             for wants in filters[run[SESSION]]:
                 if wants in wanted:
                     wanted[wants].append(run)
                 else:
                     wanted[wants] = [run]
-        return wanted
+        return len(runs), wanted
 
     def lost(self, source: Hashable, now_ms: int) -> list[FeedResponse]:
         """Remove the workers of a closed connection."""
@@ -321,7 +322,7 @@ class Feeds:
             self._filters = None
 
     def revised(self, upto: int, session: str | None = None, *, is_gap: bool = False) -> None:
-        """Note that a frame up to `upto` has trimmed, edited or deleted messages of this session, or of any (rule 6)."""
+        """Note that a frame up to `upto` has trimmed, edited or deleted messages of this session, or of any."""
         if is_gap:
             self._gap = upto
         if session is None:
@@ -346,7 +347,7 @@ class Feeds:
         self._keep(committed)
         self._followed_until_ms = now_ms + 2 * self._limits.feed_wait_ms
         above = builder.position.frame
-        room, most = self._limits.history_bytes_max, self._limits.feed_commits_behind_max
+        most = self._limits.feed_commits_behind_max
         commits = [*islice(takewhile(lambda one: one.upto > above, reversed(self._commits)), most + 1)]
         if above < max(self._dropped, self._gap) or len(commits) > most:
             return False
@@ -354,12 +355,10 @@ class Feeds:
             return False
         if commits and (not may_serve or commits[-1].after < above or self._is_revised(builder, commits[-1].upto)):
             return False
-        for after, upto, by_filter, chunks, _ in reversed(commits):
+        for after, upto, _, excerpt, _ in reversed(commits):
+            assert excerpt is not None
             builder.pass_over(after)
-            pages, size_bytes, _ = by_filter[None]
-            room -= size_bytes
-            chunks = chunks or chunks_of(unpack_items(pages[0]), self._limits.feed_chunk_runs_max)
-            if not builder.add_chunks(upto, chunks) or room <= 0 or not builder.has_time():
+            if not builder.add(upto, excerpt) or builder.is_full or not builder.has_time():
                 return True
         builder.pass_over(committed)
         return True
@@ -466,7 +465,7 @@ class Feeds:
         return answers
 
     def _assign(self, group: str, followers: list[_Follower], now_ms: int) -> None:
-        """Set each worker's `assigned` shares (rules 1, 2 and 7)."""
+        """Set each worker's `assigned` shares."""
         newest = max([one.version for one in followers if not one.ends], default=0)
         current = [one for one in followers if one.version == newest and not one.ends]
         silent_ms = now_ms - self._limits.feed_silent_ms
@@ -497,7 +496,7 @@ class Feeds:
         for commit in reversed([*takewhile(lambda one: one.upto > above, reversed(self._commits))]):
             if (runs := commit.by_filter.get(one.patterns)) is not None:
                 packed = runs.pages_of(shares)
-                room -= runs.size_bytes if shares == ALL_SHARES else sum(map(len, packed)) + PAGE_OVERHEAD_BYTES * len(packed)
+                room -= sum(map(len, packed)) + PAGE_OVERHEAD_BYTES * len(packed)
                 if room < 0:
                     return (last, pages) if pages else (commit.upto, None)
                 pages += packed

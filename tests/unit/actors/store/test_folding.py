@@ -3,9 +3,9 @@
 import pytest
 
 from folding_stores import Log, Store
+from page_rows import rows_of
 from sizes import full_size
 from trilogue import wire
-from trilogue.actors.protocol.delivery.pattern_pages import RemovedMessages, unpacked_entries
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.format.compacted_frame import header_of, payload_of_records
 from trilogue.actors.protocol.format.records import EDIT, FOLD, REVISED, Alias, Run, Skip, unpack_items
@@ -55,7 +55,7 @@ def write(log, frames, *, aliases=True):
 def seqs_of_retry(store, log, session, sender_id, first_n, last_n):
     found = {}
     while first_n <= last_n:
-        for record in store.ask(wire.Recall(session, sender_id, first_n, last_n), log.last):
+        for record in store.ask(wire.Recalls([(session, sender_id, first_n, last_n)]), log.last)[0]:
             if isinstance(record, Skip | Alias):
                 found[record.n] = getattr(record, "seq", 0)
             else:
@@ -69,13 +69,13 @@ def followed(store, log, position):
     """Return the (session, seq) of each message after a position, and the sessions with a gap."""
     messages, gaps = [], set()
     while position[0] < log.last:
-        entries, position = store.ask(wire.Scan([[*position], [["*"]], 4096, None, None], log.last, []), log.last)
-        for *_, item in unpacked_entries(entries):
-            if isinstance(item, RemovedMessages):
+        entries, position, _ = store.ask(wire.Scan([[*position], [["*"]], 4096, None, None], log.last, []), log.last)
+        for item in rows_of(entries):
+            if item.body is None:
                 assert all(session != item.session for session, _ in messages)
                 gaps.add(item.session)
             else:
-                messages += [(item.session, item.first_seq + k) for k in range(len(item.bodies))]
+                messages.append((item.session, item.seq))
     return messages, gaps
 
 
@@ -87,11 +87,10 @@ def check(store, log):
         assert [one.revision for one in properties] == [log.revision[session]] * bool(log.revision[session])
         first = log.trimmed[session]
         if first > 1:
-            assert store.ask(wire.Runs(session, 0, 10), log.last) == first
-            assert store.ask(wire.Records([wire.HistoryRange(session, 0, 1, True)]), log.last) == [b"", [session, first]]
+            assert store.ask(wire.Pages([(session, 0, 10, 1)]), log.last) == [first]
         read = []
-        while runs := store.ask(wire.Runs(session, first - 1 + len(read), 1000), log.last):
-            read += [body for run in runs for body in run.bodies]
+        while page := store.ask(wire.Pages([wire.PageRange(session, first - 1 + len(read), 1000)]), log.last)[0]:
+            read += page.bodies
         assert read == bodies[first - 1 :]
     for (session, sender_id), seqs in log.seqs.items():
         first_n = log.rng.choice([1, log.rng.randrange(len(seqs)) + 1])
@@ -187,7 +186,7 @@ def test_ten_times_the_messages_leave_a_few_bytes_for_each_change_of_sender(new_
         store.journal.close_segment(len(store.journal.closed_segments()) + 1)
         log.append()
         store.settle()
-        [(entries,)] = store.indexes.disk_index.database.execute("SELECT count(*) FROM parts")
+        [(entries,)] = store.indexes.disk_index.database.execute("SELECT count(*) FROM entries")
         sizes.append((sum(map(len, store.frames(1, log.last))), len(store.frames(1, log.last)), entries))
     (_, _, early_entries), (late_bytes, late_frames, late_entries) = sizes
     segments = len(store.journal.closed_segments())
@@ -322,12 +321,12 @@ def catch_up(store, log, copy, place, pages):
     while position[0] < log.last and (pages := pages - 1) >= 0:
         query = [[*position], [["*"]], 4096, [*changes], None]
         entries, position, changes = store.ask(wire.Scan(query, log.last, []), log.last)
-        for item in (getattr(item, "item", item) for *_, item in unpacked_entries(entries)):
-            if isinstance(item, RemovedMessages):
+        for item in rows_of(entries):
+            if item.body is None:
                 for key in [(name, seq) for name, seq in copy if name == item.session and seq < item.first_available]:
                     del copy[key]
             else:
-                copy.update(((item.session, seq), body) for seq, body in enumerate(item.bodies, item.first_seq))
+                copy[item.session, item.seq] = item.body
     return position, changes
 
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from in_process_system import in_system
 from trilogue import App, Context
-from trilogue.cli.operations.resuming import retry_parked
+from trilogue.cli.operations.handler_groups import retry_parked
 from trilogue.commits.calls.continuations import Choice
 
 app = App("shop")

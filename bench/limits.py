@@ -11,22 +11,18 @@ IDLE_SESSIONS_MIN: Final = 100
 BODY_BYTES_MIN: Final = 8  # a body starts with its message number
 BODY_BYTES_MAX: Final = DEFAULT_LIMITS.body_bytes_max
 RATE_PER_S_MAX: Final = 1_000_000
-READERS_MAX: Final = 100_000
-READER_PROCESSES_MAX: Final = 256
 KILLS_MAX: Final = 500
-NODES_MAX: Final = 16
 MACHINES_MAX: Final = STORES_MAX
 MACHINE_CORES_MIN: Final = 0.05  # the kernel's smallest quota is 1 ms per period
 ROUNDS_MAX: Final = 100
 SKEW_MAX: Final = 5.0  # the first session then gets 96 % of the messages
-REPLICAS_MAX: Final = 4
-TURNS_MAX: Final = 1_000_000  # they fit the 256 MiB of one actor
+START_TIMEOUT_S_MAX: Final = 86_400
 
 # the system
 COPIES: Final = 3
-UP_TIMEOUT_S: Final = 180.0
+START_TIMEOUT_S: Final = 180.0  # the default of --timeout
 KILL_TIMEOUT_S: Final = 30.0
-HEALTHY_TIMEOUT_S: Final = 60.0  # for all actors and copies to become available
+HEALTHY_TIMEOUT_S: Final = 60.0  # for all actors and copies to be back after a fault
 POLL_S: Final = 0.05
 
 # disk space and cleanup
@@ -42,7 +38,7 @@ STUCK_S: Final = 60.0  # a benchmark fails after this long without progress
 EXIT_TIMEOUT_S: Final = 20.0
 
 # an existing Ray cluster
-AGENT_TIMEOUT_S: Final = 120.0  # for a machine to start its agent, or to respond
+AGENT_TIMEOUT_S: Final = 120.0  # for a machine to respond
 AGENT_POLL_S: Final = 1.0  # the longest time that an agent waits for a client's report, during which it cannot clean up
 CLOCK_PROBES: Final = 5  # round trips to compare a machine's clock with this one's; the quickest counts
 CLUSTER_START_NOTICE_NS: Final = 100_000_000  # `START_NOTICE_NS` for clients on other machines
@@ -69,16 +65,8 @@ PARTS: Final = 5  # the rates of this many parts of a run are compared, if each 
 PAGE_MESSAGES: Final = 2_000
 HEADS_SESSIONS: Final = DEFAULT_LIMITS.heads_sessions_max
 READ_AT_ONCE_SESSIONS: Final = 16
-ROWS_READY_MAX: Final = 50_000  # the most rows that the checker precomputes for a session, or collects before it checks them
-READERS_PROGRESS_INTERVAL_S: Final = 0.02
-READERS_AHEAD_MESSAGES: Final = 2_048  # the sender's maximum lead over the slowest reader
+ROWS_READY_MAX: Final = 50_000  # the most rows that the checker collects before it checks them
 READERS_STALL_TIMEOUT_S: Final = 20.0
-LAGS_MAX: Final = 50_000  # maximum number of lag samples per reader process
-ALONE_S: Final = 5.0  # `catchup` sends for this long before it starts the reader
-CATCH_UP_S_MAX: Final = 120  # while the reader catches up, sending stops after this long
-CATCH_UP_MESSAGES_MAX: Final = 5_000_000  # while the reader catches up, sending stops after this many messages
-INDEXING_TIMEOUT_S: Final = 120.0
-TABLES: Final = 5
 
 # failover
 PAUSE_S: Final = 3.0
@@ -98,60 +86,31 @@ QUIET_CORES: Final = 0.05  # an actor below this CPU use is idle
 IDLE_TIMEOUT_S: Final = 600.0
 
 # handlers
-SLOW_MESSAGES: Final = 1_000  # take 0.5 s each to handle: enough to keep a handler busy while latency is measured
 PROBES_PER_ROUND: Final = 50
 PROBES_BEFORE_A_KILL: Final = 200
 ALONE_SHARE: Final = 0.25  # the idle-system latency test sends this fraction of the back-to-back test's messages
 ALONE_GAP_S: Final = 0.01  # pause before each message that is timed on an idle system
 
-# the gateway
-CROWD_MESSAGES: Final = 100  # messages in the gateway's fan-out test
-CROWD_GAP_S: Final = 0.1
-UNREAD_TIMES: Final = 100
-
-# the messenger (`gateway`)
-MEMBERS_MAX: Final = 15_000  # a gateway accepts 20,000 connections
-MEMBERS_RATIO: Final = 10  # the runs to compare with have this many times fewer members
-ROOMS_EACH: Final = 50
-ROOM_MEMBERS: Final = 10
-MEMBERS_STEP: Final = MEMBERS_RATIO * ROOM_MEMBERS  # both numbers of members fill whole rooms
-CROWD_MEMBERS: Final = 2_000
-TEXT_BYTES: Final = 100
-MESSENGER_PAIRS: Final = 3
-MESSENGER_MESSAGES: Final = 2_000  # in each run, but at most one per member
-REQUESTS_AT_ONCE: Final = 32
-STORM_GAP_S: Final = 0.01  # the least time between two messages while all members reconnect
-STREAM_RETRIES_MAX: Final = 20
-STREAM_RETRY_S: Final = 1.0
-MEMBERS_STALL_TIMEOUT_S: Final = 45.0  # what has not arrived after this much silence is lost
-LATE_DUPLICATES_S: Final = 0.2  # members keep reading for this long after the last message
-
-# the baseline (`bench floor`)
+# the floor
 FLOOR_PART_S: Final = 0.5
-FLOOR_ALONE_S: Final = 1.0
 FLOOR_FILE_BYTES: Final = 16 * MIB
-FLOOR_RESPONSE_TIMEOUT_S: Final = 30
 
 # the Redis recipe
 CONNECTIONS: Final = 4
-SINGLE_MESSAGES: Final = 2_000
-WAIT_TIMEOUT_MS: Final = 10_000
 CRASH_RESPONSES_MAX: Final = 12  # in the crash test, the sender is killed after at most this many responses from Redis
 CRASH_DELAY_S_MAX: Final = 0.002
-SERVER_TIMEOUT_S: Final = 20.0
-REPLICAS_TIMEOUT_S: Final = 30.0
 
 # callers that wait for each response (`chat`, `peers`)
 CALLER_PROCESSES_MAX: Final = 64
 WORKLOAD_S_MAX: Final = 600
 START_NOTICE_NS: Final = 5_000_000  # client processes are told their common start time this long in advance
-OPEN_LOOP_REQUESTS_MAX: Final = 16_384  # limit on requests in flight; further requests wait, which adds to their latency
 PEER_POLL_S: Final = 0.25  # interval between readiness checks while a compared system is starting
 
 # comparisons in rounds (`peers`, `calls`, `scale`)
 TURN_S_MIN: Final = 0.5
 SETTLING_S_MAX: Final = 5.0  # the longest wait for a system's background work after its turn
 OWN_DEFERRAL_S: Final = 1.2  # after a burst of writes, our stores rest for up to a second before they index it
+THAWING_S: Final = 0.5  # for the timers that became due while a system was frozen
 SETTLING_WINDOW_S: Final = 0.25
 SETTLED_CORES: Final = 0.2  # a system below this CPU use has finished that work
 SETTLED_CORES_PER_MACHINE: Final = 0.03  # what an idle machine of `scale` adds to that

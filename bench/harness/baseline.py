@@ -9,8 +9,8 @@ counts once all three receivers have responded. The code calls a block a `frame`
 and responds with one byte. It does the minimum that any store must do, without message headers, checksums or an event loop.
 """
 
+import math
 import os
-import shutil
 import socket
 import struct
 import subprocess
@@ -18,6 +18,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -61,44 +62,32 @@ def _frame_sizes(body_bytes: int) -> tuple[int, int]:
 
 
 def measure_baseline(
-    directory: Path, part_s: float = limits.FLOOR_PART_S, body_bytes: int = limits.BODY_BYTES
+    directory: Path, body_bytes: int, timeout_s: float, part_s: float = limits.FLOOR_PART_S
 ) -> HardwareBaseline:
     """Measure each block size for `part_s` seconds in a temporary subdirectory of `directory`, which must be on a disk.
 
-    Raises `Unavailable` if the measurement fails.
+    Raises `Unavailable` if the measurement fails, or if a receiver takes longer than `timeout_s` to start or to respond.
     """
-    receivers: list[subprocess.Popen[bytes]] = []
-    sockets: list[socket.socket] = []
     try:
-        scratch = Path(tempfile.mkdtemp(prefix="floor-", dir=directory))
-        try:
-            for copy in range(limits.COPIES):
-                process, connection = _start_receiver(scratch / f"copy-{copy + 1}", body_bytes)
-                receivers.append(process)
-                sockets.append(connection)
+        with tempfile.TemporaryDirectory(prefix="floor-", dir=directory) as scratch, ExitStack() as stack:
+            sockets = [_start_receiver(stack, Path(scratch, f"copy-{k}"), body_bytes, timeout_s) for k in range(limits.COPIES)]
             _await_responses(sockets)
             small, large = (_lock_step(sockets, frame_bytes, part_s) for frame_bytes in _frame_sizes(body_bytes))
             return HardwareBaseline(small, large, body_bytes)
-        finally:
-            for connection in sockets:
-                connection.close()
-            for process in receivers:
-                _reap(process)
-            shutil.rmtree(scratch, ignore_errors=True)
     except OSError as error:
         raise Unavailable(f"the floor could not be measured in {directory}: {error}") from None
 
 
-def _start_receiver(path: Path, body_bytes: int) -> tuple[subprocess.Popen[bytes], socket.socket]:
-    """Start a receiver that writes to `path`, and return its process and the sender's socket."""
+def _start_receiver(stack: ExitStack, path: Path, body_bytes: int, timeout_s: float) -> socket.socket:
+    """Start a receiver that writes to `path`, and return the sender's socket. Both end when `stack` closes."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        ours = socket.create_connection(listener.getsockname(), timeout=limits.FLOOR_RESPONSE_TIMEOUT_S)
+        ours = stack.enter_context(socket.create_connection(listener.getsockname(), timeout=timeout_s))
         theirs, _ = listener.accept()
     for end in (ours, theirs):
         end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     # Use the kernel's socket timeout, which has no overhead. Python's timeout would poll before every read.
     ours.settimeout(None)
-    ours.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("@ll", limits.FLOOR_RESPONSE_TIMEOUT_S, 0))
+    ours.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("@ll", math.ceil(timeout_s), 0))
     with theirs:
         process = subprocess.Popen(
             [sys.executable, "-m", "trilogue.bench.harness.baseline", str(theirs.fileno()), path, str(body_bytes)],
@@ -106,7 +95,9 @@ def _start_receiver(path: Path, body_bytes: int) -> tuple[subprocess.Popen[bytes
             stdin=subprocess.DEVNULL,
             process_group=0,  # shield the receiver from Ctrl-C; it exits when its connection closes
         )
-    return process, ours
+    stack.enter_context(process)
+    stack.callback(process.kill)
+    return ours
 
 
 def _await_responses(sockets: Sequence[socket.socket]) -> None:
@@ -142,16 +133,7 @@ def _lock_step(sockets: Sequence[socket.socket], frame_bytes: int, seconds: floa
     return spans
 
 
-def _reap(process: subprocess.Popen[bytes]) -> None:
-    """Wait for a receiver to exit after its connection has closed, and kill it if it hangs."""
-    try:
-        process.wait(timeout=limits.EXIT_TIMEOUT_S)
-    except subprocess.TimeoutExpired:
-        process.kill()
-        process.wait()
-
-
-def preallocate(path: str, size: int) -> int:
+def _preallocate(path: str, size: int) -> int:
     """Create a file and return its descriptor.
 
     The file is filled with `size` zero bytes and synced, so that later writes change no metadata.
@@ -164,7 +146,7 @@ def preallocate(path: str, size: int) -> int:
     return fd
 
 
-def receive(connection: socket.socket, fd: int, file_bytes: int, frame_bytes: int) -> None:
+def _receive(connection: socket.socket, fd: int, file_bytes: int, frame_bytes: int) -> None:
     """Receive, write and sync blocks one at a time, until a block starts with `END`. Writes wrap around at the file's end."""
     frame = memoryview(bytearray(frame_bytes))
     offset = 0
@@ -192,8 +174,8 @@ def receive(connection: socket.socket, fd: int, file_bytes: int, frame_bytes: in
 
 if __name__ == "__main__":
     _, socket_fd, path, body_size = sys.argv
-    fd = preallocate(path, limits.FLOOR_FILE_BYTES)
+    fd = _preallocate(path, limits.FLOOR_FILE_BYTES)
     connection = socket.socket(fileno=int(socket_fd))
     connection.send(RESPONSE)
     for frame_bytes in _frame_sizes(int(body_size)):
-        receive(connection, fd, limits.FLOOR_FILE_BYTES, frame_bytes)
+        _receive(connection, fd, limits.FLOOR_FILE_BYTES, frame_bytes)

@@ -1,4 +1,8 @@
-"""The client processes of `chat` and `peers`: they run workloads on any log system, time them, and verify the results."""
+"""The load of `chat`, `peers` and `scale`: it runs workloads on any log system, times them, and verifies them.
+
+A system is reached through a `LogConnection`. A *position* identifies a message in that system's own terms: a seq, a stream
+sequence or an offset. It is positive and increases within a session. A send returns it negated if the ack has too few copies.
+"""
 
 import asyncio
 import gc
@@ -10,24 +14,207 @@ import time
 from abc import ABC, abstractmethod
 from array import array
 from collections import defaultdict, deque
-from collections.abc import Awaitable, Iterable, Sequence
-from contextlib import closing
-from dataclasses import replace
-from typing import Final
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.errors import Overloaded, Unavailable
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.runtime.tasks import for_each
 from trilogue.bench import limits
-from trilogue.bench.load import open_loop
-from trilogue.bench.load.checker import Anomalies, LogChecker
-from trilogue.bench.load.driver import CallerJob, Report, Shape, jobs_of
-from trilogue.bench.load.endpoint import Endpoint, Labels, LogConnection, ReadBatch, Row, WrittenMessages
-from trilogue.bench.load.subprocesses import Parent
-from trilogue.bench.load.traffic import TRAFFIC, Traffic
-from trilogue.bench.load.workload import Bodies, Noise, Workload
+from trilogue.bench.load.checker import Anomalies, LogChecker, Verdicts
+from trilogue.bench.load.driver import (
+    CallerJob,
+    DiskBudget,
+    LoadTarget,
+    Parent,
+    Report,
+    Shape,
+    TimedShare,
+    failing_as_unavailable,
+    jobs_of,
+)
+from trilogue.bench.load.sending import pages_of, post_many_when_room
+from trilogue.bench.load.workload import SENDER_LABEL, TRAFFIC, Bodies, Noise, Traffic, Workload
+from trilogue.client import Ack, Client
+
+type Outgoing = tuple[str, int, bytes]  # the session, a number that is unique within it, and the body
+type Visitor = Callable[[str, int, bytes], None]  # receives the session, position and body of a stored message
+type ReadRow = tuple[str, bytes, str | None]  # the session, the body and the label of a message that a reader has got
+
+
+class Labels(NamedTuple):
+    """What each message of a burst carries beside its body: its sender, or else the header `name`."""
+
+    name: str
+    values: Sequence[str]
+
+
+class WrittenMessages(NamedTuple):
+    """Consecutive messages of a log, all in sessions with this prefix. `bookmark` was taken before the first was sent."""
+
+    prefix: str
+    bookmark: str
+    first_position: int
+    messages: int
+    label: str
+
+
+class ReadBatch(NamedTuple):
+    """Messages as a reader returns them. `rows` converts them for the checker, which is not timed."""
+
+    messages: int
+    rows: Callable[[], Iterable[ReadRow]]
+
+
+class LogConnection(ABC):
+    """One client connection to a measured log system, such as trilogue or Kafka."""
+
+    burst_messages: int
+    bursts_in_flight: int
+
+    def tune(self, callers: int) -> None:  # noqa: B027
+        """Choose the client's best settings for this many concurrent callers. By default, do nothing."""
+
+    @abstractmethod
+    async def send(self, session: str, number: int, body: bytes) -> int:
+        """Store one message and return its position. The message must be stored exactly once, even if a failover occurs."""
+
+    @abstractmethod
+    async def submit_bulk(self, burst: Sequence[Outgoing], labels: Labels | None = None) -> Awaitable[Sequence[int]]:
+        """Enqueue messages, in call order. Return an awaitable that gives their positions once all of them are acked."""
+
+    async def submit(self, burst: Sequence[Outgoing]) -> Awaitable[Sequence[int]]:
+        """Like `submit_bulk`, through the client's call for one message. The default suits a client with only one such call."""
+        return await self.submit_bulk(burst)
+
+    async def bookmark(self) -> str:
+        """Return the log's present end, if `follow` cannot begin at a position."""
+        return ""
+
+    def follow(self, written: WrittenMessages) -> AsyncIterator[ReadBatch]:
+        """Yield these messages, through the client's fastest reader of many sessions."""
+        raise Unavailable("this log has no reader of many sessions")
+
+    async def recent(self, session: str, count: int) -> list[bytes]:
+        """Return the bodies of the session's last `count` messages, oldest first."""
+        raise Unavailable("this log has no request that returns a session's last messages")
+
+    @abstractmethod
+    async def read(self, sessions: Collection[str], visit: Visitor) -> None:
+        """Visit all messages of these sessions, each session in its stored order."""
+
+
+@dataclass(frozen=True, slots=True)
+class Endpoint:
+    """How to connect to a running log system. This object is sent to the client processes, so `connect` must be picklable."""
+
+    connect: Callable[[], AbstractAsyncContextManager[LogConnection]]
+    counts_from_one: bool = False  # whether the log promises that each session's positions are 1, 2, 3, …
+
+
+def trilogue_endpoint(target: LoadTarget) -> Endpoint:
+    return Endpoint(partial(_connect, target), counts_from_one=True)
+
+
+@asynccontextmanager
+async def _connect(target: LoadTarget) -> AsyncIterator[LogConnection]:
+    async with target.client() as client:
+        yield _TrilogueConnection(client, target.copies, target.budget)
+
+
+class _TrilogueConnection(LogConnection):
+    # As in `bench throughput`, only the size of the outbox limits the number of messages in flight.
+    burst_messages = limits.BURST_MESSAGES
+    bursts_in_flight = DEFAULT_LIMITS.outbox_messages_max // limits.BURST_MESSAGES
+
+    def __init__(self, client: Client, copies: int, budget: DiskBudget | None = None) -> None:
+        self._client, self._copies = client, copies
+        self._budget = budget
+        self._sent_bytes = 0
+
+    async def send(self, session: str, number: int, body: bytes) -> int:
+        if self._budget is not None:
+            self._sent_bytes += len(body) + limits.STORED_MESSAGE_BYTES
+            if self._sent_bytes > self._budget.bytes_max:
+                raise self._budget.used_up()
+        ack = await self._client.send(session, body)
+        return ack.seq if ack.copies >= self._copies else -ack.seq
+
+    async def submit(self, burst: Sequence[Outgoing]) -> Awaitable[Sequence[int]]:
+        post, futures = self._client.post, []
+        for session, _, body in burst:
+            while True:
+                try:
+                    futures.append(post(session, body))
+                    break
+                except Overloaded:
+                    await self._client.drain()
+        return self._positions(futures)
+
+    async def submit_bulk(self, burst: Sequence[Outgoing], labels: Labels | None = None) -> Awaitable[Sequence[int]]:
+        options: dict[str, Any] = {}
+        if labels is not None:
+            name, values = labels
+            options = {"sender": values} if name == SENDER_LABEL else {"headers": [{name: value} for value in values]}
+        pairs = [(session, body) for session, _, body in burst]
+        return self._bulk_positions(await post_many_when_room(self._client, pairs, **options))
+
+    async def bookmark(self) -> str:
+        async with self._client.follow("*", "now") as reader:
+            return reader.cursor
+
+    async def follow(self, written: WrittenMessages) -> AsyncIterator[ReadBatch]:
+        left = written.messages
+        async with self._client.follow(f"{written.prefix}*", written.bookmark) as reader:
+            while left > 0:
+                table = await reader.table()
+                left -= len(table)
+                yield ReadBatch(len(table), partial(_rows_of, table, written.label))
+
+    async def _positions(self, futures: Sequence[asyncio.Future[Ack]]) -> list[int]:
+        return self._positions_of([await future for future in futures])
+
+    async def _bulk_positions(self, future: asyncio.Future[Sequence[Ack]]) -> list[int]:
+        return self._positions_of(await future)
+
+    def _positions_of(self, acks: Sequence[Ack]) -> list[int]:
+        return [ack.seq if ack.copies >= self._copies else -ack.seq for ack in acks]
+
+    async def recent(self, session: str, count: int) -> list[bytes]:
+        return [message.body for message in await self._client.history(session, last=count)]
+
+    async def read(self, sessions: Collection[str], visit: Visitor) -> None:
+        async def read_session(session: str) -> None:
+            async for page in pages_of(self._client, session):
+                for message in page:
+                    visit(session, message.seq, message.body)
+
+        await for_each(sessions, read_session, limits.READ_AT_ONCE_SESSIONS)
+
+
+def _rows_of(table: Any, label: str) -> Iterable[ReadRow]:
+    if label == SENDER_LABEL:
+        labels = table["sender"].to_pylist()
+    else:
+        labels = [dict(headers or ()).get(label) for headers in table["headers"].to_pylist()]
+    return zip(table["session"].to_pylist(), table["body"].to_pylist(), labels, strict=True)
+
+
+# ------------------------------------------------------------------ the workloads
+
 
 RECENT_MESSAGES: Final = 20
+WARM_UP: Final = Shape("warm-up", "warming up", "send", 8, 8)
+LONE: Final = Shape("lone", "send, 1 caller", "send", 1, 1)
+CALLERS: Final = Shape("callers", "send, 64 callers", "send", 64, 64)
+NEW_SESSIONS: Final = Shape("new-sessions", "send, 256 callers, 10,000 new sessions", "send", 256, 10_000)
+HISTORY: Final = Shape("history", "send and read the last 20, 64 callers", "history", 64, 64)
+CLOSED_LOOPS: Final = (LONE, CALLERS, NEW_SESSIONS, HISTORY)
 
 
 class Receipts:
@@ -54,7 +241,7 @@ class Receipts:
         self.positions.extend([0] * len(sessions))
         return list(zip(sessions, numbers, self._bodies(numbers), strict=True))
 
-    def rows(self) -> Iterable[Row]:
+    def rows(self) -> Iterable[ReadRow]:
         """Return the messages as a reader must get them."""
         labels = itertools.cycle(self.traffic.values if self.traffic else [None])
         return zip(self.sessions, self._bodies(range(len(self.sessions))), labels, strict=False)
@@ -65,40 +252,6 @@ class Receipts:
         order = np.fromiter(map(indexes.__getitem__, self.sessions), np.int64)
         workload = Workload(np.array([*indexes], object), order, self._bodies)
         return LogChecker(workload, self.positions, counts_from_one=counts_from_one, rows_max=rows_max)
-
-
-class TimedShare(ABC):
-    """The share of a `CallerJob` that one client process runs."""
-
-    def __init__(self, job: CallerJob, process: int, processes: int) -> None:
-        self._waits_ns = array("q")
-        self._delays_ns = array("q")
-        self._stall_ns = 0
-        self._job, shape = job, job.shape
-        self._sessions_by_caller = [
-            [f"{job.prefix}{k}" for k in range(caller, shape.sessions, shape.callers)]
-            for caller in range(process, shape.callers, processes)
-        ]
-        self._end_ns = job.start_ns + int(job.seconds * 1e9)
-
-    async def run(self) -> Report:
-        """Run from the job's start time until every request has its response. The verification follows later."""
-        await self._job.until_start()
-        before_s = time.process_time()
-        operations = await self._work() if self._sessions_by_caller else 0
-        return Report.of_waits(
-            self._waits_ns,
-            messages=operations,
-            seconds=(time.monotonic_ns() - self._job.start_ns) / 1e9,
-            cpu_s={"client": time.process_time() - before_s},
-            verdict=Anomalies(),
-            delays_ns=np.array(self._delays_ns),
-            stall_ms=round(self._stall_ns / 1e6, 1),
-        )
-
-    @abstractmethod
-    async def _work(self) -> int:
-        """Run the callers, and return the number of their operations."""
 
 
 class Share(TimedShare):
@@ -121,7 +274,7 @@ class Share(TimedShare):
         self._seed = seed + process
 
     async def _work(self) -> int:
-        special = {"pipelined": self._pipeline, "bulk": self._pipeline, "open": self._open_loop, "failover": self._fail_over}
+        special = {"pipelined": self._pipeline, "bulk": self._pipeline, "failover": self._fail_over}
         await special.get(self._job.shape.kind, self._closed_loop)()
         return len(self._receipts.sessions)
 
@@ -184,16 +337,6 @@ class Share(TimedShare):
         finally:
             gc.enable()
 
-    async def _open_loop(self) -> None:
-        job, sessions = self._job, list(itertools.chain(*self._sessions_by_caller))
-        offsets_ns = open_loop.schedule(job.shape.per_s * len(sessions) / job.shape.sessions, job.seconds, self._seed)
-        start_ns = time.monotonic_ns() + limits.START_NOTICE_NS
-        due_ns = [start_ns + offset_ns for offset_ns in offsets_ns]
-        with closing(open_loop.KernelTimer()) as timer:
-            latencies_ns, delays_ns = await open_loop.generate(due_ns, lambda k: self._send(sessions[k % len(sessions)]), timer)
-        self._waits_ns.extend(latencies_ns)
-        self._delays_ns.extend(delays_ns)
-
     async def _fail_over(self) -> None:
         """Measure the failover stall: the time from the kill until every caller has an ack for a message sent afterwards."""
         killed = asyncio.Event()
@@ -253,8 +396,8 @@ class ReadingShare(TimedShare):
         return sum(batch.messages for batch in self._batches)
 
 
-def _by_session(rows: Iterable[Row]) -> dict[str, list[Row]]:
-    found = defaultdict[str, list[Row]](list)
+def _by_session(rows: Iterable[ReadRow]) -> dict[str, list[ReadRow]]:
+    found = defaultdict[str, list[ReadRow]](list)
     for row in rows:
         found[row[0]].append(row)
     return found
@@ -262,8 +405,8 @@ def _by_session(rows: Iterable[Row]) -> dict[str, list[Row]]:
 
 async def serve(
     parent: Parent, *, endpoint: Endpoint, seed: int, process: int, processes: int, shapes: Sequence[Shape] = ()
-) -> dict[str, Anomalies]:
-    """Run the parent's jobs. Then verify them with a new client, and return each job's `Anomalies`, by its prefix.
+) -> Verdicts:
+    """Run the parent's jobs. Then verify them with a new client.
 
     `shapes` must have those of the jobs that read, or that write a `Traffic`. Raises `Unavailable` if a request fails.
     """
@@ -272,7 +415,7 @@ async def serve(
     has_readers = any(shape.reads for shape in shapes)
     latest: dict[str, tuple[Receipts, str, str]] = {}  # each workload's last job: its messages, prefix and bookmark
     bookmark = ""  # from after the previous job, which is at least a warm-up
-    try:
+    with failing_as_unavailable("a request"):
         async with endpoint.connect() as connection:
             async for job in jobs_of(parent):
                 if job.shape.reads:
@@ -295,6 +438,4 @@ async def serve(
 
         async with endpoint.connect() as connection:
             await connection.read(owners, visit)
-    except Exception as error:  # each client library has its own errors
-        raise Unavailable(f"a request failed: {type(error).__name__}: {error}") from error
     return {prefix: Anomalies.total((one.verdict, checkers[prefix].end())) for prefix, one in by_prefix.items()}

@@ -1,13 +1,13 @@
 """The checker, which detects acked messages that were lost, duplicated or reordered.
 
 It shares no code with the system under test. It compares the submitted messages and their acks with the messages that are read
-back. Those may come from a history, a subscription, a table, a file or another log system. No other client may send to the
+back. Those may come from a history, a pattern reader or another log system. No other client may send to the
 sessions, so that every message read back corresponds to exactly one submission.
 
     lost         acked but not read back at its seq with the same body, sender and number; or acked with another
-                 session, another sender or too few copies (G1, G2)
-    duplicated   two messages share a seq, or a message was never submitted (G3, G5)
-    reordered    a sender's messages or numbers are not in submission order, or seqs are not 1, 2, 3, … (G3, G4)
+                 session, another sender or too few copies
+    duplicated   two messages share a seq, or a message was never submitted
+    reordered    a sender's messages or numbers are not in submission order, or seqs are not 1, 2, 3, …
 """
 
 from array import array
@@ -19,7 +19,7 @@ from typing import Final, Literal, NamedTuple
 import numpy as np
 
 from trilogue.bench import limits
-from trilogue.bench.load.workload import SENDER, Ints, Workload
+from trilogue.bench.load.workload import SENDER, Bodies, Ints, Workload
 from trilogue.client import Ack, Message
 
 EXAMPLES_MAX: Final = 10
@@ -36,13 +36,18 @@ class Anomalies:
     examples: list[str] = field(default_factory=list)
 
     def found(self, kind: Kind, what: str, count: int = 1) -> None:
-        """Record `count` anomalies of this kind, with `what` as an example."""
         setattr(self, kind, getattr(self, kind) + count)
         if len(self.examples) < EXAMPLES_MAX:
             self.examples.append(f"{kind}: {what}")
 
+    def check_count(self, what: str, found: int, expected: int, unsure: int = 0) -> None:
+        """Record a count that is too low as losses, and one that exceeds `expected` by more than `unsure` as duplicates."""
+        if found < expected:
+            self.found("lost", f"{what}: {found} instead of {expected}", expected - found)
+        elif found > expected + unsure:
+            self.found("duplicated", f"{what}: {found} instead of {expected + unsure}", found - expected - unsure)
+
     def add(self, other: Anomalies) -> None:
-        """Add the counts and examples of `other`."""
         self.lost += other.lost
         self.duplicated += other.duplicated
         self.reordered += other.reordered
@@ -50,11 +55,14 @@ class Anomalies:
 
     @classmethod
     def total(cls, verdicts: Iterable[Anomalies]) -> Anomalies:
-        """Return the sum of `verdicts`."""
         total = cls()
         for verdict in verdicts:
             total.add(verdict)
         return total
+
+
+type Verdicts = dict[str, Anomalies]
+"""What a client process returns when it has verified its jobs: the anomalies of each, by the job's prefix."""
 
 
 class Acks:
@@ -71,8 +79,8 @@ class Acks:
     def add(self, acks: Sequence[Ack]) -> None:
         """Record the acks of the next messages, in submission order."""
         first = len(self.seqs)
-        for ack, session, sender in zip(acks, *self._workload.addressing(first, first + len(acks)), strict=True):
-            if ack.session != session or ack.sender != sender:
+        for ack, session in zip(acks, self._workload.sessions(first, first + len(acks)), strict=True):
+            if ack.session != session or ack.sender != SENDER:
                 self.verdict.found("lost", f"{session}: the ack names session {ack.session} and sender {ack.sender}")
             if ack.copies < self._copies:
                 self.verdict.found("lost", f"{session} seq {ack.seq} was acked with {ack.copies} of {self._copies} copies")
@@ -96,20 +104,19 @@ class Acks:
         workload, verdict = self._workload, self.verdict
         seqs, ns = np.array(self.seqs, np.int64), np.array(self.ns, np.int64)
         sessions = np.resize(workload.order, len(seqs))
-        senders = sessions * len(workload.sender_names) + np.resize(workload.sender_order, len(seqs))
 
         def found(kind: Kind, numbers: Ints, what: str) -> None:
             if len(numbers):
                 first = int(numbers[0])
-                (session,), (sender,) = workload.addressing(first, first + 1)
-                verdict.found(kind, f"{session} {sender}: seq {seqs[first]}, n {ns[first]} {what}", len(numbers))
+                (session,) = workload.sessions(first, first + 1)
+                verdict.found(kind, f"{session}: seq {seqs[first]}, n {ns[first]} {what}", len(numbers))
 
-        by_sender = np.argsort(senders, kind="stable")
-        before = _before(seqs[by_sender], senders[by_sender])
-        found("reordered", by_sender[seqs[by_sender] < before], "was acked with a lower seq than an earlier message")
-        before = _before(ns[by_sender], senders[by_sender])
+        submitted = np.argsort(sessions, kind="stable")
+        before = _before(seqs[submitted], sessions[submitted])
+        found("reordered", submitted[seqs[submitted] < before], "was acked with a lower seq than an earlier message")
+        before = _before(ns[submitted], sessions[submitted])
         # When a client has forgotten an idle sender, that sender gets a new id and its message numbers restart at 1.
-        found("reordered", by_sender[(ns[by_sender] != before + 1) & (ns[by_sender] != 1)], "has an n that is out of sequence")
+        found("reordered", submitted[(ns[submitted] != before + 1) & (ns[submitted] != 1)], "has an n that is out of sequence")
         stored = np.lexsort((seqs, sessions))
         steps = seqs[stored] - _before(seqs[stored], sessions[stored])
         found("duplicated", stored[steps == 0], "was acked for two messages")
@@ -126,8 +133,6 @@ def _before(values: Ints, groups: Ints) -> Ints:
 
 
 class MessageColumns(NamedTuple):
-    """Consecutive messages of one session, as columns."""
-
     seqs: list[int]
     senders: list[str]
     ns: list[int]
@@ -135,7 +140,6 @@ class MessageColumns(NamedTuple):
 
 
 def rows_of(messages: Sequence[Message]) -> MessageColumns:
-    """Convert messages to columns."""
     return MessageColumns(
         [message.seq for message in messages],
         [message.sender for message in messages],
@@ -145,101 +149,67 @@ def rows_of(messages: Sequence[Message]) -> MessageColumns:
 
 
 class Ledger:
-    """The expected contents of each session, ordered by acked seq. If there are no acks, submission order is used."""
+    """The expected contents of each session, in the order of the acked seqs. Its checkers add their findings to `verdict`."""
 
-    def __init__(self, workload: Workload, messages: int, acks: Acks | None = None) -> None:
-        """Expect the workload's first `messages` messages. Without `acks`, they are expected in submission order, so they must
-        all come from the same client and sender."""
+    def __init__(self, workload: Workload, messages: int, verdict: Anomalies, acks: Acks | None = None) -> None:
+        """Expect the workload's first `messages` messages. Without `acks`, they must be stored in submission order."""
         self.workload = workload
+        self._verdict = verdict
         sessions = np.resize(workload.order, messages)
         seqs = np.array(acks.seqs, np.int64) if acks is not None else np.arange(messages)
         self._numbers = np.lexsort((seqs, sessions))
         self._ends = np.searchsorted(sessions[self._numbers], np.arange(len(workload.names) + 1))
         self._acks = (seqs, np.array(acks.ns, np.int64)) if acks is not None else None
 
-    def session(self, index: int) -> Expected:
-        """Return the expected contents of the workload's session with this index."""
-        numbers = self._numbers[self._ends[index] : self._ends[index + 1]]
-        if self._acks is None:
-            seqs = np.arange(1, len(numbers) + 1)
-            return Expected(self.workload, index, numbers, seqs, seqs)
-        seqs, ns = self._acks
-        return Expected(self.workload, index, numbers, seqs[numbers], ns[numbers])
-
-
-class Expected:
-    """The expected rows of one session."""
-
-    def __init__(self, workload: Workload, index: int, numbers: Ints, seqs: Ints, ns: Ints) -> None:
-        self.name: str = workload.names[index]
-        self.seqs = seqs
-        self._workload = workload
-        self._numbers = numbers
-        self._ns = ns
-        self._ready: MessageColumns | None = None
-
-    def precompute(self) -> None:
-        """Make the rows of a short session now, so that the `ReadChecker` objects of many readers can share them."""
-        if len(self.seqs) <= limits.ROWS_READY_MAX:
-            self._ready = self._make(0, len(self.seqs))
-
-    def rows(self, first: int, last: int) -> MessageColumns:
-        """Return the rows from offset `first` up to but excluding `last`."""
-        if self._ready is None:
-            return self._make(first, last)
-        seqs, senders, ns, bodies = self._ready
-        return MessageColumns(seqs[first:last], senders[first:last], ns[first:last], bodies[first:last])
-
-    def _make(self, first: int, last: int) -> MessageColumns:
-        numbers = self._numbers[first:last]
-        senders = self._workload.senders(numbers)
-        bodies = self._workload.bodies(numbers.tolist())
-        return MessageColumns(self.seqs[first:last].tolist(), senders, self._ns[first:last].tolist(), bodies)
+    def checker(self, session: int) -> ReadChecker:
+        numbers = self._numbers[self._ends[session] : self._ends[session + 1]]
+        seqs, ns = [np.arange(1, len(numbers) + 1)] * 2 if self._acks is None else [each[numbers] for each in self._acks]
+        return ReadChecker(self.workload.names[session], seqs, ns, numbers, self.workload.bodies, self._verdict)
 
 
 class ReadChecker:
-    """Incrementally checks the messages that one reader receives against a session's expected rows."""
+    """Checks the messages of one session as they are read. It expects these `seqs`, `ns` and the bodies of `numbers`."""
 
-    def __init__(self, expected: Expected, verdict: Anomalies) -> None:
-        self.at = 0  # offset of the next expected message
-        self._expected, self._verdict = expected, verdict
+    def __init__(self, session: str, seqs: Ints, ns: Ints, numbers: Ints, bodies: Bodies, verdict: Anomalies) -> None:
+        self.session = session
+        self._seqs, self._ns, self._numbers = seqs, ns, numbers
+        self._bodies = bodies
+        self._verdict = verdict
+        self._at = 0  # offset of the next expected message
         self._missing: set[int] = set()  # seqs that were skipped and have not arrived since
 
     def take(self, rows: MessageColumns) -> None:
-        """Check the next messages. Readers get millions per second, so this must be fast: 0.2 µs per correct message."""
-        if rows == self._expected.rows(self.at, self.at + len(rows.seqs)):
-            self.at += len(rows.seqs)
+        """Check the next messages. A benchmark reads millions back, so this must be fast: 0.2 µs per correct message."""
+        if rows == self._next_rows(len(rows.seqs)):
+            self._at += len(rows.seqs)
             return
         for seq, *rest in zip(*rows, strict=True):
             self._take(seq, rest)
 
-    @property
-    def got(self) -> int:
-        """The number of expected messages received so far."""
-        return self.at - len(self._missing)
-
     def end(self) -> None:
         """Count all expected messages that were not received as lost."""
-        expected = self._expected
-        missing = sorted(self._missing) + expected.seqs[self.at :].tolist()
-        if missing:
-            self._verdict.found("lost", f"{expected.name} seq {missing[0]} cannot be read", len(missing))
+        if missing := sorted(self._missing) + self._seqs[self._at :].tolist():
+            self._verdict.found("lost", f"{self.session} seq {missing[0]} cannot be read", len(missing))
+
+    def _next_rows(self, count: int) -> MessageColumns:
+        part = slice(self._at, self._at + count)
+        bodies = self._bodies(self._numbers[part].tolist())
+        return MessageColumns(self._seqs[part].tolist(), [SENDER] * len(bodies), self._ns[part].tolist(), bodies)
 
     def _take(self, seq: int, rest: list[object]) -> None:
-        expected, name = self._expected, self._expected.name
-        while self.at < len(expected.seqs) and expected.seqs[self.at] < seq:
-            self._missing.add(int(expected.seqs[self.at]))
-            self.at += 1
-        if self.at < len(expected.seqs) and expected.seqs[self.at] == seq:
-            ((_, *wanted),) = zip(*expected.rows(self.at, self.at + 1), strict=True)
+        while self._at < len(self._seqs) and self._seqs[self._at] < seq:
+            self._missing.add(int(self._seqs[self._at]))
+            self._at += 1
+        if self._at < len(self._seqs) and self._seqs[self._at] == seq:
+            ((_, *wanted),) = zip(*self._next_rows(1), strict=True)
             if rest != wanted:
-                self._verdict.found("lost", f"{name} seq {seq} differs from the acked message")
-            self.at += 1
+                self._verdict.found("lost", f"{self.session} seq {seq} differs from the acked message")
+            self._at += 1
         elif seq in self._missing:
             self._missing.remove(seq)
-            self._verdict.found("reordered", f"{name} seq {seq} comes after a higher one")
+            self._verdict.found("reordered", f"{self.session} seq {seq} comes after a higher one")
         else:
-            self._verdict.found("duplicated", f"{name} seq {seq} is repeated or was never submitted")
+            self._verdict.found("duplicated", f"{self.session} seq {seq} is repeated or was never submitted")
 
 
 class LogChecker:
@@ -252,8 +222,8 @@ class LogChecker:
         acks = Acks(workload, copies=0)
         acks.add_positions(positions)
         self._verdict = acks.check_order(counts_from_one=counts_from_one)
-        ledger = Ledger(workload, workload.messages, acks)
-        self._readings = {name: ReadChecker(ledger.session(k), self._verdict) for k, name in enumerate(workload.names)}
+        ledger = Ledger(workload, workload.messages, self._verdict, acks)
+        self._readings = {name: ledger.checker(k) for k, name in enumerate(workload.names)}
         self._unchecked = defaultdict[str, list[tuple[int, bytes]]](list)
         self._taken, self._rows_max = 0, rows_max
 
@@ -276,3 +246,45 @@ class LogChecker:
             positions, bodies = zip(*rows, strict=True)
             self._readings[session].take(MessageColumns([*positions], [SENDER] * len(rows), [1] * len(rows), [*bodies]))
         self._unchecked.clear()
+
+
+class ArrivalChecker:
+    """Compares messages of interleaved sessions with a workload that one sender submits in order, and may repeat."""
+
+    def __init__(self, workload: Workload) -> None:
+        self.verdict, self.received = Anomalies(), 0
+        self._workload = workload
+        self._highest = -1  # of the message numbers so far
+        self._numbers = array("q", np.argsort(workload.order, kind="stable").tobytes())  # message numbers by session, then seq
+        counts = np.bincount(workload.order, minlength=len(workload.names))
+        firsts = (np.cumsum(counts) - counts).tolist()
+        # session -> [its offset in `_numbers`, its number of messages there, the last seq received]
+        self._sessions = {name: [at, count, 0] for name, at, count in zip(workload.names, firsts, counts.tolist(), strict=True)}
+
+    def add(self, batch: list[Message]) -> list[int]:
+        """Check the next messages, and return their numbers."""
+        numbers, bodies, period = list[int](), list[bytes](), self._workload.messages
+        for message in batch:
+            at, count, last = state = self._sessions.get(message.session) or [0, 0, 0]
+            if message.seq <= last or not count:
+                self.verdict.found("duplicated", f"the pattern reader got {message.session} seq {message.seq} after {last}")
+                continue
+            if message.seq != last + 1:
+                self.verdict.found("reordered", f"the pattern reader got {message.session} seq {message.seq} after {last}")
+            state[2] = message.seq  # Sets `last` in place, because this loop runs for every measured message.
+            repeats, offset = divmod(message.seq - 1, count)
+            numbers.append(repeats * period + self._numbers[at + offset])
+            bodies.append(message.body)
+        self.received += len(numbers)
+        self._highest = max(self._highest, max(numbers, default=-1))
+        if bodies != (expected := self._workload.bodies(numbers)):
+            self.verdict.found("lost", "the pattern reader got wrong bodies", sum(map(bytes.__ne__, bodies, expected)))
+        return numbers
+
+    def end(self, sent: int) -> Anomalies:
+        """Return all anomalies, given the number of messages that were sent."""
+        if self.received < sent:
+            self.verdict.found("lost", "the pattern reader timed out", sent - self.received)
+        if self._highest >= sent:
+            self.verdict.found("duplicated", "the pattern reader got a message that was never submitted")
+        return self.verdict

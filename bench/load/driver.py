@@ -1,35 +1,107 @@
-"""The client side of the benchmarks' driver: the jobs that a client process receives, its report, and a load of messages.
+"""The client processes: the system that they load, the jobs that they receive, and their reports.
 
-These functions run in a subprocess (``subprocesses``) that does not import Ray and sees the system as any client does. While a
-`ClientLoad` is measured, garbage collection is off and the process only submits messages and times some acks. CPU time is
-counted over the same interval. ``callers``, ``counters`` and ``workflows`` have the loads that run for a given time.
+A load is a function that runs in a `BenchSubprocess`, so it has an interpreter without Ray to itself::
+
+    async def load(parent, *, target):
+        ...  # connect, and warm up
+        async for job in jobs_of(parent):
+            async with job.timed() as timing:
+                ...
+            parent.send(Report(messages=count, **timing))
+        ...  # read everything back
+        return {job.prefix: anomalies}
 """
 
 import asyncio
 import gc
-import math
+import os
+import signal
+import subprocess
+import sys
 import time
+from abc import ABC, abstractmethod
 from array import array
-from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
-from functools import partial
-from itertools import chain
-from typing import Any, Final, Literal, Self
+from multiprocessing import Pipe
+from multiprocessing.connection import Connection
+from typing import Any, Final, Literal, NamedTuple, Self
 
 import numpy as np
 import numpy.typing as npt
+import uvloop
 
-from trilogue.actors.protocol.errors import Overloaded, Unavailable
-from trilogue.actors.runtime.tasks import for_each
+from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageError, counted
 from trilogue.bench import limits
-from trilogue.bench.load.budget import DiskBudget
-from trilogue.bench.load.checker import Acks, Anomalies, Ledger, MessageColumns, ReadChecker, rows_of
-from trilogue.bench.load.machine import CpuMeter, add_cpu_s
-from trilogue.bench.load.subprocesses import Parent
-from trilogue.bench.load.workload import SENDER, Ints, Workload
-from trilogue.client import Ack, Client, Message
+from trilogue.bench.load.checker import Anomalies
+from trilogue.bench.load.machine import Pids, add_cpu_s
+from trilogue.bench.load.workload import SENDER, Floats, Ints
+from trilogue.client import Client
+from trilogue.cluster.config.placement import machine_of
+from trilogue.cluster.status_types import SystemStatus
+from trilogue.cluster.terminal import size
+
+
+@dataclass(frozen=True, slots=True)
+class DiskBudget:
+    """One copy of the benchmark's messages may take `bytes_max`. `bound` says why."""
+
+    bytes_max: int
+    bound: str
+
+    @classmethod
+    def of(cls, status: SystemStatus) -> DiskBudget:
+        """Return half of the room on the fullest store. The stores of a machine are taken to share one disk.
+
+        A retention limit on the size counts too, because exceeding it would delete other people's messages early.
+        """
+        copies = max(partition["copies"] for partition in status["partitions"])
+        places = {store["name"]: store["url"] or machine_of(store["address"]) for store in status["stores"]}
+        sharing, keep_bytes = Counter(places.values()), status["retention"]["keep_bytes"]
+        found = []
+        for store in status["stores"]:
+            name, free_bytes = store["name"], store["disk_bytes_free"]
+            if free_bytes is None:
+                found.append(cls(limits.UNLIMITED_STORE_BYTES_MAX, f"the bound for {name}, which does not know its free space"))
+            else:
+                beside = max(1, min(copies, sharing[places[name]]))
+                shared = f", divided among {beside} copies" if beside > 1 else ""
+                found.append(
+                    cls(free_bytes // (2 * beside), f"half of the {size(free_bytes)} that are free for {name}{shared}")
+                )
+            if keep_bytes:
+                left_bytes = max(0, keep_bytes - store["bytes"])
+                found.append(cls(left_bytes // 2, f"half of the {size(left_bytes)} that --keep-bytes leaves on {name}"))
+        return min(found, key=lambda one: one.bytes_max, default=cls(0, "no store responds"))
+
+    def messages_max(self, body_bytes: int, sessions: int) -> int:
+        """Return how many messages with such bodies fit, if they go to at most this many sessions."""
+        each = body_bytes + limits.STORED_MESSAGE_BYTES
+        in_new_sessions = self.bytes_max // (each + limits.STORED_SESSION_BYTES)
+        return max(in_new_sessions, (self.bytes_max - sessions * limits.STORED_SESSION_BYTES) // each)
+
+    def check(self, messages: int, body_bytes: int, sessions: int) -> None:
+        if messages > (most := self.messages_max(body_bytes, sessions)):
+            raise UsageError(
+                f"{counted(messages, 'message')} of {size(body_bytes)} would exceed {self.text}: "
+                f"only {most:,} fit, so send fewer or smaller ones, or measure a system with more room"
+            )
+
+    def share(self, processes: int, sessions: int) -> DiskBudget:
+        """Return the budget for the messages of one of several client processes, which create this many sessions in all."""
+        bytes_max = max(0, self.bytes_max - sessions * limits.STORED_SESSION_BYTES) // processes
+        return DiskBudget(bytes_max, f"a client's share of {self.bound}")
+
+    def used_up(self) -> Unavailable:
+        """Return the error for a load of unknown size that has reached the budget."""
+        return Unavailable(f"the load has used up {self.text}: choose a shorter run")
+
+    @property
+    def text(self) -> str:
+        """The budget and its reason, as the object of a sentence."""
+        return f"the benchmark's disk budget of {size(self.bytes_max)} ({self.bound})"
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,29 +111,32 @@ class LoadTarget:
     address: str
     token: str | None = field(repr=False)
     copies: int
-    pids: Mapping[str, Sequence[int]]
+    pids: Pids
     tls: str = ""
     budget: DiskBudget | None = None  # for all that one load sends
 
     def client(self, outbox: str | None = None, sender: str = SENDER) -> Client:
-        """Return a new client of the system."""
         return Client(sender=sender, outbox=outbox, address=self.address, token=self.token, tls=self.tls)
 
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """A workload. Each session is new and belongs to one caller. With n callers, caller c takes turns among the sessions c, c +
-    n, c + 2n, and so on."""
+    """A workload. Each session is new, and belongs to one caller.
+
+    With n callers, caller c takes turns among the sessions c, c + n, c + 2n, and so on.
+    """
 
     name: str
     title: str
-    kind: Literal["send", "history", "pipelined", "bulk", "open", "failover", "call", "read-only", "workflow", "reading"]
+    kind: Literal["send", "history", "pipelined", "bulk", "failover", "call", "read-only", "workflow", "reading"]
     callers: int
     sessions: int
-    per_s: float = 0.0  # requests per second that an open-loop workload schedules
     reuses_actors: bool = False  # whether calls go to the actors of the preceding job, if any, instead of new ones
     reads: str = ""  # the workload whose latest messages a reading workload reads
 
+
+SENDING: Final = Shape("sending", "sending", "pipelined", 1, 1)
+"""The workload of a load that knows its own messages, and takes only one job."""
 
 CLIENT_CALLS: Final = {"pipelined": "post", "bulk": "post_many"}
 """The call of `Client` that each kind of workload without waiting callers measures."""
@@ -77,29 +152,38 @@ class CallerJob:
     seconds: float
     victims: Sequence[int] = ()
 
-    async def until_start(self) -> None:
-        """Wait for the start time that all client processes share."""
+    @asynccontextmanager
+    async def timed(self) -> AsyncIterator[dict[str, Any]]:
+        """Wait for the clients' common start, and time the `with` block. The dict then has those fields of a `Report`."""
         await asyncio.sleep(max(0.0, (self.start_ns - time.monotonic_ns()) / 1e9))
+        timing: dict[str, Any] = {"began_ns": min(self.start_ns, time.monotonic_ns())}
+        before_s = time.process_time()
+        yield timing
+        timing |= {
+            "seconds": (time.monotonic_ns() - timing["began_ns"]) / 1e9,
+            "cpu_s": {"client": time.process_time() - before_s},
+        }
+
+
+def _no_times() -> Ints:
+    return np.zeros(0, np.int64)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
-    """The measurements of a load, and the anomalies that verification found.
+    """The measurements of a job, and the anomalies found in it. `cpu_s` is None for a role whose CPU time is unknown.
 
-    One message in every `timed_every` is timed. `submitted_ns` and `acked_ns` hold the submission and ack times of these
-    messages, in ack order. The times come from the monotonic clock that all processes share. `cpu_s` is None for a role whose
-    CPU time is unknown.
+    `submitted_ns` and `acked_ns` have the times of a sample of the messages, in ack order. They and `began_ns` are of the
+    client's monotonic clock.
     """
 
-    messages: int
-    seconds: float
-    cpu_s: Mapping[str, float | None]
-    verdict: Anomalies
+    messages: int = 0
+    seconds: float = 0.0
+    cpu_s: Mapping[str, float | None] = field(default_factory=dict)
+    verdict: Anomalies = field(default_factory=Anomalies)
     began_ns: int = 0
-    timed_every: int = 1
-    submitted_ns: Ints = field(default_factory=lambda: np.zeros(0, np.int64))
-    acked_ns: Ints = field(default_factory=lambda: np.zeros(0, np.int64))
-    delays_ns: Ints = field(default_factory=lambda: np.zeros(0, np.int64))  # how late each send of an open loop began
+    submitted_ns: Ints = field(default_factory=_no_times)
+    acked_ns: Ints = field(default_factory=_no_times)
     stall_ms: float = 0.0  # from the kill of a failover job until every caller had a new ack
 
     @classmethod
@@ -110,35 +194,34 @@ class Report:
 
     @classmethod
     def total(cls, reports: Sequence[Report], **fields: Any) -> Self:
-        """Return the totals of loads that ran one after another. `fields` adds or overrides fields."""
+        """Return the sums, with times that count from each report's beginning. `fields` adds or overrides fields."""
         cpu_s = dict[str, float | None]()
         for report in reports:
             add_cpu_s(cpu_s, {role: report.cpu_s.get(role) for role in reports[0].cpu_s})
-        totals = {
+        totals: dict[str, Any] = {
             "messages": sum(report.messages for report in reports),
             "seconds": sum(report.seconds for report in reports),
             "cpu_s": cpu_s,
             "verdict": Anomalies.total(report.verdict for report in reports),
-            "delays_ns": np.concatenate([report.delays_ns for report in reports]),
+            "submitted_ns": np.concatenate([report.submitted_ns - report.began_ns for report in reports]),
+            "acked_ns": np.concatenate([report.acked_ns - report.began_ns for report in reports]),
             "stall_ms": max(report.stall_ms for report in reports),
         }
-        return cls.of_waits(np.concatenate([report.waits_ns for report in reports]), **totals | fields)
+        return cls(**totals | fields)
 
     @property
     def waits_ns(self) -> Ints:
-        """The latency of each timed message, from submission to ack."""
         return self.acked_ns - self.submitted_ns
 
+    @property
+    def per_s(self) -> float:
+        """The rate from the moment when all clients start until the last response."""
+        return self.messages / self.seconds
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SteadyReport(Report):
-    """The report of a load that ran while faults were injected.
-
-    `numbers` has the numbers of the timed messages. `epochs` has the writer's epoch from each ack, by message number.
-    """
-
-    numbers: Ints
-    epochs: Ints
+    def rates_of_parts(self, parts: int) -> Floats:
+        """Return the rate in each of this many equal parts of the job, as the sample of acks shows it."""
+        counts, _ = np.histogram((self.acked_ns - self.began_ns) / 1e9, parts, (0, self.seconds))
+        return counts / max(1, len(self.acked_ns)) * self.per_s * parts
 
 
 def disable_gc() -> None:
@@ -147,296 +230,6 @@ def disable_gc() -> None:
         gc.collect()
         gc.freeze()
         gc.disable()
-
-
-async def post_many_when_room(
-    client: Client, messages: Sequence[tuple[str, bytes]], **options: Any
-) -> asyncio.Future[Sequence[Ack]]:
-    """Wait until the outbox has room for these messages, and return their future."""
-    while True:
-        try:
-            return client.post_many(messages, **options)
-        except Overloaded:
-            await client.drain()
-
-
-class ClientLoad:
-    """A client together with the timings and acks of its messages. Use it as an async context manager.
-
-    With `bulk`, `submit_all` uses `post_many`, and all messages must be from the client's own sender. Raises `UsageError`
-    if the workload exceeds the target's budget.
-    """
-
-    def __init__(
-        self,
-        parent: Parent,
-        target: LoadTarget,
-        workload: Workload,
-        *,
-        outbox: str | None = None,
-        burst_messages: int = limits.BURST_MESSAGES,
-        timed_every: int | None = None,
-        bulk: bool = False,
-    ) -> None:
-        self._messages_max = math.inf
-        if target.budget is not None:
-            target.budget.check(workload.messages, workload.body_bytes, len(workload.names))
-            self._messages_max = target.budget.messages_max(workload.body_bytes, len(workload.names))
-        self.client = target.client(outbox)
-        self.submitted = 0  # number of messages submitted so far
-        self.acks = Acks(workload, target.copies)
-        self.cpu_s: dict[str, float | None] = {}
-        self.timed_every = timed_every or max(1, workload.messages // limits.TIMED_MESSAGES)
-        self.numbers = array("q")
-        self.submitted_ns = array("q")
-        self.acked_ns = array("q")
-        self.verdict = Anomalies()
-        self._parent = parent
-        self._target = target
-        self._workload = workload
-        self._burst_messages = burst_messages
-        self._bulk = bulk
-        self._futures: list[asyncio.Future[Any]] = []  # the futures of messages whose acks are not in `acks` yet
-        self.first = self.began_ns = 0  # message number and time at which measurement started
-        self._ended_ns = self._span_ns = 0
-
-    async def __aenter__(self) -> ClientLoad:
-        self._parent.enter("connecting")
-        await self.client.__aenter__()
-        return self
-
-    async def __aexit__(self, *exception: Any) -> None:
-        await self.client.__aexit__(*exception)
-
-    # ------------------------------------------------------------------ submitting
-
-    async def submit_all(self, upto: int, after_burst: Callable[[], Awaitable[object]] = lambda: asyncio.sleep(0)) -> None:
-        """Submit all messages numbered below `upto` as fast as the client accepts them, and wait for their acks.
-
-        `after_burst` is awaited after each burst, so that the event loop reads acks while messages are being generated.
-        """
-        step, since = self._workload.at_once(min(self._burst_messages, limits.BURST_MESSAGES)), 0
-        for first in range(self.submitted, upto, step):
-            await self.submit(min(first + step, upto))
-            since += step
-            if since >= self._burst_messages:
-                since = 0
-                await after_burst()
-                if self.submitted - len(self.acks.seqs) > limits.FUTURES_MAX:
-                    self.collect_acks()
-        await self.client.flush()
-        self._ended_ns = time.monotonic_ns()
-
-    async def submit(self, upto: int) -> None:
-        """Submit the messages numbered below `upto` in one burst. It waits only while the outbox is full."""
-        self._check_budget(upto)
-        first, self.submitted = self.submitted, upto
-        await (self._post_many if self._bulk else self._post_each)(first, upto)
-
-    def _check_budget(self, messages: int) -> None:
-        if messages > self._messages_max:
-            assert self._target.budget is not None
-            raise self._target.budget.used_up()
-
-    async def _post_each(self, first: int, upto: int) -> None:
-        post = self.client.post
-        keep = self._futures.append
-        clock = time.monotonic_ns
-        every = self.timed_every
-        for number, (session, body, sender) in enumerate(self._workload.items(first, upto), first):
-            while True:
-                try:
-                    future = post(session, body, sender=sender)
-                    break
-                except Overloaded:
-                    await self.client.drain()
-            keep(future)
-            if number % every == 0:
-                future.add_done_callback(partial(self._record_latency, number, clock()))
-
-    async def _post_many(self, first: int, upto: int) -> None:
-        """Submit one call. The latency of each of its timed messages lasts until the call's result."""
-        sessions, _ = self._workload.addressing(first, upto)
-        future = await post_many_when_room(
-            self.client, [*zip(sessions, self._workload.bodies(range(first, upto)), strict=True)]
-        )
-        self._futures.append(future)
-        submitted_ns = time.monotonic_ns()
-        for number in range(first + -first % self.timed_every, upto, self.timed_every):
-            future.add_done_callback(partial(self._record_latency, number, submitted_ns))
-
-    async def send_one_by_one(self, upto: int) -> None:
-        """Send the messages numbered below `upto` one at a time, waiting for each ack."""
-        send = self.client.send
-        clock = time.monotonic_ns
-        acks = list[Ack]()
-        for number, (session, body, sender) in enumerate(self._workload.items(self.submitted, upto), self.submitted):
-            submitted_ns = clock()
-            ack = await send(session, body, sender=sender)
-            self._record_latency(number, submitted_ns)
-            acks.append(ack)
-        self._ended_ns = clock()
-        self.submitted = upto
-        self.acks.add(acks)
-
-    async def submit_paced(
-        self, per_s: int, upto: int, should_stop: Callable[[], bool] = lambda: False, in_flight_max: int = limits.IN_FLIGHT_MAX
-    ) -> None:
-        """Submit `per_s` messages per second, up to message number `upto` or until `should_stop` returns true.
-
-        Messages are submitted on schedule regardless of earlier acks, so stalls are not hidden. While `in_flight_max` messages
-        are in flight or the outbox is full, scheduled sends are skipped. They are not made up later.
-        """
-        clock, client = time.monotonic_ns, self.client
-        in_flight: deque[tuple[asyncio.Future[Ack], int]] = deque()
-        owed, last_ns = 1.0, clock()
-        while self.submitted < upto and not should_stop():
-            now_ns = clock()
-            owed += (now_ns - last_ns) * per_s / 1e9
-            last_ns = now_ns
-            due = min(int(owed), upto - self.submitted)
-            owed -= int(owed)
-            room = max(0, in_flight_max - client.waiting)
-            self._check_budget(self.submitted + min(due, room))
-            for session, body, sender in self._workload.items(self.submitted, self.submitted + min(due, room)):
-                submitted_ns = clock()
-                try:
-                    future = client.post(session, body, sender=sender)
-                except Overloaded:
-                    break
-                future.add_done_callback(partial(self._record_latency, self.submitted, submitted_ns))
-                self._futures.append(future)
-                in_flight.append((future, submitted_ns))
-                self.submitted += 1
-            while in_flight:
-                oldest, oldest_submitted_ns = in_flight[0]
-                if not oldest.done():
-                    break
-                in_flight.popleft()
-                self._parent.acked_upto_ns = oldest_submitted_ns
-            await asyncio.sleep(limits.TICK_S)
-        await client.flush()
-        self._ended_ns = clock()
-
-    def timed(self, submitted_ns: int) -> None:
-        """Record a latency sample for an operation that started at `submitted_ns` and has just finished."""
-        self._record_latency(0, submitted_ns)
-
-    def _record_latency(self, number: int, submitted_ns: int, _: object = None) -> None:
-        self.acked_ns.append(time.monotonic_ns())
-        self.numbers.append(number)
-        self.submitted_ns.append(submitted_ns)
-        self._parent.done += self.timed_every
-
-    def collect_acks(self) -> None:
-        """Move the acks received so far into `acks` and release their futures. Raises `Unavailable` if a message failed."""
-        futures = self._futures
-        done_count = next((k for k, future in enumerate(futures) if not future.done()), len(futures))
-        for future in futures[:done_count]:
-            if (error := future.exception()) is not None:
-                raise Unavailable(f"a message was not acked: {type(error).__name__}: {error}")
-        results = [future.result() for future in futures[:done_count]]
-        self.acks.add([*chain.from_iterable(results)] if self._bulk else results)
-        del futures[:done_count]
-
-    # ------------------------------------------------------------------ timing
-
-    @asynccontextmanager
-    async def clock(self, phase: str, total: int = 0) -> AsyncIterator[None]:
-        """Time the `with` block, including the wait for the acks of its messages. The times of several blocks are summed."""
-        await asyncio.sleep(0)  # let the callbacks of the last acks run
-        self.collect_acks()
-        if not self._span_ns:
-            self.clear_latencies()
-            self.first = self.submitted
-        self._ended_ns = 0
-        self._parent.enter(phase, total)
-        disable_gc()
-        meter = CpuMeter(self._target.pids)
-        began_ns = time.monotonic_ns()
-        self.began_ns = self.began_ns or began_ns
-        yield
-        self._span_ns += (self._ended_ns or time.monotonic_ns()) - began_ns
-        add_cpu_s(self.cpu_s, meter.stop())
-
-    @property
-    def seconds(self) -> float:
-        """The total time spent in `clock` blocks."""
-        return self._span_ns / 1e9
-
-    @property
-    def waits_ns(self) -> Ints:
-        """The latency of each timed message, from submission to ack."""
-        waits_ns: Ints = np.array(self.acked_ns) - np.array(self.submitted_ns)
-        return waits_ns
-
-    def clear_latencies(self) -> None:
-        """Discard the latency samples recorded so far."""
-        for times in (self.numbers, self.submitted_ns, self.acked_ns):
-            del times[:]
-
-    # ------------------------------------------------------------------ verifying and reporting
-
-    async def checked_acks(self) -> Acks:
-        """Check and return the acks of all messages. Raises `Unavailable` if an ack is missing."""
-        await asyncio.sleep(0)
-        self.collect_acks()
-        if self._futures:
-            raise Unavailable(f"{self.submitted - len(self.acks.seqs)} of {self.submitted} messages were not acked")
-        self.verdict.add(self.acks.check_order())
-        return self.acks
-
-    async def verify(self) -> None:
-        """Read back all submitted messages, including the warm-up, with a second client and compare them with the acks."""
-        ledger = Ledger(self._workload, self.submitted, await self.checked_acks())
-        self._parent.enter("reading back", self.submitted)
-        async with self._target.client() as reader:
-            await read_back(self._parent, reader, ledger, range(len(self._workload.names)), self.verdict)
-
-    def report[ReportType: Report](self, kind: type[ReportType], **more: Any) -> ReportType:
-        """Build a report of type `kind`. `more` adds or overrides fields."""
-        common: dict[str, Any] = {
-            "messages": self.submitted - self.first,
-            "seconds": self.seconds,
-            "cpu_s": self.cpu_s,
-            "verdict": self.verdict,
-            "began_ns": self.began_ns,
-            "timed_every": self.timed_every,
-            "submitted_ns": np.array(self.submitted_ns),
-            "acked_ns": np.array(self.acked_ns),
-        }
-        return kind(**common | more)
-
-
-async def read_back(
-    parent: Parent,
-    client: Client,
-    ledger: Ledger,
-    sessions: Iterable[int],
-    verdict: Anomalies,
-    rows: Callable[[Sequence[Any]], MessageColumns] = rows_of,
-) -> None:
-    """Read these sessions in full, and check them against their expected contents."""
-
-    async def read(session: int) -> None:
-        expected = ledger.session(session)
-        reading = ReadChecker(expected, verdict)
-        async for page in pages_of(client, expected.name, ledger.workload.at_once(limits.PAGE_MESSAGES)):
-            reading.take(rows(page))
-            parent.done += len(page)
-        reading.end()
-
-    await for_each(sessions, read, limits.READ_AT_ONCE_SESSIONS)
-
-
-async def pages_of(client: Client, session: str, messages: int = limits.PAGE_MESSAGES) -> AsyncIterator[Sequence[Message]]:
-    """Yield the session's whole history, without assuming a page size."""
-    after = 0
-    while page := await client.history(session, after, messages):
-        yield page
-        if page[-1].seq <= after:
-            return  # The seqs did not advance, so continuing would loop forever. The checker reports the anomaly.
-        after = page[-1].seq
 
 
 async def jobs_of(parent: Parent) -> AsyncIterator[CallerJob]:
@@ -450,79 +243,208 @@ async def jobs_of(parent: Parent) -> AsyncIterator[CallerJob]:
         if (job := await parent.receive()) is None:
             return
         yield job
+        parent.enter("")
         await parent.receive()  # A collection would slow down the clients that are still measuring.
 
 
-# ------------------------------------------------------------------ entry points of a load subprocess
+class TimedShare(ABC):
+    """The share of a job's callers that one client process runs, for the job's duration."""
+
+    def __init__(self, job: CallerJob, process: int, processes: int) -> None:
+        self._waits_ns = array("q")
+        self._stall_ns = 0
+        self._job, shape = job, job.shape
+        self._sessions_by_caller = [
+            [f"{job.prefix}{k}" for k in range(caller, shape.sessions, shape.callers)]
+            for caller in range(process, shape.callers, processes)
+        ]
+        self._end_ns = job.start_ns + int(job.seconds * 1e9)
+
+    async def run(self) -> Report:
+        """Run from the job's start time until every request has its response. The verification follows later."""
+        async with self._job.timed() as timing:
+            operations = await self._work() if self._sessions_by_caller else 0
+        return Report.of_waits(self._waits_ns, messages=operations, stall_ms=round(self._stall_ns / 1e6, 1), **timing)
+
+    @abstractmethod
+    async def _work(self) -> int:
+        """Run the callers, and return the number of their operations."""
 
 
-async def send_all(
-    parent: Parent,
-    target: LoadTarget,
-    workload: Workload,
-    *,
-    warm_up: int = 0,
-    one_by_one: bool = False,
-    outbox: str | None = None,
-    burst_messages: int = limits.BURST_MESSAGES,
-    is_read_back: bool = True,
-    bulk: bool = False,
-) -> Report:
-    """Send the whole workload. The first `warm_up` messages are verified but not measured."""
-    every = 1 if one_by_one else None
-    async with ClientLoad(
-        parent, target, workload, outbox=outbox, burst_messages=burst_messages, timed_every=every, bulk=bulk
-    ) as load:
-        parent.enter("warming up", warm_up)
-        await load.submit_all(warm_up)
-        async with load.clock("sending", workload.messages - warm_up):
-            if one_by_one:
-                await load.send_one_by_one(workload.messages)
-            else:
-                await load.submit_all(workload.messages)
-        if is_read_back:
-            await load.verify()
-        else:
-            await load.checked_acks()
-        return load.report(Report)
+@contextmanager
+def failing_as_unavailable(what: str) -> Iterator[None]:
+    """Raise `Unavailable` for any error, because each client library has its own."""
+    try:
+        yield
+    except Exception as error:
+        raise Unavailable(f"{what} failed: {type(error).__name__}: {error}") from error
 
 
-async def send_share(
-    parent: Parent, target: LoadTarget, workload: Workload, warm_up: int, burst_messages: int, *, bulk: bool = False
-) -> dict[str, Anomalies]:
-    """Like `send_all`, for one of the clients of a `Trial`. It takes one job, which lasts until the whole workload is acked."""
-    async with ClientLoad(parent, target, workload, burst_messages=burst_messages, bulk=bulk) as load:
-        parent.enter("warming up", warm_up)
-        await load.submit_all(warm_up)
-        load.collect_acks()
-        disable_gc()
-        async for job in jobs_of(parent):
-            await job.until_start()
-            async with load.clock("sending", workload.messages - warm_up):
-                await load.submit_all(workload.messages)
-            parent.enter("")
-            parent.send(load.report(Report, seconds=(load.began_ns - job.start_ns) / 1e9 + load.seconds))
-        await load.verify()
-        return {job.prefix: load.verdict}
+# ------------------------------------------------------------------ the processes
 
 
-async def send_steadily(parent: Parent, target: LoadTarget, workload: Workload, per_s: int, in_flight_max: int) -> SteadyReport:
-    """Send `per_s` messages per second until the parent requests a stop."""
-    async with ClientLoad(parent, target, workload, timed_every=1) as load:
-        async with load.clock("sending"):
-            await load.submit_paced(per_s, limits.MESSAGES_MAX, lambda: parent.stop_requested, in_flight_max)
-        await load.verify()
-        return load.report(SteadyReport, numbers=np.array(load.numbers), epochs=np.array(load.acks.epochs))
+type ClientWork = Callable[..., Coroutine[Any, Any, Any]]
 
 
-async def first_ack(parent: Parent, target: LoadTarget) -> int:
-    """Send one message as soon as the system accepts it, and return the monotonic time of its ack, in ns."""
-    parent.enter("waiting for the first ack")
-    while True:
+class ProgressUpdate(NamedTuple):
+    """A progress report. If the load tracks acks, every message submitted before the time `acked_upto_ns` has been acked."""
+
+    phase: str
+    done: int
+    total: int
+    acked_upto_ns: int
+
+
+class SubprocessResult(NamedTuple):
+    value: Any
+    error: TrilogueError | None
+
+
+class Parent:
+    """The subprocess's handle to its parent, for reporting progress and receiving requests."""
+
+    def __init__(self, pipe: Connection) -> None:
+        self.phase = ""
+        self.done = 0
+        self.total = 0
+        self.acked_upto_ns = 0
+        self._pipe, self._stop_requested = pipe, False
+
+    def enter(self, phase: str, total: int = 0) -> None:
+        """Start a phase of `total` steps (0 if unknown). The caller counts completed steps in `done`."""
+        self.phase = phase
+        self.done = 0
+        self.total = total
+
+    def send(self, report: object) -> None:
+        """Send an object to the parent immediately. Exits this process if the parent has died."""
         try:
-            async with target.client() as client:
-                await client.send("first", b"hello")
-                return time.monotonic_ns()
-        except Unavailable:
-            parent.done += 1  # report progress, so that a slow start is not mistaken for a hang
-            await asyncio.sleep(limits.TICK_S)
+            self._pipe.send(report)
+        except BrokenPipeError, ConnectionResetError:
+            os._exit(1)
+
+    async def receive(self) -> Any:
+        """Wait for the next object that the parent sends. Exits this process if the parent has died."""
+        loop, readable = asyncio.get_running_loop(), asyncio.Event()
+        loop.add_reader(self._pipe.fileno(), readable.set)
+        try:
+            await readable.wait()
+        finally:
+            loop.remove_reader(self._pipe.fileno())
+            os.set_blocking(self._pipe.fileno(), True)  # uvloop made the pipe non-blocking
+        return self._read()
+
+    def _read(self) -> Any:
+        try:
+            return self._pipe.recv()
+        except EOFError, ConnectionResetError:
+            os._exit(1)
+
+    @property
+    def stop_requested(self) -> bool:
+        """Whether the parent has sent True."""
+        if not self._stop_requested and self._pipe.poll():
+            self._stop_requested = bool(self._read())
+        return self._stop_requested
+
+    async def report_progress(self) -> None:
+        while True:
+            await asyncio.sleep(limits.PROGRESS_INTERVAL_S)
+            if self.phase:
+                self.send(ProgressUpdate(self.phase, self.done, self.total, self.acked_upto_ns))
+
+
+class BenchSubprocess:
+    """Runs ``await work(parent, *arguments)`` in a subprocess. `work` must be a module-level function.
+
+    `launcher` is a command prefix, such as `nsenter`, that execs the interpreter. Objects travel over a private pipe, so no
+    token appears on a command line. The subprocess is stopped when the `with` block ends, and exits if its parent dies.
+    """
+
+    def __init__(self, work: ClientWork, *arguments: object, launcher: Sequence[str] = ()) -> None:
+        self.result: Any = None
+        self.ended = False
+        self._pipe, theirs = Pipe()
+        with theirs:
+            self._process = subprocess.Popen(
+                [*launcher, sys.executable, "-c", f"from {__name__} import main; main({theirs.fileno()})"],
+                pass_fds=[theirs.fileno()],
+                stdin=subprocess.DEVNULL,
+                process_group=0,  # Ctrl-C reaches only the parent, which then stops the subprocess
+            )
+        self.pid = self._process.pid
+        with suppress(BrokenPipeError, ConnectionResetError):  # `reports` raises if the subprocess exited early
+            self._pipe.send((work, arguments))
+
+    def reports(self, wait_s: float | None = None) -> Iterator[Any]:
+        """Yield the subprocess's reports until it finishes, and then set `result`. Stop early after `wait_s` without a report.
+
+        Re-raises the function's `TrilogueError`. Any other failure raises `Unavailable`, and its traceback goes to stderr.
+        """
+        while not self.ended and self._pipe.poll(wait_s):
+            try:
+                report = self._pipe.recv()
+            except EOFError, OSError:
+                self.ended = True
+                raise Unavailable(f"a benchmark subprocess exited early ({self._exit_reason()}): see above") from None
+            if isinstance(report, SubprocessResult):
+                self.ended, self.result = True, report.value
+                if report.error is not None:
+                    raise report.error
+            else:
+                yield report
+
+    def send(self, request: object) -> None:
+        """Send an object to the subprocess. If the subprocess has exited, the error is raised later by `reports`."""
+        with suppress(BrokenPipeError, ConnectionResetError):
+            self._pipe.send(request)
+
+    def kill(self) -> list[Any]:
+        """Send SIGKILL, wait for the subprocess to exit, and return its unread reports."""
+        self._process.kill()
+        self._process.wait()
+        reports = []
+        with suppress(EOFError, OSError):
+            while not self.ended:
+                reports.append(self._pipe.recv())
+        self.ended = True
+        return reports
+
+    def __enter__(self) -> BenchSubprocess:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self.ended:
+            with suppress(subprocess.TimeoutExpired):
+                self._process.wait(limits.EXIT_TIMEOUT_S)
+        self.kill()
+        self._pipe.close()
+
+    def _exit_reason(self) -> str:
+        try:
+            code = self._process.wait(limits.EXIT_TIMEOUT_S)
+        except subprocess.TimeoutExpired:
+            return "it closed its pipe but is still running"
+        return f"exit code {code}" if code >= 0 else f"killed by {signal.Signals(-code).name}"
+
+
+def main(descriptor: int) -> None:
+    """Entry point of the subprocess: receive the function, run it, and send back its result."""
+    pipe = Connection(descriptor)
+    parent = Parent(pipe)
+    work, arguments = pipe.recv()
+
+    async def run() -> Any:
+        reporting = asyncio.create_task(parent.report_progress())
+        try:
+            return await work(parent, *arguments)
+        finally:
+            reporting.cancel()
+
+    try:
+        result = SubprocessResult(uvloop.run(run()), None)
+    except (UsageError, Unavailable) as error:
+        result = SubprocessResult(None, error)
+    except TrilogueError as error:
+        result = SubprocessResult(None, Unavailable(f"{type(error).__name__}: {error}"))
+    parent.send(result)

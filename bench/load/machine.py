@@ -7,8 +7,7 @@ import contextlib
 import os
 import platform
 import subprocess
-import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from importlib import metadata
 from pathlib import Path
 from typing import Any, Final
@@ -20,26 +19,19 @@ from trilogue.actors.runtime.locks import filesystem_of
 
 SPAN_S_MIN: Final = 0.2  # shorter measurements are too coarse: the kernel counts other processes' CPU time in 10 ms ticks
 
+type Pids = Mapping[str, Sequence[int]]  # by role
+type StopMeter = Callable[[], dict[str, float | None]]
+"""Returns the CPU seconds of each role. A value is None if the role has no known process, or if one has exited."""
 
-class CpuMeter:
-    """Measures the CPU time of this process (`client`) and of others, by role, from construction until `stop`."""
 
-    def __init__(self, pids: Mapping[str, Sequence[int]]) -> None:
-        self._pids = pids
-        self._before = {role: cpu_s_of(group) for role, group in pids.items()}
-        self._own_ns, self._began = time.process_time_ns(), time.monotonic()
+def start_meter(pids: Pids) -> StopMeter:
+    before = {role: cpu_s_of(group) for role, group in pids.items()}
 
-    def stop(self) -> dict[str, float | None]:
-        """Return the CPU seconds of each role.
+    def used_s(role: str) -> float | None:
+        then, now = before[role], cpu_s_of(pids[role])
+        return None if then is None or now is None else now - then
 
-        A value is None if the role has no local process, if one of its processes exited, or if the measurement was too short.
-        """
-        used: dict[str, float | None] = {"client": (time.process_time_ns() - self._own_ns) / 1e9}
-        is_long = time.monotonic() - self._began >= SPAN_S_MIN
-        for role, pids in self._pids.items():
-            before, after = self._before[role], cpu_s_of(pids)
-            used[role] = after - before if is_long and before is not None and after is not None else None
-        return used
+    return lambda: {role: used_s(role) for role in pids}
 
 
 def cpu_s_of(pids: Iterable[int]) -> float | None:
@@ -59,22 +51,20 @@ def add_cpu_s(total: dict[str, float | None], more: Mapping[str, float | None]) 
 
 
 def largest_memory_mib(pids: Iterable[int]) -> float:
-    """Return the largest resident size among these processes, without shared pages. A process that has exited counts as 0."""
-    largest = 0
+    """Return the largest resident size among the processes that exist, without shared pages: the kernel can reclaim those."""
+    largest = 0.0
     for pid in pids:
         with contextlib.suppress(psutil.Error):
             used = psutil.Process(pid).memory_info()
-            largest = max(largest, round((used.rss - used.shared) / MIB))
+            largest = max(largest, round((used.rss - used.shared) / MIB, 1))
     return largest
 
 
 def us_each(cpu_s: float | None, count: int, digits: int = 3) -> float | None:
-    """Return the CPU time per operation in µs, or None if it is unknown."""
     return None if cpu_s is None else round(cpu_s / count * 1e6, digits)
 
 
-def cpu_model() -> str:
-    """Return the CPU model name, or the architecture if the model is unknown."""
+def _cpu_model() -> str:
     try:
         for line in Path("/proc/cpuinfo").read_text().splitlines():
             if line.startswith("model name"):
@@ -85,9 +75,8 @@ def cpu_model() -> str:
 
 
 def machine_facts(data: Path) -> dict[str, Any]:
-    """Return the machine description included in results. `data` is the directory that the stores write to."""
     return {
-        "cpu": cpu_model(),
+        "cpu": _cpu_model(),
         "cores": os.cpu_count() or 0,
         "memory_gib": round(psutil.virtual_memory().total / (1 << 30), 1),
         "kernel": f"{platform.system()} {platform.release()}",

@@ -1,26 +1,22 @@
-"""Workloads, which map each message number to a session, a sender and a body.
+"""The messages that the benchmarks send, which follow from the seed.
 
-Synthetic messages are derived from the seed. Each body starts with its message number, so bodies are unique and a mix-up is
-detected on reading. A recorded conversation is a file with one `{"session", "sender", "sent_at", "text"}` object per line.
+A `Workload` has one sender and bodies of one size. A `Traffic` is as users have it: many senders or many short sessions, so
+that nearly every message is a run of its own. It is made once, and then repeats under new session names. In both, each body
+contains its message's number, so that a mix-up is detected on reading.
 """
 
-import gzip
-import io
-import math
+import json
 import random
 import struct
-import zlib
+import uuid
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
-from pathlib import Path
-from typing import Annotated
+from dataclasses import dataclass
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
-from pydantic import AfterValidator, BaseModel, ConfigDict, ValidationError
 
-from trilogue.actors.protocol.errors import UsageError
-from trilogue.actors.protocol.ids import check_sender, check_session, partition_of
+from trilogue.actors.protocol.ids import partition_of
 from trilogue.bench import limits
 
 SENDER = "bench"
@@ -30,15 +26,13 @@ type Ints = npt.NDArray[np.int64]
 type Floats = npt.NDArray[np.float64]
 type Bodies = Callable[[Sequence[int]], list[bytes]]  # maps message numbers to their bodies
 type Names = npt.NDArray[np.object_]
-# A message as (session, body, sender). A plain tuple is the fastest to create, so it distorts the measurement least.
-type Item = tuple[str, bytes, str]
 
 
 class Noise:
     """Generates fixed-size bodies: the message number followed by incompressible noise."""
 
     def __init__(self, body_bytes: int, seed: int) -> None:
-        self.mean_bytes = body_bytes
+        self.body_bytes = body_bytes
         rest = body_bytes - _NUMBER.size
         kinds = max(1, min(4093, limits.NOISE_BYTES_MAX // body_bytes))
         noise = random.Random(seed + 1).randbytes(rest + kinds)
@@ -51,26 +45,13 @@ class Noise:
         return [pack(number) + rests[number % kinds] for number in numbers]
 
 
-class Texts:
-    """Supplies bodies from a fixed list of texts."""
-
-    def __init__(self, texts: Sequence[str]) -> None:
-        self._bodies = [text.encode() for text in texts]
-        self.mean_bytes = max(1, math.ceil(sum(map(len, self._bodies)) / len(self._bodies)))
-
-    def __call__(self, numbers: Sequence[int]) -> list[bytes]:
-        return [self._bodies[number] for number in numbers]
-
-
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """Message k goes to session ``names[order[k]]`` from ``sender_names[sender_order[k]]``. Both orders wrap around."""
+    """Message k goes to the session ``names[order[k]]``. The order wraps around."""
 
     names: Names
     order: Ints
     bodies: Bodies
-    sender_names: Names = field(default_factory=lambda: np.array([SENDER], object))
-    sender_order: Ints = field(default_factory=lambda: np.zeros(1, np.int64))
 
     @property
     def messages(self) -> int:
@@ -79,31 +60,24 @@ class Workload:
 
     @property
     def body_bytes(self) -> int:
-        """The mean size of a body."""
-        return self.bodies.mean_bytes if isinstance(self.bodies, Noise | Texts) else limits.BODY_BYTES
+        return self.bodies.body_bytes if isinstance(self.bodies, Noise) else limits.BODY_BYTES
 
     def at_once(self, messages: int) -> int:
         """Return `messages`, or fewer if so many bodies would take much memory."""
         return max(1, min(messages, limits.BURST_BYTES_MAX // self.body_bytes))
 
-    def addressing(self, first: int, last: int) -> tuple[list[str], list[str]]:
-        """Return the sessions and senders of the messages from `first` up to but excluding `last`."""
-        numbers = np.arange(first, last)
-        return self.names[self.order[numbers % len(self.order)]].tolist(), self.senders(numbers)
+    def sessions(self, first: int, upto: int) -> list[str]:
+        """Return the sessions of the messages from `first` up to but excluding `upto`."""
+        # `take(mode="wrap")` is too slow: it wraps by repeated subtraction.
+        sessions: list[str] = self.names[self.order[np.arange(first, upto) % len(self.order)]].tolist()
+        return sessions
 
-    def senders(self, numbers: Ints) -> list[str]:
-        """Return the senders of the messages with these numbers."""
-        # `take(mode="wrap")` is too slow: it wraps by repeated subtraction, up to 500,000 times with a single sender.
-        return self.sender_names[self.sender_order[numbers % len(self.sender_order)]].tolist()  # type: ignore[no-any-return]
-
-    def items(self, first: int, last: int) -> Iterator[Item]:
-        """Return (session, body, sender) for the messages from `first` up to but excluding `last`."""
-        sessions, sender_names = self.addressing(first, last)
-        return zip(sessions, self.bodies(range(first, last)), sender_names, strict=True)
+    def items(self, first: int, upto: int) -> Iterator[tuple[str, bytes]]:
+        """Return their sessions and bodies. Plain tuples are the fastest to create, so they distort a measurement least."""
+        return zip(self.sessions(first, upto), self.bodies(range(first, upto)), strict=True)
 
 
-def names_of(sessions: int, prefix: str = "") -> Names:
-    """Return the names of `sessions` synthetic sessions."""
+def _names_of(sessions: int, prefix: str = "") -> Names:
     return np.array([f"{prefix}session-{k}" for k in range(sessions)], object)
 
 
@@ -114,20 +88,20 @@ def at_random(messages: int, sessions: int, body_bytes: int, seed: int, prefix: 
     """
     weights = [rank**-skew for rank in range(1, sessions + 1)] if skew else None
     order = np.array(random.Random(seed).choices(range(sessions), weights, k=messages), np.int64)
-    return Workload(names_of(sessions, prefix), order, Noise(body_bytes, seed))
+    return Workload(_names_of(sessions, prefix), order, Noise(body_bytes, seed))
 
 
 def evenly(messages: int, sessions: int, body_bytes: int, seed: int, prefix: str = "") -> Workload:
     """Return a workload in random order in which all sessions get the same number of messages."""
     order = np.random.default_rng(abs(seed)).permutation(messages) % sessions
-    return Workload(names_of(sessions, prefix), order, Noise(body_bytes, seed))
+    return Workload(_names_of(sessions, prefix), order, Noise(body_bytes, seed))
 
 
 def in_rounds(each: int, sessions: int, body_bytes: int, seed: int, prefix: str = "") -> Workload:
     """Return a workload with `each` messages per session. It fills 10,000 sessions at a time, round-robin among them."""
     firsts = range(0, sessions, limits.ROUND_SESSIONS)
     rounds = [np.tile(np.arange(first, min(first + limits.ROUND_SESSIONS, sessions)), each) for first in firsts]
-    return Workload(names_of(sessions, prefix), np.concatenate(rounds), Noise(body_bytes, seed))
+    return Workload(_names_of(sessions, prefix), np.concatenate(rounds), Noise(body_bytes, seed))
 
 
 def over_partitions(partitions: int, sessions: int, body_bytes: int, seed: int, prefix: str = "") -> Workload:
@@ -144,66 +118,83 @@ def over_partitions(partitions: int, sessions: int, body_bytes: int, seed: int, 
     return Workload(names, np.arange(len(names)), Noise(body_bytes, seed))
 
 
-def _check_body_size(text: str) -> str:
-    if (size := len(text.encode())) > limits.BODY_BYTES_MAX:
-        raise ValueError(f"it has {size} bytes: {limits.BODY_BYTES_MAX} at most")
-    return text
+# ------------------------------------------------------------------ real traffic
 
 
-class Line(BaseModel):
-    """One message of a conversation. `sent_at` is Unix time in ms; the benchmark does not send this field."""
+CYCLE_MESSAGES: Final = 110_000
+BODY_KINDS: Final = 4093
+SENDER_LABEL: Final = "sender"
 
-    model_config = ConfigDict(strict=True, frozen=True)
+ROOMS: Final = 77
+SPEAKERS: Final = 20  # the senders who take part in a room's conversation at one time
+NEWCOMER_SHARE: Final = 0.085  # of the messages, which gives a room about 140 senders in 1,430 messages
+SAME_SENDER_SHARE: Final = 0.1  # With the chance among the speakers, 15% follow a message of the same sender.
+LENGTHS_BYTES: Final = {0.0: 8, 0.1: 10, 0.25: 24, 0.5: 47, 0.75: 77, 0.9: 117, 0.99: 264, 1.0: 468}  # by quantile
 
-    session: Annotated[str, AfterValidator(check_session)]
-    sender: Annotated[str, AfterValidator(check_sender)]
-    sent_at: int
-    text: Annotated[str, AfterValidator(_check_body_size)]
-
-
-def read_conversation(path: Path) -> list[Line]:
-    """Return the messages of a .jsonl or .jsonl.gz file in order. Raises `UsageError`, which names any invalid line."""
-    lines = []
-    try:
-        for number, line in enumerate(_text_lines(path), start=1):
-            if line := line.lstrip("\ufeff").strip():  # Concatenated files have byte order marks on later lines too.
-                lines.append(_parsed(line, f"{path.name} line {number}"))
-    except FileNotFoundError:
-        raise UsageError(f"{path} does not exist: give a .jsonl or .jsonl.gz file") from None
-    except (OSError, EOFError, UnicodeError, zlib.error) as error:
-        raise UsageError(f"{path} cannot be read: {error}") from None
-    if not lines:
-        raise UsageError(f"{path} holds no message")
-    return lines
+OPEN_ORDERS: Final = 2_000
+ORDER_EVENTS: Final = ("placed", "reserved", "paid", "packed", "shipped")
 
 
-def _text_lines(path: Path) -> Iterator[str]:
-    """Yield the lines of a file in UTF-8, which may be gzipped. Invalid bytes become surrogates."""
-    with open(path, "rb") as raw:
-        file = gzip.GzipFile(fileobj=raw) if raw.peek(2).startswith(b"\x1f\x8b") else raw
-        with io.TextIOWrapper(file, "utf-8-sig", "surrogateescape") as text:
-            yield from text
+@dataclass(frozen=True, slots=True)
+class Traffic:
+    """Message k has the session `names[k]` and the label `values[k]`, which is its sender or else the header `label`."""
+
+    names: Sequence[str]
+    label: str
+    values: Sequence[str]
+    bodies: Bodies
+
+    def addressing(self, prefix: str, first: int, count: int) -> tuple[list[str], Sequence[str]]:
+        """Return the sessions and the labels of up to `count` messages from the number `first` on."""
+        cycle, at = divmod(first, len(self.names))
+        return [f"{prefix}{name}-{cycle}" for name in self.names[at : at + count]], self.values[at : at + count]
 
 
-def _parsed(line: str, where: str) -> Line:
-    try:
-        return Line.model_validate_json(line.encode())
-    except UnicodeEncodeError:
-        raise UsageError(f"{where}: it is not valid UTF-8: save the file as UTF-8") from None
-    except ValidationError as error:
-        first = error.errors(include_url=False)[0]
-        named = "".join(f"{name!r}: " for name in first["loc"])
-        raise UsageError(f"{where}: {named}{first['msg'].removeprefix('Value error, ')}") from None
+def _chat(seed: int) -> Traffic:
+    """Return a chat in which a bridge posts each line under its author's name.
+
+    It has the mix of the public #ubuntu IRC logs (Kummerfeld et al., ACL 2019): their number of rooms, the turnover of their
+    senders, and the lengths of their messages.
+    """
+    draw = random.Random(seed)
+    speakers = [[f"user-{room}-{k}" for k in range(SPEAKERS)] for room in range(ROOMS)]
+    last = [0] * ROOMS
+    rooms = draw.choices(range(ROOMS), k=CYCLE_MESSAGES)
+    senders = []
+    for number, room in enumerate(rooms):
+        if (chance := draw.random()) >= SAME_SENDER_SHARE:
+            last[room] = draw.randrange(SPEAKERS)
+            if chance < SAME_SENDER_SHARE + NEWCOMER_SHARE:
+                speakers[room][last[room]] = f"user-{number}"
+        senders.append(speakers[room][last[room]])
+    lengths = np.interp([draw.random() for _ in range(BODY_KINDS)], [*LENGTHS_BYTES], [*LENGTHS_BYTES.values()])
+    texts = [b"%8d" + bytes(draw.choices(b"abcdefghijklmnopqrstuvwxyz    ", k=int(length) - 8)) for length in lengths]
+    return Traffic([f"room-{room}" for room in rooms], SENDER_LABEL, senders, _numbered(texts))
 
 
-def conversation_workload(lines: Sequence[Line], prefix: str = "") -> Workload:
-    """Return the workload in which one client sends the conversation on behalf of all its senders."""
-    sessions = {name: k for k, name in enumerate(dict.fromkeys(line.session for line in lines))}
-    sender_names = {name: k for k, name in enumerate(dict.fromkeys(line.sender for line in lines))}
-    return Workload(
-        names=np.array([prefix + name for name in sessions], object),
-        order=np.array([sessions[line.session] for line in lines]),
-        bodies=Texts([line.text for line in lines]),
-        sender_names=np.array(list(sender_names), object),
-        sender_order=np.array([sender_names[line.sender] for line in lines]),
-    )
+def _orders(seed: int) -> Traffic:
+    """Return the JSON events of orders. Each order is a session with five events, whose types are in a header."""
+    draw = random.Random(seed)
+    open_orders = [("", 0)] * OPEN_ORDERS
+    names, kinds = [], []
+    for slot in draw.choices(range(OPEN_ORDERS), k=CYCLE_MESSAGES):
+        name, done = open_orders[slot]
+        name = name if done else f"order-{uuid.UUID(int=draw.getrandbits(128))}"
+        open_orders[slot] = name, (done + 1) % len(ORDER_EVENTS)
+        names.append(name)
+        kinds.append(ORDER_EVENTS[done])
+
+    def event() -> bytes:
+        items = [{"sku": f"SKU-{draw.randrange(5000):05}", "quantity": k, "cents": draw.randrange(99, 9999)} for k in (1, 2)]
+        fields = {"customer": str(uuid.UUID(int=draw.getrandbits(128))), "at": "2030-01-01T10:00:00Z", "currency": "EUR"}
+        return b'{"event": %d, ' + json.dumps(fields | {"items": items}).encode()[1:]
+
+    return Traffic(names, "type", kinds, _numbered([event() for _ in range(BODY_KINDS)]))
+
+
+def _numbered(templates: Sequence[bytes]) -> Bodies:
+    return lambda numbers: [templates[number % BODY_KINDS] % number for number in numbers]
+
+
+TRAFFIC: Final[dict[str, Callable[[int], Traffic]]] = {"chat": _chat, "orders": _orders}
+"""By the name of the workload that writes it."""

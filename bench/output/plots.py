@@ -5,9 +5,9 @@ headline, the verification result, the commit and the machine.
 """
 
 import math
-import warnings
+import textwrap
 from collections.abc import Callable, Mapping, Sequence
-from itertools import accumulate, zip_longest
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any, Final
 
@@ -23,7 +23,7 @@ from matplotlib.ticker import FixedFormatter, FixedLocator, FuncFormatter, MaxNL
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.bench.load.driver import Report
 from trilogue.bench.load.workload import Floats, Ints
-from trilogue.bench.output.report import BenchOutcome, BenchResult
+from trilogue.bench.output.report import BenchOutcome
 from trilogue.bench.output.report import figure as format_figure
 
 INK = "#1f2733"
@@ -33,10 +33,6 @@ BLUE = "#2f6fde"
 AMBER = "#e09f2c"
 GREEN = "#3a9d6e"
 RED = "#c8453b"
-ROLE_COLOURS: Final = {"client": AMBER, "session": BLUE, "store": GREEN}
-BARS_MAX: Final = 24
-# A panel is laid out for at least this many bars, so that the bars are not too thick when there are only a few.
-BARS_ROOM_MIN: Final = 8
 FAULTS_NAMED_MAX: Final = 25
 STALL_GOAL_MS: Final = 250.0
 STYLE: Final[Any] = {
@@ -66,7 +62,6 @@ STYLE: Final[Any] = {
     "svg.fonttype": "none",
 }
 NINES: Final = {0.0: "0", 50.0: "50", 90.0: "90", 99.0: "99", 99.9: "99.9", 99.99: "99.99", 99.999: "99.999"}
-MARKED: Final = (50.0, 99.0, 99.9)
 
 type Panel = Callable[[Axes], None]
 
@@ -93,15 +88,12 @@ def save(outcome: BenchOutcome, path: Path) -> None:
         footer = f"trilogue bench {outcome.result.command} · {outcome.result.source} · {machine['cpu']}, "
         footer += f"{machine['cores']} cores · {machine['kernel']} · {machine['filesystem']}"
         figure.text(0.018, 0.1 / height, footer, va="bottom", fontsize=7.5, color=QUIET)
-        with warnings.catch_warnings():
-            # Session names may contain characters that the font lacks. They are drawn as boxes, which needs no warning.
-            warnings.filterwarnings("ignore", message="Glyph .* missing", category=UserWarning)
-            # A long headline gets a smaller font, so that it is not cut off.
-            title.set_fontsize(14 / max(1, title.get_window_extent().width / (0.94 * figure.bbox.width)))
-            try:
-                figure.savefig(path, dpi=160)
-            except OSError as error:
-                raise UsageError(f"{path} cannot be written: {error.strerror}") from None
+        # A long headline gets a smaller font, so that it is not cut off.
+        title.set_fontsize(14 / max(1, title.get_window_extent().width / (0.94 * figure.bbox.width)))
+        try:
+            figure.savefig(path, dpi=160)
+        except OSError as error:
+            raise UsageError(f"{path} cannot be written: {error.strerror}") from None
 
 
 def _legend(axes: Axes) -> None:
@@ -126,10 +118,6 @@ def percentiles(waits_ns: Mapping[str, Ints], title: str = "Latency by percentil
     def draw(axes: Axes) -> None:
         for name, shares, milliseconds, colour in curves:
             axes.plot(shares, milliseconds, color=colour, linewidth=2, label=name)
-        for marked in (100 / (100 - percentile) for percentile in MARKED):
-            known = [(np.interp(marked, shares, ms), colour) for _, shares, ms, colour in curves if shares[-1] >= marked]
-            for rank, (value, colour) in enumerate(sorted(known, reverse=True)):
-                _mark(axes, marked, float(value), colour, above=rank == 0 and len(known) > 1)
         axes.set(xscale="log", yscale="log", title=title, xlabel="percentile", ylabel="milliseconds")
         longest = max((shares[-1] for _, shares, _, _ in curves), default=1.0)
         ticks = {100 / (100 - at): label for at, label in NINES.items() if 100 / (100 - at) <= longest}
@@ -151,79 +139,28 @@ def _curve(waits_ns: Ints) -> tuple[Floats, Floats]:
     """Return log-spaced values of 1 / (1 - quantile), and the latency in ms at each."""
     ordered = np.sort(waits_ns) / 1e6
     shares = 2 ** np.arange(0, math.log2(len(ordered)) + 1e-9, 1 / 8)
-    shares = np.unique(np.append(shares, [at for at in (100 / (100 - marked) for marked in MARKED) if at <= len(ordered)]))
     return shares, ordered[np.minimum(len(ordered) - 1, (len(ordered) * (1 - 1 / shares)).astype(int))]
-
-
-def _mark(axes: Axes, x: float, milliseconds: float, colour: str, *, above: bool) -> None:
-    """Mark and label a point on a curve. The label goes to the lower right, or to the upper left if `above`."""
-    axes.plot([x], [milliseconds], "o", color=colour, markersize=5)
-    value = f"{milliseconds:.3g} ms" if milliseconds < 1000 else f"{milliseconds / 1000:.3g} s"
-    axes.annotate(
-        value,
-        (x, milliseconds),
-        (-6, 6) if above else (6, -13),
-        textcoords="offset points",
-        ha="right" if above else "left",
-        color=colour,
-        weight="bold",
-        fontsize=9,
-        path_effects=[withStroke(linewidth=3, foreground="white")],
-    )
 
 
 # ------------------------------------------------------------------ rates, bars
 
 
-def over_time(result: BenchResult, report: Report) -> Panel:
-    """Plot the rate over time from the sampled ack times. Each sample represents `timed_every` messages."""
-    acked_at_s = (report.acked_ns - report.began_ns) / 1e9
+def over_time(report: Report) -> Panel:
 
     def draw(axes: Axes) -> None:
-        steps = min(40, max(1, len(acked_at_s) // 20))
-        counts, edges = np.histogram(acked_at_s, bins=steps, range=(0, result.seconds))
-        unit, label = (1000, "thousand messages/s") if result.messages_per_s >= 10_000 else (1, "messages/s")
-        rates = counts * report.timed_every / (edges[1] - edges[0]) / unit
-        seconds, mean = (edges[1:] + edges[:-1]) / 2, result.messages_per_s / unit
+        steps = min(40, max(1, len(report.acked_ns) // 20))
+        unit, label = (1000, "thousand messages/s") if report.per_s >= 10_000 else (1, "messages/s")
+        rates = report.rates_of_parts(steps) / unit
+        seconds, mean = (np.arange(steps) + 0.5) * report.seconds / steps, report.per_s / unit
         axes.fill_between(seconds, rates, color=BLUE, alpha=0.15, linewidth=0)
         axes.plot(seconds, rates, color=BLUE, linewidth=1.6, label="acks")
         mean_label = f"mean {mean:,.0f}" if mean >= 100 else f"mean {mean:.3g}"
         axes.axhline(mean, color=AMBER, linewidth=1.6, linestyle=(0, (4, 3)), label=mean_label)
         axes.set(title="Acks over time", xlabel="seconds since the first send", ylabel=label)
         axes.set_ylim(0, max(*rates, mean) * 1.1)
-        axes.set_xlim(0, result.seconds)
+        axes.set_xlim(0, report.seconds)
         axes.xaxis.set_major_locator(MaxNLocator(5))
         _legend(axes)
-
-    return draw
-
-
-def memory(mib: Mapping[str, Sequence[float]]) -> Panel:
-    """Plot each role's memory use, sampled every second."""
-
-    def draw(axes: Axes) -> None:
-        for role, values in mib.items():
-            axes.plot(values, color=ROLE_COLOURS.get(role, AMBER), linewidth=1.6, label=role)
-        axes.set(title="Memory under load", xlabel="seconds", ylabel="MiB of one process")
-        axes.set_ylim(bottom=0)
-        axes.margins(x=0)
-        _legend(axes)
-
-    return draw
-
-
-def bars(title: str, unit: str, values: Mapping[str, float], colours: Sequence[str] = (BLUE,), form: str = "{:,.0f}") -> Panel:
-    """Draw a labelled horizontal bar for each of the first `BARS_MAX` values."""
-    shown = dict(list(values.items())[:BARS_MAX])
-
-    def draw(axes: Axes) -> None:
-        drawn = axes.barh(list(shown), list(shown.values()), color=list(colours), height=0.7)
-        axes.bar_label(drawn, [form.format(value) for value in shown.values()], padding=4, fontsize=8, color=INK)
-        axes.set_ylim(max(len(shown), BARS_ROOM_MIN) - 0.4, -0.6)
-        axes.tick_params(axis="y", labelsize=8, length=0)
-        axes.grid(visible=False, axis="y")
-        axes.set(title=title, xlabel=unit)
-        axes.margins(x=0.12)
 
     return draw
 
@@ -246,7 +183,22 @@ def ranking(
         axes.grid(visible=False)
         axes.spines["bottom"].set_visible(False)
         axes.set_title(title, fontsize=9.5)
-        axes.set(xticks=[], xlim=(0, (2.4 if any(ratios) else 1.25) * max(value or 1e-9 for value in values.values())))
+        lengths = [0.0, 1e-9, *filter(None, values.values())]
+        axes.set(xticks=[], xlim=(1.25 * min(lengths), (2.4 if any(ratios) else 1.25) * max(lengths)))
+
+    return draw
+
+
+def explanations(title: str, texts: Mapping[str, str]) -> Panel:
+    """List each text below its bold heading."""
+
+    def draw(axes: Axes) -> None:
+        axes.set_axis_off()
+        axes.set_title(title, fontsize=9.5)
+        style: dict[str, Any] = {"xycoords": "axes fraction", "textcoords": "offset points", "va": "top", "fontsize": 8}
+        for row, (heading, text) in enumerate(texts.items()):
+            axes.annotate(heading, (0, 1), (0, -4 - 40 * row), weight="bold", **style)
+            axes.annotate(textwrap.fill(text, 52), (0, 1), (0, -16 - 40 * row), **style)
 
     return draw
 
@@ -277,46 +229,6 @@ def rate_by_machines(title: str, axis: str, rates: Mapping[int, Sequence[float]]
         axes.legend(loc="upper left", fontsize=8.5)
 
     return draw
-
-
-def cpu_by_partitions(rows: Sequence[BenchResult]) -> Panel:
-    """Plot CPU time per message by role, for each partition count."""
-    names = [str(row.own["partitions"]) for row in rows]
-    used = {role: [getattr(row.cpu_us_per_message, role) or 0.0 for row in rows] for role in ROLE_COLOURS}
-    bases = list(accumulate(used.values(), lambda below, more: [a + b for a, b in zip(below, more, strict=True)]))
-
-    def draw(axes: Axes) -> None:
-        below = [0.0] * len(names)
-        for (role, heights), upto in zip(used.items(), bases, strict=True):
-            drawn = axes.bar(names, heights, bottom=below, width=0.62, color=ROLE_COLOURS[role], label=role)
-            axes.bar_label(drawn, [f"{each:.1f}" for each in heights], label_type="center", color="white", fontsize=9)
-            below = upto
-        _label_heights(axes, below, "{:.1f}")
-        axes.set(title="CPU time per message", xlabel="partitions", ylabel="µs per message, all processes of the role")
-        _legend(axes)
-
-    return draw
-
-
-def rate_by_partitions(rows: Sequence[BenchResult]) -> Panel:
-    """Plot the rate for each partition count."""
-
-    def draw(axes: Axes) -> None:
-        rates = [row.messages_per_s / 1000 for row in rows]
-        axes.bar([str(row.own["partitions"]) for row in rows], rates, width=0.62, color=BLUE)
-        _label_heights(axes, rates, "{:.0f}")
-        machines = max(len(row.settings.get("machines", ())) for row in rows)
-        title = f"Rate on {machines} machines" if machines > 1 else f"Rate, all on the same {rows[0].machine['cores']} cores"
-        axes.set(title=title, xlabel="partitions", ylabel="thousand messages/s")
-
-    return draw
-
-
-def _label_heights(axes: Axes, heights: Sequence[float], form: str) -> None:
-    for position, height in enumerate(heights):
-        axes.annotate(form.format(height), (position, height), (0, 4), textcoords="offset points", ha="center", weight="bold")
-    axes.set_ylim(0, max(heights) * 1.12 or 1)
-    axes.grid(visible=False, axis="x")
 
 
 # ------------------------------------------------------------------ faults
@@ -358,7 +270,6 @@ def strips(
 
 
 def stalls(noun: str, stalls_ms: Sequence[float]) -> Panel:
-    """Plot the stall caused by each fault."""
     faults = range(1, len(stalls_ms) + 1)
 
     def draw(axes: Axes) -> None:
@@ -383,5 +294,4 @@ def stalls(noun: str, stalls_ms: Sequence[float]) -> Panel:
 
 
 def _row_points(axes: Axes, rows: int) -> float:
-    """Return the height in points of one row out of `rows`."""
     return (axes.get_figure(root=True).get_figheight() - 2.2) * 72 / rows  # type: ignore[union-attr]

@@ -14,20 +14,10 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
-from trilogue.bench.harness.redis_process import HOST
-from trilogue.bench.load.endpoint import Endpoint, Labels, LogConnection, Outgoing, ReadBatch, Row, Visitor, WrittenMessages
+from trilogue.bench.load.callers import Endpoint, Labels, LogConnection, Outgoing, ReadBatch, ReadRow, Visitor, WrittenMessages
 from trilogue.bench.output.report import Progress
-from trilogue.bench.peers.peer import (
-    FOLLOWING_WORKLOADS,
-    PARTITIONS,
-    READING_WORKLOADS,
-    Peer,
-    PeerDeployment,
-    free_ports,
-    missing_library,
-    server,
-    wait_until,
-)
+from trilogue.bench.peers.peer import FOLLOWING_WORKLOADS, PARTITIONS, READING_WORKLOADS, Peer, PeerDeployment
+from trilogue.bench.peers.servers import HOST, free_ports, missing_library, server, wait_until
 
 TOPIC: Final = "chat"
 # The JVM settings from Kafka's start script. The script itself is not used, because it opens a JMX port on every interface.
@@ -175,7 +165,7 @@ class _KafkaConnection(LogConnection):
     async def follow(self, written: WrittenMessages) -> AsyncIterator[ReadBatch]:
         from confluent_kafka import TopicPartition
 
-        def rows(messages: Sequence[Any]) -> Iterator[Row]:
+        def rows(messages: Sequence[Any]) -> Iterator[ReadRow]:
             for one in messages:
                 if (error := one.error()) is not None:
                     raise Unavailable(str(error))
@@ -273,7 +263,9 @@ def _leaders(admin: Any, *, syncs: bool) -> list[int]:
 
 
 @contextmanager
-def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator[PeerDeployment]:
+def _deploy(
+    directory: Path, configuration: str, progress: Progress, timeout_s: float = limits.START_TIMEOUT_S
+) -> Iterator[PeerDeployment]:
     from confluent_kafka.admin import AdminClient
 
     jar = _main_jar()
@@ -291,7 +283,7 @@ def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator
             tool = [java, "-XX:TieredStopAtLevel=1", "-cp", f"{jar.parent}/*", "kafka.tools.StorageTool"]
             formatter = server([*tool, "format", "-t", cluster_id, "-c", file], file.with_suffix(".out"))
             formatters.append(stack.enter_context(formatter))
-        wait_until(lambda: all(one.process.poll() is not None for one in formatters), "Kafka's storage")
+        wait_until(lambda: all(one.process.poll() is not None for one in formatters), "Kafka's storage", timeout_s)
         for one in formatters:
             if one.process.returncode:
                 raise one.failure()
@@ -302,7 +294,8 @@ def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator
 
         def leader() -> list[int]:
             admin = AdminClient(dict(settings))
-            return [pids[wait_until(lambda: _leaders(admin, syncs=configuration == "syncing"), "Kafka's topic", servers)[0]]]
+            leaders = wait_until(lambda: _leaders(admin, syncs=configuration == "syncing"), "Kafka's topic", timeout_s, servers)
+            return [pids[leaders[0]]]
 
         leader()
         yield PeerDeployment(Endpoint(partial(_connect, settings)), jar.stem.partition("-")[2], {"server": pids}, leader)

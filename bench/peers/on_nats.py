@@ -11,21 +11,10 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.bench import limits
-from trilogue.bench.harness.redis_process import HOST, find_server
-from trilogue.bench.load.endpoint import Endpoint, Labels, LogConnection, Outgoing, ReadBatch, Row, Visitor, WrittenMessages
+from trilogue.bench.load.callers import Endpoint, Labels, LogConnection, Outgoing, ReadBatch, ReadRow, Visitor, WrittenMessages
 from trilogue.bench.output.report import Progress
-from trilogue.bench.peers.peer import (
-    BULK_WORKLOADS,
-    FOLLOWING_WORKLOADS,
-    READING_WORKLOADS,
-    Peer,
-    PeerDeployment,
-    free_ports,
-    is_program,
-    missing_library,
-    server,
-    wait_until,
-)
+from trilogue.bench.peers.peer import BULK_WORKLOADS, FOLLOWING_WORKLOADS, READING_WORKLOADS, Peer, PeerDeployment
+from trilogue.bench.peers.servers import HOST, find_server, free_ports, is_program, missing_library, server, wait_until
 
 STREAM: Final = "chat"
 INSTALL: Final = "go install github.com/nats-io/nats-server/v2@latest"
@@ -121,7 +110,7 @@ class _NatsConnection(LogConnection):
         await consumer.unsubscribe()
 
     async def follow(self, written: WrittenMessages) -> AsyncIterator[ReadBatch]:
-        def rows(messages: Sequence[Any]) -> list[Row]:
+        def rows(messages: Sequence[Any]) -> list[ReadRow]:
             return [(one.subject.partition(".")[2], one.data, (one.headers or {}).get(written.label)) for one in messages]
 
         async for page in self._pages(written.first_position, written.messages):
@@ -166,7 +155,9 @@ def _configuration(k: int, ports: Sequence[int], routes: Sequence[int], director
 
 
 @contextmanager
-def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator[PeerDeployment]:
+def _deploy(
+    directory: Path, configuration: str, progress: Progress, timeout_s: float = limits.START_TIMEOUT_S
+) -> Iterator[PeerDeployment]:
     binary, free = find_server("nats-server"), free_ports(2 * limits.COPIES)
     assert binary is not None
     ports, routes = free[: limits.COPIES], free[limits.COPIES :]
@@ -178,7 +169,7 @@ def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator
             servers.append(stack.enter_context(server([binary.absolute(), "-c", file], directory / f"n{k}.log")))
 
         def describe() -> tuple[int, str]:
-            return wait_until(lambda: asyncio.run(_ensure_stream(ports)), "the NATS stream", servers)
+            return wait_until(lambda: asyncio.run(_ensure_stream(ports)), "the NATS stream", timeout_s, servers)
 
         leader, version = describe()
         pids = [one.process.pid for one in servers]

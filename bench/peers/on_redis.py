@@ -1,7 +1,7 @@
 """Redis or Valkey: a primary and two replicas, one stream per session, and `WAIT 2` after each write, through redis-py."""
 
-from collections.abc import AsyncIterator, Awaitable, Collection, Iterator, Sequence
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Awaitable, Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -11,13 +11,15 @@ import redis.asyncio
 
 from trilogue.actors.runtime.tasks import for_each
 from trilogue.bench import limits
-from trilogue.bench.harness.redis_process import HOST, find_server, replicated_servers
-from trilogue.bench.load.endpoint import Endpoint, Labels, LogConnection, Outgoing, Visitor
+from trilogue.bench.load.callers import Endpoint, Labels, LogConnection, Outgoing, Visitor
 from trilogue.bench.output.report import Progress
-from trilogue.bench.peers.peer import BULK_WORKLOADS, FOLLOWING_WORKLOADS, Peer, PeerDeployment, is_program, wait_until
+from trilogue.bench.peers.peer import BULK_WORKLOADS, FOLLOWING_WORKLOADS, Peer, PeerDeployment
+from trilogue.bench.peers.servers import HOST, find_server, free_ports, is_program, server, wait_until
 
 REPLICAS: Final = limits.COPIES - 1
 CONNECTIONS_MAX: Final = 1_000  # WAIT blocks its connection, so each caller needs its own
+# Periodic snapshots are off, and a replica's initial sync starts without waiting for other replicas.
+COMMON_SETTINGS: Final = {"save": '""', "repl-diskless-sync-delay": "0"}
 SETTINGS: Final[dict[str, dict[str, str]]] = {"default": {}, "syncing": {"appendonly": "yes", "appendfsync": "always"}}
 
 
@@ -72,8 +74,7 @@ async def _connect(port: int) -> AsyncIterator[LogConnection]:
 
 
 def _binary() -> Path | None:
-    found = find_server() or find_server("valkey-server")
-    return found.absolute() if found else None
+    return find_server() or find_server("valkey-server")
 
 
 def _missing() -> list[str]:
@@ -81,20 +82,42 @@ def _missing() -> list[str]:
 
 
 @contextmanager
-def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator[PeerDeployment]:
-    binary, settings = _binary(), SETTINGS[configuration]
-    assert binary is not None
-    with replicated_servers(binary, directory, settings, REPLICAS) as servers, ExitStack() as stack:
-        client: Any = stack.enter_context(redis.Redis(host=HOST, port=servers[0].port))
+def replicated_servers(
+    binary: Path, directory: Path, settings: Mapping[str, str], replicas: int, timeout_s: float
+) -> Iterator[tuple[int, list[int], str]]:
+    """Run a primary and its replicas. Once these have caught up, yield its port, all PIDs, and the product with its version."""
+    ports = free_ports(1 + replicas)
+    with ExitStack() as stack:
+        servers = []
+        for port in ports:
+            (folder := directory / f"redis-{port}").mkdir()
+            following = {} if port == ports[0] else {"replicaof": f"{HOST} {ports[0]}"}
+            own = {**COMMON_SETTINGS, **settings, **following, "bind": HOST, "port": port}
+            (folder / "server.conf").write_text("".join(f"{name} {value}\n" for name, value in own.items()))
+            servers.append(stack.enter_context(server([binary.absolute(), "server.conf"], folder / "server.log")))
+        client: Any = stack.enter_context(redis.Redis.from_url(f"redis://{HOST}:{ports[0]}"))
 
         def is_replicating() -> bool:
-            _, acknowledged = client.pipeline(transaction=False).incr("probe").wait(REPLICAS, 100).execute()
-            return bool(acknowledged == REPLICAS)
+            with suppress(redis.ConnectionError):
+                # The response may come from another process that has taken the port.
+                if client.info("server")["process_id"] == servers[0].process.pid:
+                    return bool(client.pipeline(transaction=False).incr("probe").wait(replicas, 100).execute()[1] == replicas)
+            return False
 
-        wait_until(is_replicating, "Redis replication")
+        wait_until(is_replicating, "Redis", timeout_s, servers)
         about = client.info("server")
-        version = f"Valkey {about['valkey_version']}" if "valkey_version" in about else str(about["redis_version"])
-        yield PeerDeployment(Endpoint(partial(_connect, servers[0].port)), version, {"server": [one.pid for one in servers]})
+        version = f"Valkey {about['valkey_version']}" if "valkey_version" in about else f"Redis {about['redis_version']}"
+        yield ports[0], [one.process.pid for one in servers], version
+
+
+@contextmanager
+def _deploy(
+    directory: Path, configuration: str, progress: Progress, timeout_s: float = limits.START_TIMEOUT_S
+) -> Iterator[PeerDeployment]:
+    binary = _binary()
+    assert binary is not None
+    with replicated_servers(binary, directory, SETTINGS[configuration], REPLICAS, timeout_s) as (port, pids, version):
+        yield PeerDeployment(Endpoint(partial(_connect, port)), version.removeprefix("Redis "), {"server": pids})
 
 
 REDIS: Final = Peer(

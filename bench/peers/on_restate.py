@@ -1,14 +1,18 @@
 """Runs the actors of `bench calls` on one Restate node.
 
-Restate checks for updates when it starts, even with DO_NOT_TRACK. Its binary therefore runs only in a private network
-namespace, together with everything that connects to it. All ports are free in that namespace.
+Restate checks for updates when it starts, even with DO_NOT_TRACK. Its binary therefore runs only in a network namespace that
+has only loopback, together with everything that connects to it. All ports are free in that namespace.
 """
 
 import asyncio
+import fcntl
 import os
+import shutil
+import socket
+import struct
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
@@ -17,13 +21,9 @@ import psutil
 
 from trilogue.actors.protocol.errors import Unavailable, UsageError
 from trilogue.bench import limits
-from trilogue.bench.harness.private_network import private_network
-from trilogue.bench.harness.redis_process import HOST
-from trilogue.bench.load.chats import Chats, Turn
-from trilogue.bench.load.counters import Counters
-from trilogue.bench.load.subprocesses import BenchSubprocess, Parent
-from trilogue.bench.load.workflows import CallWorkflow, Method
-from trilogue.bench.peers.peer import is_program, missing_library, server, wait_until
+from trilogue.bench.load.calls import CallWorkflow, Counters
+from trilogue.bench.load.driver import BenchSubprocess, Parent
+from trilogue.bench.peers.servers import HOST, is_program, missing_library, server, wait_until
 
 INGRESS: Final = f"http://{HOST}:8080"
 ADMIN: Final = f"http://{HOST}:9070"
@@ -45,7 +45,7 @@ class Restate:
         self._binary = binary
         try:
             command = [*self.launcher, str(binary), "--version"]
-            output = subprocess.run(command, capture_output=True, stdin=subprocess.DEVNULL, timeout=limits.SERVER_TIMEOUT_S)
+            output = subprocess.run(command, capture_output=True, stdin=subprocess.DEVNULL, timeout=limits.STUCK_S)
         except subprocess.TimeoutExpired:
             raise UsageError(f"--restate {binary}: it did not print its version") from None
         printed = (output.stdout or output.stderr).decode(errors="replace").strip()
@@ -54,7 +54,7 @@ class Restate:
             raise UsageError(f"--restate {binary}: it is not restate-server, since --version printed {printed[:200]!r}")
 
     @contextmanager
-    def deployed(self, directory: Path) -> Iterator[dict[str, list[int]]]:
+    def deployed(self, directory: Path, timeout_s: float) -> Iterator[dict[str, list[int]]]:
         """Run the service and a Restate node with its data in `directory`.
 
         Yield the PIDs of both, by role, once calls succeed.
@@ -67,7 +67,7 @@ class Restate:
             server(service, directory / "service.log", self.launcher) as worker,
         ):
             with BenchSubprocess(_register, launcher=self.launcher) as registering:
-                wait_until(lambda: [*registering.reports(0)] or registering.ended, "Restate", [restate, worker])
+                wait_until(lambda: [*registering.reports(0)] or registering.ended, "Restate", timeout_s, [restate, worker])
             children = psutil.Process(worker.process.pid).children(recursive=True)
             yield {"server": [restate.process.pid], "worker": [worker.process.pid, *(child.pid for child in children)]}
 
@@ -90,7 +90,7 @@ async def _register(_: Parent) -> None:
 
     while True:
         with suppress(aiohttp.ClientError):
-            async with aiohttp.ClientSession(raise_for_status=True) as http, connect() as counters:
+            async with aiohttp.ClientSession(raise_for_status=True) as http, connect_counters() as counters:
                 await http.post(f"{ADMIN}/deployments", json={"uri": f"http://{HOST}:{SERVICE_PORT}"})
                 for number in range(PROBED_COUNTERS):
                     await counters.value(f"probe-{number}")
@@ -99,51 +99,79 @@ async def _register(_: Parent) -> None:
 
 
 @asynccontextmanager
-async def connect() -> AsyncIterator[Counters]:
-    """Connect to the counters through Restate's ingress, with one connection for each concurrent call."""
+async def _ingress() -> AsyncIterator[Callable[..., Awaitable[int]]]:
+    """Yield a function that invokes a handler, with one connection for each concurrent call."""
     import aiohttp
 
     # Restate refuses a request that has a content type and no argument.
     connector, skipped = aiohttp.TCPConnector(limit=0), ["Content-Type"]
     async with aiohttp.ClientSession(connector=connector, raise_for_status=True, skip_auto_headers=skipped) as http:
 
-        async def invoke(name: str, handler: str, **argument: Any) -> int:
-            async with http.post(f"{INGRESS}/Counter/{name}/{handler}", **argument) as response:
-                return int(await response.read())
-
-        yield Counters(lambda name: invoke(name, "add", data=b"1", headers=JSON), lambda name: invoke(name, "value"))
-
-
-@asynccontextmanager
-async def connect_workflows() -> AsyncIterator[CallWorkflow]:
-    """Connect to the workflows through Restate's ingress, with one connection for each concurrent call."""
-    import aiohttp
-
-    async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0), raise_for_status=True) as http:
-
-        async def invoke(actor: str, method: Method, parts: int) -> int:
-            async with http.post(f"{INGRESS}/Workflow/{actor}/{method}", data=b"%d" % parts, headers=JSON) as response:
+        async def invoke(path: str, **argument: Any) -> int:
+            async with http.post(f"{INGRESS}/{path}", **argument) as response:
                 return int(await response.read())
 
         yield invoke
 
 
 @asynccontextmanager
-async def connect_chats() -> AsyncIterator[Chats]:
-    """Connect to the chats through Restate's ingress. Its worker keeps no state, so a new one has nothing to load."""
-    import aiohttp
-
-    async with aiohttp.ClientSession(raise_for_status=True) as http:
-
-        async def invoke(name: str, handler: str, argument: object) -> Any:
-            async with http.post(f"{INGRESS}/Chat/{name}/{handler}", json=argument) as response:
-                return await response.json()
-
-        async def turns_from(name: str, handler: str, argument: object) -> list[Turn]:
-            return [Turn(**turn) for turn in await invoke(name, handler, argument)]
-
-        yield Chats(
-            say=lambda name, turn: turns_from(name, "say", vars(turn)),
-            page=lambda name, first: turns_from(name, "page", first),
-            extend=lambda name, turns: invoke(name, "extend", [vars(turn) for turn in turns]),
+async def connect_counters() -> AsyncIterator[Counters]:
+    async with _ingress() as invoke:
+        yield Counters(
+            lambda name: invoke(f"Counter/{name}/add", data=b"1", headers=JSON), lambda name: invoke(f"Counter/{name}/value")
         )
+
+
+@asynccontextmanager
+async def connect_workflows() -> AsyncIterator[CallWorkflow]:
+    async with _ingress() as invoke:
+        yield lambda actor, method, parts: invoke(f"Workflow/{actor}/{method}", data=b"%d" % parts, headers=JSON)
+
+
+# ------------------------------------------------------------------ the private network
+
+
+SIOCSIFFLAGS: Final = 0x8914
+IFF_UP: Final = 1
+READY: Final = "ready\n"
+# Pairs of (`unshare` options, `nsenter` options). The first pair needs privileges, and the second needs user namespaces.
+OPTIONS: Final = (
+    (("--net",), ("--net",)),
+    (("--net", "--map-root-user"), ("--net", "--user", "--preserve-credentials")),
+)
+
+
+@contextmanager
+def private_network(purpose: str) -> Iterator[list[str]]:
+    """Create the namespace, and yield the command that runs a program in it.
+
+    Raises `Unavailable`, with a message that starts with `purpose`, if the namespace cannot be created.
+    """
+    refusal = f"{purpose}, but a network namespace cannot be created"
+    if not (shutil.which("unshare") and shutil.which("nsenter")):
+        raise Unavailable(f"{refusal}: install unshare and nsenter, which are part of util-linux")
+    for creating, entering in OPTIONS:
+        command = ["unshare", *creating, sys.executable, "-c", f"from {__name__} import hold; hold({_namespace()})"]
+        pipe = subprocess.PIPE
+        with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True, process_group=0) as holder:
+            assert holder.stdout is not None
+            if holder.stdout.readline() == READY:
+                yield ["nsenter", f"--target={holder.pid}", *entering, "--"]
+                return
+            _, errors = holder.communicate()
+            reason = errors.strip().rpartition("\n")[2]
+    raise Unavailable(f"{refusal} ({reason}): run as root, or allow unprivileged user namespaces")
+
+
+def hold(outer_namespace: int) -> None:
+    """Bring up loopback in this process's new namespace, and keep the namespace alive until stdin is closed."""
+    if _namespace() == outer_namespace:
+        sys.exit("unshare has not left the current namespace")
+    with socket.socket() as handle:
+        fcntl.ioctl(handle, SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", IFF_UP))
+    print(READY, end="", flush=True)  # noqa: T201
+    sys.stdin.read()
+
+
+def _namespace() -> int:
+    return os.stat("/proc/self/ns/net").st_ino

@@ -1,1 +1,1 @@
-"""The benchmarks: one module for each, or for a closely related pair. Their load generators are in ``loads``."""
+"""The benchmarks. Each describes a `Scenario`, has the runner measure it, and chooses the figures to show."""

@@ -1,191 +1,196 @@
-"""`trilogue bench calls`: measures calls to durable actors, and the same calls on plain Ray and on one Restate node."""
+"""`trilogue bench calls`: calls to durable actors, and the same calls on plain Ray and on one Restate node."""
 
-from collections.abc import Collection, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
+from importlib import metadata
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, Final
 
+from rich.text import Text
+
+from trilogue.actors.protocol.errors import counted
 from trilogue.actors.release import RELEASE
-from trilogue.bench.harness.clients import ClientWork, LocalClients, start_workers
-from trilogue.bench.harness.measure import Bench
-from trilogue.bench.harness.rounds import Rounds, turn_seconds
-from trilogue.bench.harness.system import MeasuredSystem, scratch_directory
-from trilogue.bench.harness.trial import Measurement, Trial, combined, shares_of
-from trilogue.bench.limits import OWN_DEFERRAL_S
-from trilogue.bench.load import chats, counters, workflows
-from trilogue.bench.load.checker import Anomalies
-from trilogue.bench.load.counters import CounterEndpoint
-from trilogue.bench.load.driver import Shape
-from trilogue.bench.load.workflows import WorkflowEndpoint
-from trilogue.bench.output.report import BenchOutcome
-from trilogue.bench.peers import on_ray_actor, on_ray_tasks, on_restate
-from trilogue.bench.scenarios.call_results import CallFigures, ComparedSystems, outcome
-from trilogue.bench.scenarios.call_shapes import (
-    CALLERS,
-    COUNTER_SHAPES,
-    FAN_OUT,
-    READ_ONLY,
-    WARM_UP,
-    WORKFLOW_SHAPES,
-    WORKFLOW_WARM_UP,
+from trilogue.bench import limits
+from trilogue.bench.harness.runner import Bench, Entrant, Scenario, Stage, Trial, shares_of, turn_seconds
+from trilogue.bench.harness.system import LocalClients, scratch_directory
+from trilogue.bench.load.calls import (
+    CounterEndpoint,
+    Method,
+    Unit,
+    WorkflowEndpoint,
+    WorkflowShape,
+    call_counters,
+    call_workflows,
+    connect_counters,
+    connect_workflows,
 )
-from trilogue.bench.scenarios.growing_chat import GROWING_CHAT, ChatResults
-from trilogue.bench.scenarios.loads import calls as counter
-from trilogue.bench.scenarios.loads import growing_chat
-from trilogue.bench.scenarios.loads import workflows as workflow
+from trilogue.bench.load.driver import ClientWork, LoadTarget, Shape
+from trilogue.bench.output import plots
+from trilogue.bench.output.comparison import ComparedSystem, Comparison
+from trilogue.bench.output.report import BenchOutcome, MeasuredRun, Measurement
+from trilogue.bench.peers import on_restate
+from trilogue.bench.peers.on_ray import plain_actor, plain_tasks
 from trilogue.cluster.terminal import write_lines
 
 TRILOGUE, RESTATE, RAY_ACTOR, RAY_TASKS = "trilogue", "Restate", "Ray actor", "Ray tasks"
+UNITS_NOTE: Final = "A workload that begins with steps or children counts those, but its latencies are of whole calls."
 
 
-class _Entry(NamedTuple):
-    """One system's clients for the counters or for the workflows."""
-
-    loads: Sequence[ClientWork]
-    clients: LocalClients
-    warm_up: Shape
-    shapes: Sequence[Shape]
+def _workflow(name: str, title: str, method: Method, *, parts: int, callers: int, unit: Unit) -> WorkflowShape:
+    # Each caller has one session name, from which it derives the names of its new actors.
+    return WorkflowShape(name, title, "workflow", callers, sessions=callers, method=method, parts=parts, unit=unit)
 
 
-class _Measured(NamedTuple):
-    measurements: dict[Shape, Measurement]
-    verdict: Anomalies
+COUNTER_WARM_UP: Final = Shape("warm-up", "warming up", "call", 8, 8)
+COUNTER_SHAPES: Final = (
+    Shape("lone", "1 caller", "call", 1, 1),
+    Shape("callers", "64 callers", "call", 64, 64),
+    Shape("read-only", "64 callers, read-only", "read-only", 64, 64),  # It reads the counters of the preceding workload.
+    Shape("new-actors", "256 callers, 10,000 new actors", "call", 256, 10_000),
+)
+WORKFLOW_WARM_UP: Final = _workflow("warm-up", "warming up", "await_children", parts=2, callers=8, unit="calls")
+FAN_OUT: Final = _workflow("fan-out", "children, 1,000 at once", "gather_children", parts=1_000, callers=1, unit="children")
+WORKFLOW_SHAPES: Final = (
+    _workflow("one-step", "64 callers, 1 step", "run_steps", parts=1, callers=64, unit="calls"),
+    _workflow("five-steps", "64 callers, 5 steps", "run_steps", parts=5, callers=64, unit="calls"),
+    _workflow("three-children", "64 callers, 3 children", "await_children", parts=3, callers=64, unit="calls"),
+    _workflow("lone-steps", "steps, 500 in a row", "run_steps", parts=500, callers=1, unit="steps"),
+    _workflow("lone-children", "children, 200 in a row", "await_children", parts=200, callers=1, unit="children"),
+    FAN_OUT,
+)
+
+
+def calls(
+    bench: Bench, *, restate: Path | None, workloads: Collection[str], seconds: int, processes: int, rounds: int
+) -> BenchOutcome:
+    """Run the named workloads in rounds. Choosing `read-only` also runs `callers`, whose counters it reads."""
+    names = {*workloads, "callers"} if "read-only" in workloads else workloads
+    counters, workflows = ([shape for shape in shapes if shape.name in names] for shapes in (COUNTER_SHAPES, WORKFLOW_SHAPES))
+    with ExitStack() as stack:
+        peer = None if restate is None else stack.enter_context(on_restate.isolated_restate(restate))
+        system, beside = stack.enter_context(bench.system()), None
+        if peer is not None:
+            bench.progress.phase("starting Restate")
+            directory = stack.enter_context(scratch_directory(bench.options))
+            pids = stack.enter_context(peer.deployed(directory, bench.options.timeout_s))
+            beside = partial(LocalClients, pids, peer.launcher)
+        plan = _Plan(bench, system.target, beside, processes, seconds / 3)
+        stages = [stage(shapes) for stage, shapes in ((plan.counters, counters), (plan.workflows, workflows)) if shapes]
+        settings = {"seconds_each": seconds, "processes": processes, "workers": 1}
+        run = bench.run(Scenario(stages, settings, system, seconds=turn_seconds(seconds, rounds), rounds=rounds))
+    return _outcome(run, counters, workflows, "" if peer is None else peer.version)
 
 
 @dataclass(frozen=True, slots=True)
 class _Plan:
-    """The running systems, and what they are to do. `restate` is the place for Restate's clients."""
+    """Builds the two stages. `restate` returns a place for Restate's clients."""
 
     bench: Bench
-    system: MeasuredSystem
-    restate: LocalClients | None
-    tasks: on_ray_tasks.PlainTasks | None
-    rounds: Rounds
-    warm_up_s: float
-    turn_s: float
+    target: LoadTarget
+    restate: Callable[[], LocalClients] | None
     processes: int
+    warm_up_s: float
 
-    def count(self, shapes: Sequence[Shape], actor: on_ray_actor.PlainActor) -> dict[str, _Measured]:
-        """Run the workloads of the counters."""
+    def counters(self, shapes: Sequence[Shape]) -> Stage:
+        warm_up = COUNTER_WARM_UP, self.warm_up_s
+        ours = self._with_worker("calls", self._loads(call_counters, partial(connect_counters, self.target)))
+        entrants = [
+            Entrant(ours, warm_up=warm_up, deferral_s=limits.OWN_DEFERRAL_S),
+            Entrant(self._on_plain_actor(), name=RAY_ACTOR, warm_up=warm_up),
+        ]
+        return Stage(shapes, entrants + self._on_restate(self._loads(call_counters, on_restate.connect_counters), warm_up))
 
-        def entry(endpoint: CounterEndpoint, clients: LocalClients) -> _Entry:
-            return _Entry(shares_of(counters.serve, self.processes, connect=endpoint), clients, WARM_UP, shapes)
+    def workflows(self, shapes: Sequence[Shape]) -> Stage:
+        warm_up = WORKFLOW_WARM_UP, self.warm_up_s
+        ours = self._with_worker("workflows", self._loads(call_workflows, partial(connect_workflows, self.target)))
+        entrants = [Entrant(ours, warm_up=warm_up, deferral_s=limits.OWN_DEFERRAL_S), *self._on_plain_tasks(shapes)]
+        return Stage(shapes, entrants + self._on_restate(self._loads(call_workflows, on_restate.connect_workflows), warm_up))
 
+    def _loads(self, load: ClientWork, connect: CounterEndpoint | WorkflowEndpoint) -> list[ClientWork]:
+        return shares_of(load, self.processes, connect=connect)
+
+    @contextmanager
+    def _with_worker(self, app: str, loads: Sequence[ClientWork]) -> Iterator[Trial]:
         with ExitStack() as stack:
-            entries = {
-                TRILOGUE: entry(partial(counter.connect, self.system.target), self._with_worker(stack, counter.run_worker)),
-                RAY_ACTOR: entry(actor.endpoint, LocalClients({"worker": [actor.pid]})),
-            }
-            if self.restate is not None:
-                entries[RESTATE] = entry(on_restate.connect, self.restate.another())
-            return self._compare(stack, entries, shapes)
+            workers = self.bench.start_workers(stack, LocalClients({}), 1, self.target, app)
+            yield stack.enter_context(self.bench.clients(loads, LocalClients({"worker": workers, **self.target.pids})))
 
-    def run_workflows(self, shapes: Sequence[Shape]) -> dict[str, _Measured]:
-        """Run the workloads with steps and children."""
+    @contextmanager
+    def _on_plain_actor(self) -> Iterator[Trial]:
+        options = self.bench.options
+        with (
+            plain_actor(options.timeout_s, is_own_ray=options.ray_address is None) as (endpoint, pid),
+            self.bench.clients(self._loads(call_counters, endpoint), LocalClients({"worker": [pid]})) as trial,
+        ):
+            yield trial
 
-        def entry(endpoint: WorkflowEndpoint, clients: LocalClients) -> _Entry:
-            return _Entry(shares_of(workflows.serve, self.processes, connect=endpoint), clients, WORKFLOW_WARM_UP, shapes)
+    def _on_plain_tasks(self, shapes: Sequence[Shape]) -> list[Entrant]:
+        if FAN_OUT not in shapes:
+            return []
+        if (endpoint := plain_tasks(is_own_ray=self.bench.options.ray_address is None)) is None:
+            write_lines("trilogue: the fan-out does not run as plain Ray tasks, because Ray has no free CPU", stderr=True)
+            return []
+        clients = self.bench.clients(shares_of(call_workflows, 1, connect=endpoint), LocalClients({}))
+        others, warm_up = [shape.name for shape in shapes if shape != FAN_OUT], replace(FAN_OUT, title="warming up")
+        return [Entrant(clients, name=RAY_TASKS, skips=others, warm_up=(warm_up, self.warm_up_s))]
 
-        with ExitStack() as stack:
-            clients = self._with_worker(stack, workflow.run_worker)
-            entries = {TRILOGUE: entry(partial(workflow.connect, self.system.target), clients)}
-            if self.tasks is not None:
-                loads = shares_of(workflows.serve, 1, connect=self.tasks.endpoint)
-                entries[RAY_TASKS] = _Entry(loads, LocalClients({}), replace(FAN_OUT, title=WARM_UP.title), [FAN_OUT])
-            if self.restate is not None:
-                entries[RESTATE] = entry(on_restate.connect_workflows, self.restate.another())
-            return self._compare(stack, entries, shapes)
-
-    def _with_worker(self, stack: ExitStack, work: ClientWork) -> LocalClients:
-        """Run one worker, and return a place for clients that also measures the worker's processor time."""
-        self.bench.progress.phase("starting the worker")
-        target = self.system.target
-        return LocalClients({"worker": start_workers(stack, LocalClients({}), 1, work, target), **target.pids})
-
-    def _compare(self, stack: ExitStack, entries: dict[str, _Entry], shapes: Sequence[Shape]) -> dict[str, _Measured]:
-        progress, trials = self.bench.progress, dict[str, Trial]()
-
-        def turn(name: str, shape: Shape, seconds: float) -> Measurement:
-            return trials[name].turn(shape, seconds, OWN_DEFERRAL_S if name == TRILOGUE else 0.0)
-
-        for name, entry in entries.items():
-            progress.about = f"{name}: "
-            trials[name] = Trial(stack, entry.loads, entry.clients, progress)
-            turn(name, entry.warm_up, self.warm_up_s)
-        turns = {
-            shape: {name: partial(turn, name, shape, self.turn_s) for name in trials if shape in entries[name].shapes}
-            for shape in shapes
-        }
-        results, measured = self.rounds.run(turns), {}
-        for name, trial in trials.items():
-            verdict = trial.verify()
-            totals = {shape: Measurement.of_turns(results[shape][name]) for shape in entries[name].shapes}
-            measured[name] = _Measured(totals, verdict)
-        return measured
-
-
-def _synced_on(copies: int) -> str:
-    return f"the call and the new state are synced on {copies} {'copy' if copies == 1 else 'copies'}"
-
-
-def _plain_tasks(bench: Bench, shapes: Sequence[Shape]) -> on_ray_tasks.PlainTasks | None:
-    if FAN_OUT not in shapes:
-        return None
-    if (tasks := on_ray_tasks.available(is_own_ray=bench.options.ray_address is None)) is None:
-        write_lines("trilogue: the fan-out does not run as plain Ray tasks, because Ray has no free CPU", stderr=True)
-    return tasks
-
-
-def calls(
-    bench: Bench, *, restate: Path | None, workloads: Collection[str], seconds: int, processes: int, turns: int, rounds: int
-) -> BenchOutcome:
-    """Run the named workloads on trilogue, on plain Ray, and on the Restate binary if one is given, in rounds.
-
-    Choosing the workload `read-only` also runs the workload `callers`, whose counters it reads.
-    """
-    names = {*workloads, CALLERS.name} if READ_ONLY.name in workloads else workloads
-    counter_shapes = [shape for shape in COUNTER_SHAPES if shape.name in names]
-    workflow_shapes = [shape for shape in WORKFLOW_SHAPES if shape.name in names]
-    parts = list[dict[str, _Measured]]()
-
-    def figures(name: str, version: str, result_means: str, chat: ChatResults | None = None) -> CallFigures:
-        own = [part[name] for part in parts if name in part]
-        measurements = {shape: one for part in own for shape, one in part.measurements.items()}
-        return CallFigures(name, version, result_means, measurements, Anomalies.total(part.verdict for part in own), chat)
-
-    def grow(endpoint: chats.ChatEndpoint, launcher: Sequence[str] = ()) -> ChatResults | None:
-        if GROWING_CHAT.name not in names:
-            return None
-        return ChatResults(turns, bench.run(chats.measure, endpoint, turns, seconds, launcher=launcher))
-
-    with ExitStack() as stack:
-        peer = None if restate is None else stack.enter_context(on_restate.isolated_restate(restate))
-        system, beside, plain = stack.enter_context(bench.system()), None, None
-        if peer is not None:
-            bench.progress.phase("starting Restate")
-            directory = stack.enter_context(scratch_directory(bench.options))
-            beside = LocalClients(stack.enter_context(peer.deployed(directory)), peer.launcher)
-        tasks, durable = _plain_tasks(bench, workflow_shapes), 1 if peer is None else 2
-        turn_count = (durable + 1) * len(counter_shapes) + durable * len(workflow_shapes) + (tasks is not None)
-        in_rounds = Rounds(rounds, turn_count, bench.progress)
-        plan = _Plan(bench, system, beside, tasks, in_rounds, seconds / 3, turn_seconds(seconds, rounds), processes)
-        floor = bench.baseline(system.scratch)
-        if counter_shapes:
-            with on_ray_actor.deployed(is_own_ray=bench.options.ray_address is None) as actor:
-                parts.append(plan.count(counter_shapes, actor))
-            plain = figures(RAY_ACTOR, actor.version, "the new state is in the memory of one process")
-        if workflow_shapes:
-            parts.append(plan.run_workflows(workflow_shapes))
-        ours = figures(TRILOGUE, RELEASE, _synced_on(system.target.copies), grow(partial(growing_chat.connect, system.target)))
-        theirs = (
-            None
-            if peer is None
-            else figures(RESTATE, peer.version, _synced_on(1), grow(on_restate.connect_chats, peer.launcher))
+    def _on_restate(self, loads: Sequence[ClientWork], warm_up: tuple[Shape, float]) -> list[Entrant]:
+        return (
+            [] if self.restate is None else [Entrant(self.bench.clients(loads, self.restate()), name=RESTATE, warm_up=warm_up)]
         )
-        floor = floor.merged_with(bench.baseline(system.scratch))
-        settings = {"seconds_each": seconds, "processes": processes, "workers": 1, **system.settings}
-        run = combined(ours.totalled, Anomalies(), floor, system.scratch, settings)
-    of_tasks = None if tasks is None else figures(RAY_TASKS, tasks.version, "the tasks have run, and nothing is stored")
-    return outcome(run, ComparedSystems(ours, theirs, plain, of_tasks), rounds)
+
+
+def _outcome(run: MeasuredRun, counters: Sequence[Shape], workflows: Sequence[Shape], restate_version: str) -> BenchOutcome:
+    ray_version = metadata.version("ray")
+    descriptions = {
+        TRILOGUE: (RELEASE, f"the call and the new state are synced on {limits.COPIES} copies", plots.BLUE),
+        RESTATE: (restate_version, "the call and the new state are synced on 1 copy", plots.QUIET),
+        RAY_ACTOR: (ray_version, "the new state is in the memory of one process", plots.AMBER),
+        RAY_TASKS: (ray_version, "the tasks have run, and nothing is stored", plots.AMBER),
+    }
+    systems = {
+        name: ComparedSystem(name, version, means, run.measured[name], colour)
+        for name, (version, means, colour) in descriptions.items()
+        if name in run.measured
+    }
+    ours, comparison = run.measured[TRILOGUE], Comparison([*counters, *workflows], [*systems.values()], "a result")
+
+    described = {
+        name: {
+            "system": name,
+            "version": system.version,
+            "result_means": system.means,
+            "workloads": [*map(_workload_json, system.measured.values())],
+            "trilogue_ratios": comparison.ratios_json(system),
+        }
+        for name, system in systems.items()
+    }
+
+    # The totals do not mix counters and workflows, because their operations differ.
+    result = run.totalling([ours[shape.name] for shape in counters or workflows]).result(
+        "calls",
+        systems=[described[name] for name in (TRILOGUE, RESTATE) if name in described],
+        ray_actor=described.get(RAY_ACTOR),
+        ray_tasks=described.get(RAY_TASKS),
+    )
+    first = ours.get("callers") or next(iter(ours.values()))
+    summary = f"{first.per_s:,.0f} {_unit(first.shape)}/s ({first.shape.title})"
+    for name, system in systems.items():
+        if ratio := comparison.ratios(system).get(first.shape.name):
+            summary += f", inconclusive against {name}" if ratio.is_tie else f", {ratio.median:.1f} × {name}"
+    notes = [Text(UNITS_NOTE, "dim")] if any(_unit(shape) != "calls" for shape in workflows) else []
+    return run.outcome(
+        result, summary, read=f"{counted(len(run.report.waits_ns), 'result')} checked", **comparison.presentation(*notes)
+    )
+
+
+def _unit(shape: Shape) -> str:
+    return shape.unit if isinstance(shape, WorkflowShape) else "calls"
+
+
+def _workload_json(one: Measurement) -> dict[str, Any]:
+    if not isinstance(one.shape, WorkflowShape):
+        return one.as_json()
+    return one.as_json() | {"sessions": len(one.waits_ns), "unit": one.shape.unit}  # Each call went to a new actor.

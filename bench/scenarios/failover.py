@@ -1,15 +1,13 @@
 """`trilogue bench failover`: kills one actor after another under load, waits for recovery, and measures the stalls.
 
-Victims are chosen from the current `trilogue status`, not by actor name. Rules:
+Victims are chosen from the current `trilogue status`, not by name. Only local Ray actors are signalled, and a suspended one is
+always resumed. The next fault waits until every actor and copy is back, and all messages submitted so far are acked.
 
-1. The next fault waits for full recovery. Each role must have its original number of responding actors, not counting the killed
-   process. Every partition must be open with all its copies. All messages submitted so far must be acked.
-2. Only local Ray actor processes are signalled. A suspended process is always resumed.
-3. A stall starts at the fault. It ends when each of the victim's partitions has acked a message that was submitted after the
-   fault. A stall is never underestimated: timing starts before the signal is sent, and only messages submitted after the signal
-   count.
-4. A partition's epoch never decreases from ack to ack, and a killed writer acks no message submitted after the kill. A
-   violation is a stale ack, which fails the benchmark.
+A *stall* starts at the fault. It ends when each of the victim's partitions has acked a message that was submitted after the
+fault. It is never underestimated: timing starts before the signal is sent, and only messages submitted after the signal count.
+
+A partition's epoch never decreases from ack to ack, and a killed writer acks no message submitted after the kill. A violation
+is a *stale ack*, which fails the benchmark.
 """
 
 import contextlib
@@ -18,8 +16,9 @@ import random
 import signal
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -27,14 +26,13 @@ import psutil
 
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageError, counted
 from trilogue.bench import limits
-from trilogue.bench.harness.measure import Bench, show_progress
+from trilogue.bench.harness.runner import Bench, ClientProcess, Trial
 from trilogue.bench.harness.system import LOOPBACK, MeasuredSystem, is_local
-from trilogue.bench.limits import BODY_BYTES
-from trilogue.bench.load.driver import SteadyReport, send_steadily
-from trilogue.bench.load.subprocesses import BenchSubprocess
+from trilogue.bench.load.driver import SENDING, ProgressUpdate, Shape
+from trilogue.bench.load.sending import SteadyReport, send_steadily
 from trilogue.bench.load.workload import Ints, over_partitions
 from trilogue.bench.output import plots
-from trilogue.bench.output.report import BenchOutcome, Progress, spread
+from trilogue.bench.output.report import BenchOutcome, Measurement, Progress, spread
 from trilogue.cluster.status_types import SystemStatus
 
 VICTIMS = {"session": "the partition's SessionActor", "store": "a store of the partition", "supervisor": "the Supervisor"}
@@ -56,7 +54,7 @@ class FaultTarget(NamedTuple):
     epoch: int = 0
 
 
-class Fault(NamedTuple):
+class Injection(NamedTuple):
     """A kill or pause of one process. The signal was sent between the times `before_ns` and `after_ns`.
 
     `recovery_s` is the time until full recovery, measured from the kill or from the end of the pause.
@@ -74,18 +72,24 @@ def failover(bench: Bench, *, kills: int, kill: str, pause: bool) -> BenchOutcom
         "kill": kill,
         "pause_s": limits.PAUSE_S if pause else 0,
         "sessions": 64,
-        "body_bytes": BODY_BYTES,
+        "body_bytes": limits.BODY_BYTES,
         "outbox": "memory",
         "offered_messages_per_s": limits.OFFERED_PER_S,
         "in_flight_max": limits.IN_FLIGHT_MAX,
         "seed": bench.seed,
     }
     with bench.system() as system:
-        faults = Faults(system, kill, kills, pause=pause, seed=bench.seed)
-        workload = over_partitions(system.partitions, 64, BODY_BYTES, bench.seed, system.prefix)
-        pacing = (limits.OFFERED_PER_S, limits.IN_FLIGHT_MAX)
-        run = bench.measure(system, settings, send_steadily, workload, *pacing, monitor=faults)
-    impact = measure_impact(faults.injected, run.report, np.arange(system.partitions), paused=pause)
+        faults = Faults(system, bench.progress, kill, kills, pause=pause, seed=bench.seed)
+        workload = over_partitions(system.partitions, 64, limits.BODY_BYTES, bench.seed, system.prefix)
+        load = partial(
+            send_steadily,
+            target=system.target,
+            workload=workload,
+            per_s=limits.OFFERED_PER_S,
+            in_flight_max=limits.IN_FLIGHT_MAX,
+        )
+        run = bench.run(bench.sending([load], settings, system, faults={SENDING.name: faults}))
+    impact = measure_impact(faults.injected, run.only.parts[0], np.arange(system.partitions), paused=pause)
     stalls = [
         {
             "victim": fault.victim.name,
@@ -186,7 +190,7 @@ def recovery_problem(status: SystemStatus, before: SystemStatus, copies: int, ki
     return ""
 
 
-def signal_victim(victim: FaultTarget, number: signal.Signals) -> Fault:
+def signal_victim(victim: FaultTarget, number: signal.Signals) -> Injection:
     """Send the signal and record the time before and after. Raises `Unavailable` unless the process is a Ray actor."""
     with contextlib.suppress(psutil.Error):
         if not "".join(psutil.Process(victim.pid).cmdline()[:1]).startswith("ray::"):
@@ -196,30 +200,34 @@ def signal_victim(victim: FaultTarget, number: signal.Signals) -> Fault:
         os.kill(victim.pid, number)
     except OSError as error:
         raise Unavailable(f"{victim.name}, process {victim.pid}, cannot be signalled: {error.strerror}") from None
-    return Fault(victim, before_ns, time.monotonic_ns())
+    return Injection(victim, before_ns, time.monotonic_ns())
 
 
 class Faults:
-    """Injects faults while it monitors a load. `injected` lists the faults so far."""
+    """The `Fault` of this benchmark. `injected` lists the faults so far."""
 
-    def __init__(self, system: MeasuredSystem, kind: str, count: int, *, pause: bool, seed: int) -> None:
-        self.injected: list[Fault] = []
+    def __init__(self, system: MeasuredSystem, progress: Progress, kind: str, count: int, *, pause: bool, seed: int) -> None:
+        self.injected: list[Injection] = []
         self._system = system
+        self._progress = progress
         self._kind = kind
         self._count = count
         self._pause = pause
         self._random = random.Random(seed)
         self._acked_upto_ns = 0
 
-    def __call__(self, worker: BenchSubprocess, progress: Progress) -> None:
+    def __call__(self, trial: Trial, shape: Shape) -> Measurement:
         """Inject all faults. Raises `Unavailable` if the system does not recover."""
-        status = self._system.status()
+        return trial.run(shape, meanwhile=lambda clients: self._inject(*clients))
+
+    def _inject(self, worker: ClientProcess) -> None:
+        status, progress = self._system.status(), self._progress
         progress.phase("waiting for the first acks")
-        self._until_recovered(worker, status, "the start", time.monotonic_ns())
+        self._retry(worker, partial(self._check_recovery, status, "the start", time.monotonic_ns()))
         for index in range(self._count):
             progress.phase(f"{'pausing' if self._pause else 'killing'} a {self._kind}", index, self._count)
             self._wait(worker, self._random.uniform(*limits.STEADY_S))
-            fault = self._signal_next(worker, index)
+            fault = self._retry(worker, partial(self._signal, index))
             if self._pause:
                 try:
                     self._wait(worker, limits.PAUSE_S)
@@ -228,53 +236,45 @@ class Faults:
                         os.kill(fault.victim.pid, signal.SIGCONT)
             since_ns = time.monotonic_ns()
             what = f"{'the pause' if self._pause else 'kill -9'} of {fault.victim.name}"
-            self._until_recovered(worker, status, what, fault.after_ns, 0 if self._pause else fault.victim.pid)
+            self._retry(
+                worker, partial(self._check_recovery, status, what, fault.after_ns, 0 if self._pause else fault.victim.pid)
+            )
             self.injected.append(fault._replace(recovery_s=(time.monotonic_ns() - since_ns) / 1e9))
-        worker.request_stop()
-        show_progress(worker, progress)
+        worker.send(True)
 
-    def _wait(self, worker: BenchSubprocess, seconds: float) -> None:
+    def _wait(self, worker: ClientProcess, seconds: float) -> None:
         """Wait while reading the load's progress reports, so that a failed load raises here."""
         until = time.monotonic() + seconds
         while (left := until - time.monotonic()) > 0:
-            if worker.ended:
-                raise Unavailable("the load finished before all faults were injected: reduce --kills")
             for report in worker.reports(left):
+                if not isinstance(report, ProgressUpdate):
+                    raise Unavailable("the load finished before all faults were injected: reduce --kills")
                 self._acked_upto_ns = report.acked_upto_ns
                 break
 
-    def _polls(self, worker: BenchSubprocess) -> Iterator[bool]:
-        """Yield at each polling interval until the recovery timeout. The value is True for the last poll, and False before."""
+    def _retry[Value](self, worker: ClientProcess, attempt: Callable[[], Value]) -> Value:
+        """Repeat `attempt` while it raises `Unavailable`, for up to `HEALTHY_TIMEOUT_S`."""
         deadline = time.monotonic() + limits.HEALTHY_TIMEOUT_S
         while time.monotonic() < deadline:
-            yield False
+            with contextlib.suppress(Unavailable):
+                return attempt()
             self._wait(worker, limits.POLL_S)
-        yield True
+        return attempt()
 
-    def _signal_next(self, worker: BenchSubprocess, index: int) -> Fault:
-        """Signal the next actor. The status may be stale after the last fault, so retry until it lists a live victim."""
-        for is_last in self._polls(worker):
-            try:
-                victim = choose(self._system.status(), self._kind, index)
-                return signal_victim(victim, signal.SIGSTOP if self._pause else signal.SIGKILL)
-            except Unavailable:
-                if is_last:
-                    raise
-        raise AssertionError("the last poll returns or raises")
+    def _signal(self, index: int) -> Injection:
+        """Signal the next actor. This may fail at first, because the status can be stale after the last fault."""
+        return signal_victim(
+            choose(self._system.status(), self._kind, index), signal.SIGSTOP if self._pause else signal.SIGKILL
+        )
 
-    def _until_recovered(
-        self, worker: BenchSubprocess, before: SystemStatus, what: str, since_ns: int, killed_pid: int = 0
-    ) -> None:
-        for is_last in self._polls(worker):
-            try:
-                why = recovery_problem(self._system.status(), before, self._system.target.copies, killed_pid)
-            except TrilogueError as error:
-                why = str(error)
-            if not why and self._acked_upto_ns > since_ns + MARGIN_NS:
-                return
-            if is_last:
-                why = why or "some messages submitted since then are not acked"
-                raise Unavailable(f"the system had not recovered {limits.HEALTHY_TIMEOUT_S:.0f} s after {what}: {why}")
+    def _check_recovery(self, before: SystemStatus, what: str, since_ns: int, killed_pid: int = 0) -> None:
+        try:
+            why = recovery_problem(self._system.status(), before, self._system.target.copies, killed_pid)
+        except TrilogueError as error:
+            why = str(error)
+        if why or self._acked_upto_ns <= since_ns + MARGIN_NS:
+            why = why or "some messages submitted since then are not acked"
+            raise Unavailable(f"the system had not recovered {limits.HEALTHY_TIMEOUT_S:.0f} s after {what}: {why}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -294,7 +294,9 @@ class FaultImpact:
     stale: list[str]
 
 
-def measure_impact(faults: Sequence[Fault], report: SteadyReport, partition_of: Ints, *, paused: bool = False) -> FaultImpact:
+def measure_impact(
+    faults: Sequence[Injection], report: SteadyReport, partition_of: Ints, *, paused: bool = False
+) -> FaultImpact:
     """Compute the stalls and find stale acks. Message k went to partition ``partition_of[k % len(partition_of)]``.
 
     Raises `Unavailable` if a stall never ended, because a partition acked no message that was submitted after the fault.
@@ -328,7 +330,7 @@ def measure_impact(faults: Sequence[Fault], report: SteadyReport, partition_of: 
     )
 
 
-def _strips(faults: Sequence[Fault], partitions: Ints, acked_ns: Ints, longest_ms: float) -> list[list[float]]:
+def _strips(faults: Sequence[Injection], partitions: Ints, acked_ns: Ints, longest_ms: float) -> list[list[float]]:
     after_ms = min(max(AFTER_MS_MIN, longest_ms * 1.12), AFTER_MS_MAX)
     edges = np.arange(-BEFORE_MS, after_ms + STEP_MS, STEP_MS)
     ends_ns = [*(fault.before_ns for fault in faults[1:]), int(acked_ns[-1])]

@@ -97,7 +97,8 @@ def main():
     from make_golden import pack
 
     from local_system.system import directory_on_disk
-    from trilogue.bench.harness.redis_process import RedisServer, find_server
+    from redis_process import RedisServer
+    from trilogue.bench.peers.servers import find_server
 
     scratch = directory_on_disk("trilogue-eventful-")
     code, root = releases.install(releases.FIRST, scratch / "code"), scratch / "files"

@@ -29,6 +29,10 @@ def unexplained(released, present, manual, changelog):
     """Return the breaks of what the manual shows that the changelog does not name. Docstrings are a part of the manual."""
     lost_keys = [line for line in released - present if line.startswith("json ")]
     broken = [*(line.partition(": ")[2] for line in breaks(released, present)), *lost_keys]
+    # A removed command takes its options and JSON keys along, so the changelog need not list those.
+    commands = {one for one in broken if one.startswith("command ") and not re.search(" (takes|requires|prints) ", one)}
+    benchmarks = {one.replace("command trilogue bench ", "benchmark ") for one in commands}
+    broken = [one for one in broken if not one.startswith(tuple(f"{owner} " for owner in commands | benchmarks))]
     shown = (one for one in broken if re.match(r"python (?!.*\.Limits\b)", one) or has_word(manual, name_in(one)))
     return sorted(one for one in shown if not has_word(changelog, name_in(one)))
 
@@ -55,3 +59,9 @@ def test_a_break_counts_if_the_manual_shows_its_name_and_the_changelog_does_not(
     assert unexplained({promise}, set(), f"Use `{word}`.", f"`{word}_s` is new.") == [promise]
     assert unexplained({promise}, set(), f"Use `{word}`.", f"`{word}` is gone.") == []
     assert unexplained({promise}, set(), "", "") == []
+
+
+def test_naming_a_removed_command_explains_its_options_but_not_those_of_another():
+    released = {"command trilogue a", "command trilogue a takes --to VALUE", "command trilogue b takes --to VALUE"}
+    assert unexplained(released, set(), "a --to", "`a` is gone.") == ["command trilogue b takes --to VALUE"]
+    assert "command trilogue a" in unexplained(released, set(), "a --to", "")

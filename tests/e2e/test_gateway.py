@@ -251,13 +251,3 @@ def test_documented_ray_serve_program_runs_unchanged(system: LocalSystem) -> Non
                 data = (line for line in events.iter_lines() if line.startswith("data:["))
                 assert [next(data), next(data)] == ["data:[1]", "data:[2]"]
             eventually(lambda: http.get("healthz").json()["readers"] == 0, COMMAND_TIMEOUT_S, "the reader has left")
-
-
-@pytest.mark.long
-@pytest.mark.guarantee("G7")
-def test_gateway_benchmark_runs_and_passes_its_checks(system: LocalSystem) -> None:
-    options = "--messages 100 --idle 20 --readers 20 --sessions 50 --seconds 1 --data bench --json all.json --plot all.png"
-    command = [sys.executable, "-m", "trilogue.cluster", "bench", "gateway", *options.split()]
-    subprocess.run(command, env=system.environment, cwd=system.root, check=True)
-    result = json.loads((system.root / "all.json").read_text())
-    assert (result["messages"], result["deliveries"], result["lost"], result["duplicated"]) == (100, 2_000, 0, 0)

@@ -11,7 +11,7 @@ from local_system.redis_system import RedisSystem
 from local_system.system import LocalSystem
 from redis_server import binaries, missing
 from seeds import seed
-from trilogue.bench.harness.redis_process import find_server
+from trilogue.bench.peers.servers import find_server
 
 PARTITIONS = 2
 _campaigns: list[Campaign] = []

@@ -73,7 +73,7 @@ class Cluster(Machines):
         """Return the machines on which a benchmark's client process runs."""
         found = set()
         for machine in self.addresses:
-            look = [SCRIPT, "run", str(machine), "pgrep", "-f", "trilogue.bench.load.subprocesses"]
+            look = [SCRIPT, "run", str(machine), "pgrep", "-f", "trilogue.bench.load.driver"]
             if subprocess.run(look, env=self.environment, stdout=subprocess.DEVNULL).returncode == 0:
                 found.add(machine)
         return found
@@ -114,18 +114,17 @@ def cluster(three_machines: Cluster) -> Iterator[Cluster]:
 
 
 def test_chat_runs_as_a_ray_job_with_a_client_on_each_machine(cluster: Cluster) -> None:
-    result = cluster.job("chat --workloads open-loop --seconds 2 --partitions 1")
+    result = cluster.job("chat --workloads callers --seconds 2 --partitions 1")
     settings = result["settings"]
     assert (settings["nodes"], settings["processes"], settings["machines"], settings["client_machines"]) == (3, 3, HOSTS, HOSTS)
-    _, callers = result["workloads"]
+    [callers] = result["workloads"]
     assert 2 <= callers["seconds"] < RUN_TIMEOUT_S, "the differences between the clocks are not counted"
     assert all(callers["cpu_us_per_operation"][role] > 0 for role in ("client", "session", "store"))
 
 
-def test_scale_divides_its_load_among_the_machines(cluster: Cluster) -> None:
-    result = cluster.bench("scale --partitions 1,2 --messages 100000")
-    assert [(row["partitions"], row["nodes"], row["messages"]) for row in result["rows"]] == [(1, 3, 100_000), (2, 3, 100_000)]
-    assert result["settings"]["client_machines"] == HOSTS
+def test_throughput_divides_its_load_among_the_machines(cluster: Cluster) -> None:
+    result = cluster.bench("throughput --processes 3 --partitions 2 --messages 100000")
+    assert (result["settings"]["nodes"], result["settings"]["client_machines"], result["messages"]) == (3, HOSTS, 100_000)
     assert 0 < result["seconds"] < RUN_TIMEOUT_S, "the differences between the clocks are not counted"
     assert all(used > 0 for used in result["cpu_us_per_message"].values())
     assert [*cluster.root.glob("disks/*/scratch")] == []
@@ -140,14 +139,8 @@ def test_scale_uses_a_growing_number_of_the_machines(cluster: Cluster) -> None:
 
 
 def test_a_benchmark_with_one_client_reports_the_nodes_of_its_system(cluster: Cluster) -> None:
-    result = cluster.bench("divide --messages 1000")
+    result = cluster.bench("throughput --messages 1000")
     assert (result["settings"]["nodes"], result["settings"]["client_machines"]) == (3, HOSTS[:1])
-    assert min(result["memory_mib"].values()) > 0
-
-
-def test_a_benchmark_sees_that_actors_on_other_machines_are_idle(cluster: Cluster) -> None:
-    """Otherwise it would wait for longer than `RUN_TIMEOUT_S`."""
-    assert cluster.bench("finding --sessions 1000")["settings"]["nodes"] == 3
 
 
 def test_a_job_that_kills_processes_uses_a_ray_of_its_own(cluster: Cluster) -> None:

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from local_system.system import directory_on_disk
-from trilogue.bench.peers.comparison import PEERS
+from trilogue.bench.scenarios.peers import PEERS
 
 pytestmark = pytest.mark.long
 
@@ -32,19 +32,12 @@ def bench(arguments):
 
 def test_the_chat_benchmark_runs_every_workload_in_two_processes():
     result = bench("chat --processes 2")
-    lone, callers, *_ = result["workloads"]
     assert [one["workload"] for one in result["workloads"]] == ["lone", "callers", "new-sessions", "history"]
     assert result["settings"]["partitions"] == 1
-    assert [one["percent"] for one in result["open_loop"]] == [10, 50, 80]
-    half = result["open_loop"][1]
-    assert half["operations"] == pytest.approx(callers["operations_per_s"] / 2, abs=2)
-    ratio = half["latency_ms"]["p99"] / lone["latency_ms"]["p50"]
-    assert result["p99_at_half_load_over_lone_p50"] == pytest.approx(ratio, abs=0.01)
 
 
-def test_the_chat_benchmark_runs_the_neighbours_after_another_workload():
-    result = bench("chat --workloads lone,neighbours")
-    assert [one["workload"] for one in result["workloads"]] == ["lone"]
+def test_the_chat_benchmark_runs_the_neighbours():
+    result = bench("chat --workloads neighbours")
     quiet, control, *others = result["neighbours"]
     assert [(one["load"], one["heavy_per_s"]) for one in (quiet, control)] == [("quiet", None), ("busy-core", None)]
     assert [one["load"] for one in others] == ["reads", "pipelined", "large", "new-sessions", "one-way-calls", "bulk"]
@@ -76,7 +69,7 @@ def test_the_calls_benchmark_runs_every_workload():
     result = bench("calls --processes 2 --rounds 1" + (f" --restate {restate}" if restate else ""))
     assert [one["system"] for one in result["systems"]] == ["trilogue", *(["Restate"] if restate else [])]
     ours, plain = (system["workloads"][1]["operations_per_s"] for system in (result["systems"][0], result["ray_actor"]))
-    assert result["ray_actor"]["ratios"]["callers"]["operations_per_s"] == pytest.approx(ours / plain, rel=0.01)
+    assert result["ray_actor"]["trilogue_ratios"]["callers"]["median"] == pytest.approx(ours / plain, rel=0.01)
     counters = ["lone", "callers", "read-only", "new-actors"]
     workflows = ["one-step", "five-steps", "three-children", "lone-steps", "lone-children", "fan-out"]
     for system in (*result["systems"], result["ray_actor"]):
@@ -87,27 +80,10 @@ def test_the_calls_benchmark_runs_every_workload():
     assert [one["operations"] / one["sessions"] for one in (*own[4:], tasks)] == [1, 1, 1, 500, 200, 1_000, 1_000]
     assert result["messages"] == sum(one["operations"] for one in own[:4])
     ratio = own[-1]["operations_per_s"] / tasks["operations_per_s"]
-    assert result["ray_tasks"]["ratios"]["fan-out"]["operations_per_s"] == pytest.approx(ratio, rel=0.01)
+    assert result["ray_tasks"]["trilogue_ratios"]["fan-out"]["median"] == pytest.approx(ratio, rel=0.01)
     if restate:
         ours, theirs = (system["workloads"][1]["operations_per_s"] for system in result["systems"])
-        assert result["ratios"]["callers"]["operations_per_s"] == pytest.approx(ours / theirs, rel=0.01)
-
-
-@pytest.mark.parametrize("others", [[], ["lone"]], ids=["alone", "after another workload"])
-def test_the_calls_benchmark_grows_a_chat_and_loads_it_after_kills(others):
-    restate = shutil.which("restate-server")
-    workloads = ",".join([*others, "growing-chat"])
-    result = bench(f"calls --workloads {workloads} --turns 1100 --rounds 1" + (f" --restate {restate}" if restate else ""))
-    assert all([one["workload"] for one in system["workloads"]] == others for system in result["systems"])
-    ours, *theirs = result["growing_chat"]
-    assert [(one["system"], one["load_ms"]) for one in theirs] == ([("Restate", None)] if restate else [])
-    for one in (ours, *theirs):
-        assert one["turns"] == 1_100
-        assert one["calls_each"] >= 50
-        ratio = one["grown_latency_ms"]["p50"] / one["empty_latency_ms"]["p50"]
-        assert one["grown_p50_over_empty_p50"] == pytest.approx(ratio, abs=0.001)
-    assert ours["load_ms"]["max"] >= ours["load_ms"]["p50"] > 0
-    assert ours["load_over_empty_p50"] == pytest.approx(ours["load_ms"]["p50"] / ours["empty_latency_ms"]["p50"], abs=0.1)
+        assert result["systems"][1]["trilogue_ratios"]["callers"]["median"] == pytest.approx(ours / theirs, rel=0.01)
 
 
 @pytest.mark.parametrize("peer", PEERS, ids=lambda peer: peer.name)

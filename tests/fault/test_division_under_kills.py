@@ -16,7 +16,7 @@ from local_system.waiting import eventually
 from redis_server import missing
 from seeds import seed
 from sizes import full_size
-from trilogue.bench.harness.redis_process import find_server
+from trilogue.bench.peers.servers import find_server
 
 pytestmark = [pytest.mark.part("clusters"), pytest.mark.guarantee("G2", "G3", "G4", "G5", "G12")]
 

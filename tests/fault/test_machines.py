@@ -13,7 +13,7 @@ from local_system.system import COMMAND_TIMEOUT_S, UP_TIMEOUT_S
 from local_system.waiting import eventually
 from redis_server import missing
 from trilogue.actors.protocol.ids import partition_of
-from trilogue.bench.harness.redis_process import find_server
+from trilogue.bench.peers.servers import find_server
 
 pytestmark = [pytest.mark.part("clusters"), pytest.mark.long]
 

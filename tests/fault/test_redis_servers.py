@@ -16,7 +16,7 @@ from local_system.redis_system import PASSWORD, RedisSystem
 from local_system.system import LocalSystem
 from local_system.waiting import eventually
 from redis_server import SERVERS, missing
-from trilogue.bench.harness.redis_process import find_server
+from trilogue.bench.peers.servers import find_server
 
 pytestmark = pytest.mark.long
 

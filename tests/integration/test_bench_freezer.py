@@ -7,13 +7,13 @@ import psutil
 import pytest
 
 from local_system.waiting import eventually
-from trilogue.bench.harness.freezer import Freezer
+from trilogue.bench.harness.fleet import Freezer
 
 pytestmark = pytest.mark.part("programs")
 
 FREEZE_AND_WAIT = """
 import sys
-from trilogue.bench.harness.freezer import Freezer
+from trilogue.bench.harness.fleet import Freezer
 
 freezer = Freezer()
 freezer.add([int(sys.argv[1])])

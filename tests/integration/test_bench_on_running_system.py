@@ -8,17 +8,17 @@ import subprocess
 import sys
 import time
 from multiprocessing import Pipe
+from unittest.mock import Mock
 
 import pytest
 
 from trilogue import Client, SyncClient, launch
-from trilogue.bench.harness import measure
+from trilogue.bench.harness import runner
 from trilogue.bench.harness.baseline import HardwareBaseline
 from trilogue.bench.load import driver
-from trilogue.bench.load.budget import DiskBudget
-from trilogue.bench.load.subprocesses import Parent
+from trilogue.bench.load.driver import DiskBudget, Parent
+from trilogue.bench.load.sending import SendingPlan, send_planned
 from trilogue.bench.load.workload import at_random
-from trilogue.bench.scenarios.loads.throughput import SendingPlan, send_planned
 from trilogue.cli.main import run
 
 pytestmark = pytest.mark.part("programs")
@@ -38,7 +38,7 @@ def system(tmp_path, monkeypatch):
 @pytest.fixture
 def bench(system, tmp_path, monkeypatch):
     """Run a benchmark in this process, without a floor. Return its exit code and its result."""
-    monkeypatch.setattr(measure, "measure_baseline", lambda _, __, body_bytes: HardwareBaseline([1000], [1000], body_bytes))
+    monkeypatch.setattr(runner, "measure_baseline", lambda _, body_bytes, __: HardwareBaseline([1000], [1000], body_bytes))
     monkeypatch.setattr("trilogue.bench.harness.scratch.filesystem_of", lambda _: "ext4")
 
     def measured(arguments):
@@ -60,6 +60,13 @@ def test_a_load_with_a_rate_a_size_and_a_skew_is_timed_up_to_a_reader(bench, cap
     assert "the sessions bench-" in capsys.readouterr().err
 
 
+def test_several_processes_divide_the_messages_the_rate_and_the_sessions(bench):
+    code, result = bench("throughput --rate 201 --seconds 1 --sessions 3 --processes 2")
+    assert (code, result["messages"], result["settings"]["processes"]) == (0, 201, 2)
+    assert result["busiest_session_share"] == pytest.approx(0.5, abs=0.01), "one process has a single session"
+    assert result["follower"]["lag_ms"]["p50"] > 0
+
+
 def test_a_stall_shows_in_every_message_that_was_due_during_it(system, monkeypatch):
     post, posted = Client.post, []
 
@@ -70,12 +77,18 @@ def test_a_stall_shows_in_every_message_that_was_due_during_it(system, monkeypat
         return post(*arguments, **options)
 
     monkeypatch.setattr(Client, "post", stalling)
-    monkeypatch.setattr(driver, "disable_gc", lambda: None)
-    target, plan = driver.LoadTarget(system.address, system.token, 1, {}), SendingPlan(1, 100, 60, 100, 256, seed=1)
+    monkeypatch.setattr(driver, "gc", Mock())
+    target, plan = (
+        driver.LoadTarget(system.address, system.token, 1, {}),
+        SendingPlan(at_random(7, 1, 8, seed=1), 1, 100, 60, 100, seed=1),
+    )
     ours, theirs = Pipe()
     with ours, theirs:
-        report = asyncio.run(send_planned(Parent(ours), target, at_random(7, 1, 8, seed=1), plan, followed_prefix=None))
-    assert (len(report.waits_ns), report.verdict.examples) == (100, [])
+        for request in (driver.CallerJob(driver.SENDING, "job", time.monotonic_ns(), 0), None, None):
+            theirs.send(request)
+        verdicts = asyncio.run(send_planned(Parent(ours), target=target, plan=plan))
+        _, report = theirs.recv(), theirs.recv()
+    assert (len(report.waits_ns), verdicts["job"].examples) == (100, [])
     assert report.waits_ns.min() >= 0.2e9
     with SyncClient(sender="shop", address=system.address) as client:
         client.delete("session-0")
@@ -86,26 +99,14 @@ def small_budget(monkeypatch):
     monkeypatch.setattr(DiskBudget, "of", lambda _: DiskBudget(100_000, "a test"))
 
 
-@pytest.mark.parametrize(
-    "arguments",
-    [
-        "throughput --messages 100 --body-bytes 2000",
-        "throughput --rate 1000",
-        "latency",
-        "table",
-        "export --messages 1000",
-        "catchup --messages 1000",
-        "fanout --readers 1 --processes 1",
-    ],
-)
+@pytest.mark.parametrize("arguments", ["throughput --messages 100 --body-bytes 2000", "throughput --rate 1000"])
 def test_a_load_beyond_the_budget_is_refused(bench, small_budget, arguments, capsys):
     assert bench(arguments) == (2, None)
     assert "disk budget of 97.7 KiB (a test)" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("arguments", ["chat --workloads callers --seconds 600", "catchup --messages 10"])
-def test_a_load_of_unknown_size_fails_at_the_budget(bench, small_budget, arguments, capsys):
-    assert bench(arguments) == (1, None)
+def test_a_load_of_unknown_size_fails_at_the_budget(bench, small_budget, capsys):
+    assert bench("chat --workloads callers --seconds 600") == (1, None)
     assert "has used up the benchmark's disk budget" in capsys.readouterr().err
 
 

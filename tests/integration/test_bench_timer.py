@@ -1,9 +1,11 @@
-"""The timer of the open-loop generator, on the kernel's real clock."""
+"""The timer of `bench throughput --rate`, on the kernel's real clock."""
+
+import time
 
 import pytest
 import uvloop
 
-from trilogue.bench.load.open_loop import KernelTimer
+from trilogue.bench.load.sending import KernelTimer
 
 pytestmark = pytest.mark.part("programs")
 
@@ -12,9 +14,9 @@ def test_kernel_timer_never_wakes_early_and_accepts_a_past_deadline():
     async def lateness():
         timer, late = KernelTimer(), []
         for ahead_ns in (200_000, -1_000_000, 2_000_000):
-            deadline = timer.now_ns() + ahead_ns
+            deadline = time.monotonic_ns() + ahead_ns
             await timer.sleep_until(deadline)
-            late.append(timer.now_ns() - deadline)
+            late.append(time.monotonic_ns() - deadline)
         timer.close()
         return late
 

@@ -13,9 +13,9 @@ from redis import Redis
 
 from local_system.system import directory_on_disk
 from redis_server import NewServer
-from trilogue.bench.load.checker import Anomalies, Ledger, ReadChecker
+from trilogue.bench.load.checker import LogChecker
+from trilogue.bench.load.redis_recipe import RecipeMessage, StreamEntry, connected
 from trilogue.bench.load.workload import at_random
-from trilogue.bench.scenarios.loads.redis_recipe import RecipeAck, StreamEntry, acks_of, connected, recipe_messages_of, rows_in
 from trilogue.cli.main import run
 
 pytestmark = pytest.mark.part("programs")
@@ -40,15 +40,14 @@ def test_redis_recipe_loses_messages_only_if_killed_between_setnx_and_xadd(
 ) -> None:
     children_before = set(psutil.Process().children())
     code = run(
-        ["bench", "redis-recipe", "--messages", "500", "--wait", "1", "--crashes", str(KILLS), "--data", str(place / "data"),
+        ["bench", "redis-recipe", "--messages", "500", "--crashes", str(KILLS), "--data", str(place / "data"),
          "--json", str(place / "recipe.json"), "--plot", str(place / "recipe.png")],
     )  # fmt: skip
     output = capsys.readouterr()
     assert code == 0, output
     result = json.loads((place / "recipe.json").read_text())
     assert (result["lost"], result["duplicated"], result["reordered"], result["unexplained"]) == (0, 0, 0, 0)
-    assert result["settings"]["copies"] == 2
-    assert 0 < result["lonely_ms"]["p50"] <= result["latency_ms"]["p50"]
+    assert (result["messages"], result["settings"]["copies"]) == (500, 1)
     crash = result["crash"]
     assert (crash["kills"], crash["kills_between"]) == (KILLS, EXACT)
     assert crash["lost_between"] == EXACT, "each message that was claimed and not added is permanently lost"
@@ -63,9 +62,9 @@ def test_redis_recipe_loses_messages_only_if_killed_between_setnx_and_xadd(
 def test_checker_detects_stream_entries_that_were_deleted_or_added_externally(new_server: NewServer) -> None:
     server = new_server(appendonly="yes", appendfsync="always")
     workload = at_random(2000, 1, 32, seed=1)
-    messages = recipe_messages_of(workload)
+    messages = [RecipeMessage(session, n, body) for n, (session, body) in enumerate(workload.items(0, 2000), 1)]
 
-    async def store() -> list[RecipeAck]:
+    async def store() -> list[int]:
         async with connected(server.admin_url) as recipe:
             return await recipe.store(messages)
 
@@ -73,13 +72,13 @@ def test_checker_detects_stream_entries_that_were_deleted_or_added_externally(ne
         async with connected(server.admin_url) as recipe:
             return await recipe.read_all("session-0")
 
-    acks = acks_of(workload, messages, dict(enumerate(asyncio.run(store()))), 1)
+    seqs = asyncio.run(store())
 
     def anomalies() -> tuple[int, int]:
-        verdict = Anomalies()
-        reading = ReadChecker(Ledger(workload, 2000, acks).session(0), verdict)
-        reading.take(rows_in(asyncio.run(read())))
-        reading.end()
+        checker = LogChecker(workload, seqs, counts_from_one=True)
+        for entry in asyncio.run(read()):
+            checker.take("session-0", entry.seq, entry.body)
+        verdict = checker.end()
         return verdict.lost, verdict.duplicated
 
     assert anomalies() == (0, 0), "the stream spans more than one page"

@@ -24,13 +24,14 @@ import trimmed_store
 from history_checker.redis_logs import read_redis_store
 from local_system.ports import unused_port
 from local_system.waiting import eventually
+from redis_process import RedisServer
 from redis_server import SERVERS, NewServer, documented_rights
 from redis_store import CLUSTER, DURABLE, JUMP, LOG_ID, RedisStore, fence
 from trilogue.actors.config import Credentials
 from trilogue.actors.journal.control_records import FillRecord, IncarnationRaised, JoinRecord, Position
 from trilogue.actors.journal.identity import read_identity
 from trilogue.actors.journal.media import redis as medium_module
-from trilogue.actors.journal.media.redis import APPEND, read_witness, remove_store, write_witness
+from trilogue.actors.journal.media.redis import APPEND, read_witness, write_witness
 from trilogue.actors.journal.media.redis_address import parse_redis_url
 from trilogue.actors.journal.media.redis_server import RedisConnection
 from trilogue.actors.journal.medium import JournalBroken, JournalFull
@@ -40,7 +41,7 @@ from trilogue.actors.protocol.format.frames import decode_frame
 from trilogue.actors.protocol.format.records import EDIT, RUN
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, tuned
 from trilogue.actors.store.contents import StoreContents
-from trilogue.bench.harness.redis_process import HOST, RedisServer
+from trilogue.bench.peers.servers import HOST
 from trilogue.cluster import launch
 
 IMPATIENT = tuned(hedge_ms=250, member_lag_ms=500, redis_timeout_ms=1_000)
@@ -154,19 +155,6 @@ def test_the_journal_checker_finds_records_and_damage_on_redis_with_its_own_pars
     assert "a damaged payload" in read_redis_store(client, "store-1").torn
     client.flushall()
     assert read_redis_store(client, "store-1").damage == ["0 stores say that they are store-1"]
-
-
-def test_remove_store_deletes_only_that_stores_keys(store: RedisStore) -> None:
-    client = client_of(store.server)
-    client.set("somebody's", "own")
-    place = parse_redis_url(store.server.url)
-    assert remove_store(place, Credentials(), "d" * 32, "store-1") == 0
-    assert remove_store(place, Credentials(), CLUSTER, "store-10") == 0
-    with pytest.raises(ServerUnusable, match=r"keeps the keys .* no permissions to run the 'unlink' command"):
-        remove_store(place, Credentials(), CLUSTER, "store-1")
-    client.execute_command("ACL", "SETUSER", "default", *documented_rights("trilogue bench").split())
-    assert remove_store(place, Credentials(), CLUSTER, "store-1") == 2
-    assert client.keys() == [b"somebody's"]
 
 
 # ---------------------------------------------------------------------- servers that are not durable

@@ -11,9 +11,9 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from local_system.waiting import eventually
+from redis_process import RedisServer
 from redis_server import NewServer, missing
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.bench.harness.redis_process import RedisServer
 
 LOADED_KEYS = 10_000
 DURABLE = {"appendonly": "yes", "appendfsync": "always"}
@@ -41,11 +41,12 @@ def test_an_unknown_setting_gives_a_one_line_error_that_names_the_binary(redis_b
 
 def test_a_server_exits_with_its_parent_process_even_after_kill_9(redis_binary: Path, tmp_path: Path) -> None:
     program = (
-        "import sys, os, signal, pathlib; from trilogue.bench.harness.redis_process import RedisServer\n"
+        "import sys, os, signal, pathlib; from redis_process import RedisServer\n"
         "server = RedisServer(pathlib.Path(sys.argv[1]), pathlib.Path(sys.argv[2]))\n"
         "server.start(); print(server.pid, flush=True); os.kill(os.getpid(), signal.SIGKILL)"
     )
-    done = subprocess.run([sys.executable, "-c", program, redis_binary, tmp_path], capture_output=True, text=True)
+    support = Path(__file__).parents[1] / "support"
+    done = subprocess.run([sys.executable, "-c", program, redis_binary, tmp_path], capture_output=True, text=True, cwd=support)
     pid = int(done.stdout)
     eventually(lambda: not Path(f"/proc/{pid}").exists(), 200.0, "the server has exited")
 

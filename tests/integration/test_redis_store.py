@@ -7,12 +7,12 @@ import pytest
 
 from local_system.bare import BareSystem
 from local_system.waiting import eventually
+from redis_process import RedisServer
 from redis_server import NewServer
 from redis_store import DURABLE
 from trilogue.actors.journal.media.redis import RedisMedium
 from trilogue.actors.journal.medium import JournalBroken
 from trilogue.actors.protocol.errors import LaunchError
-from trilogue.bench.harness.redis_process import RedisServer
 from trilogue.cluster import launch
 
 WAIT_S = 300.0

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from history_checker.redis_logs import read_redis_store
+from redis_process import RedisServer
 from redis_server import NewServer
 from redis_store import DURABLE
 from trilogue.actors.config import Credentials
@@ -16,7 +17,6 @@ from trilogue.actors.journal.media.redis_server import RedisConnection, RedisCon
 from trilogue.actors.journal.medium import JournalBroken, Medium
 from trilogue.actors.protocol.format.compacted_frame import is_compacted
 from trilogue.actors.protocol.format.records import FLOOR, TRIM
-from trilogue.bench.harness.redis_process import RedisServer
 from trimmed_store import Store, run, seqs
 
 MESSAGES = 64  # Messages per frame.

@@ -10,12 +10,12 @@ import json
 from pathlib import Path
 from typing import Any, Protocol
 
+from redis_process import RedisServer
 from trilogue.actors.config import Credentials
 from trilogue.actors.journal.media.files import FilesMedium
 from trilogue.actors.journal.media.redis import RedisMedium, Witness, store_key, write_witness
 from trilogue.actors.journal.media.redis_address import parse_redis_url
 from trilogue.actors.journal.medium import Medium
-from trilogue.bench.harness.redis_process import RedisServer
 from trilogue.testing.memory_medium import MemoryDisk, MemoryMedium
 
 Files = dict[str, bytes]

@@ -13,7 +13,7 @@ from typing import Any
 from local_system.ports import unused_port
 from local_system.waiting import eventually
 from redis_server import missing
-from trilogue.bench.harness.redis_process import find_server
+from trilogue.bench.peers.servers import find_server
 
 DEADLINE_S = 600.0
 

@@ -198,8 +198,7 @@ def _benchmark_keys() -> Iterator[str]:
     for path in (ROOT / "bench").rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr == "result" and node.args:
-                command = node.args[0].value if isinstance(node.args[0], ast.Constant) else "fanout and catchup"
-                yield from (f"benchmark {command} has {keyword.arg}" for keyword in node.keywords if keyword.arg)
+                yield from (f"benchmark {node.args[0].value} has {keyword.arg}" for keyword in node.keywords if keyword.arg)
 
 
 def current() -> set[str]:

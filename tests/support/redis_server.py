@@ -1,6 +1,6 @@
 """Fixtures that find Redis binaries and start real servers with given settings.
 
-`trilogue.bench.harness.redis_process` manages the process itself. The fixtures are available to every test::
+`redis_process` manages the process itself. The fixtures are available to every test::
 
     def test_a_killed_server_keeps_acked_data(new_server: NewServer) -> None:
         server = new_server(appendonly="yes", appendfsync="always", maxmemory_policy="noeviction")
@@ -23,7 +23,8 @@ from pathlib import Path
 import pytest
 import redis
 
-from trilogue.bench.harness.redis_process import RedisServer, find_server
+from redis_process import RedisServer
+from trilogue.bench.peers.servers import find_server
 
 SERVERS = ("redis-server", "valkey-server")
 """Redis 7.0, which lacks WAITAOF, and Valkey 7.2 or newer, which supports it."""

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from redis_process import RedisServer
 from trilogue.actors.config import Credentials
 from trilogue.actors.journal.control_records import (
     Entry,
@@ -24,7 +25,6 @@ from trilogue.actors.journal.media.redis import RedisMedium
 from trilogue.actors.journal.media.redis_address import parse_redis_url
 from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
-from trilogue.bench.harness.redis_process import RedisServer
 
 LOG_ID = 0x1122334455667788
 CLUSTER = "c" * 32

@@ -40,9 +40,9 @@ def test_figures_have_three_significant_digits():
 
 
 def test_a_failed_run_stops_the_pages_and_is_the_only_one_that_is_repeated(tmp_path, monkeypatch):
-    planned = {name: Run(f"trilogue bench {name}") for name in ("table", "export")}
+    planned = {name: Run(f"trilogue bench {name}") for name in ("idle", "sessions")}
     planned["script"] = Run("tests/support/script.py")
-    started, written, failing = [], [], {"export", "tests/support/script.py"}
+    started, written, failing = [], [], {"sessions", "tests/support/script.py"}
 
     def run_python(arguments, log):
         started.append(name := arguments[3] if arguments[1:] else arguments[0])
@@ -61,7 +61,7 @@ def test_a_failed_run_stops_the_pages_and_is_the_only_one_that_is_repeated(tmp_p
     failing.clear()
     assert make_figures() == (0, 2, 1)
     assert written == [{"ms": 3}]
-    planned["table"] = Run("trilogue bench table --messages 5")
+    planned["idle"] = Run("trilogue bench idle --seconds 5")
     assert make_figures() == (0, 1, 2)
     monkeypatch.setattr(runs, "RELEASE", "next")
     assert make_figures() == (0, 3, 3)

@@ -28,7 +28,6 @@ import logging
 import os
 import threading
 from collections.abc import Iterator, Sequence
-from itertools import batched
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -64,7 +63,6 @@ logger = logging.getLogger(__name__)
 
 WITNESS_FORMAT: Final = 1
 ID_CHARACTERS: Final = 12
-KEYS_AT_ONCE: Final = 1000
 _ENDS: Final = "the store exits, and reads its server again when it restarts"
 
 # Each script takes the store's hash as its first key and the owner as its first argument, and returns 1 or a refusal reason.
@@ -628,28 +626,3 @@ def check_server(address: RedisAddress, credentials: Credentials, cluster: str, 
             check_replicas(server.link, credentials, timeout_ms)
         except RedisConnectionLost as lost:
             raise ServerUnusable(str(lost)) from None
-
-
-def remove_store(address: RedisAddress, credentials: Credentials, cluster: str, name: str) -> int:
-    """Permanently remove the keys of the store `name` and return their count. Raises `ServerUnusable`.
-
-    No process may be using the store. Unlike a store, this needs the right to UNLINK.
-    """
-    key = store_key(cluster, name)
-    link = CheckedRedisServer.reach(address, credentials, key.encode(), DEFAULT_LIMITS.redis_timeout_ms).link
-
-    def ask(*command: Word) -> Any:
-        if isinstance(response := link.ask(*command), RedisErrorReply):
-            raise ServerUnusable(f"{address.shown} keeps the keys {key}*: {response.text}")
-        return response
-
-    try:
-        identity, segments = ask("HMGET", key, "identity", "segments")
-        if segments is None:
-            return 0
-        keys = [*(_key_of_segment(key, _store_in(identity), number) for number in range(1, int(segments) + 1)), key]
-        return sum(ask("UNLINK", *some) for some in batched(keys, KEYS_AT_ONCE, strict=False))
-    except RedisConnectionLost as lost:
-        raise ServerUnusable(str(lost)) from None
-    finally:
-        link.close()

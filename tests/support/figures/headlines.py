@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from trilogue.bench.output.ratios import RoundRatio
+from trilogue.bench.output.report import RoundRatio
 
 Json = Mapping[str, Any]
 NAMES = {"nats": "NATS", "kafka": "Kafka", "redis": "Redis"}

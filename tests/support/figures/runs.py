@@ -12,9 +12,9 @@ from typing import Any
 
 from figures import RESULT_MARK
 from trilogue.actors.release import RELEASE
-from trilogue.bench.harness.redis_process import find_server
 from trilogue.bench.load.machine import machine_facts
-from trilogue.bench.peers.comparison import PEERS
+from trilogue.bench.peers.servers import find_server
+from trilogue.bench.scenarios.peers import PEERS
 
 ROOT = Path(__file__).resolve().parents[3]
 

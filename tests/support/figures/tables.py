@@ -7,7 +7,7 @@ from figures.headlines import NAMES, headlines, ratio_in
 from figures.runs import Results
 from trilogue.actors.release import RELEASE
 from trilogue.bench.cli import COUNTER_WORKLOADS, WORKFLOW_WORKLOADS
-from trilogue.bench.output.ratios import RoundRatio
+from trilogue.bench.output.report import RoundRatio
 
 Paragraphs = Iterator[str]
 Json = Mapping[str, Any]

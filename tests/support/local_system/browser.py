@@ -3,7 +3,7 @@
 from typing import Any
 
 from redis_server import missing
-from trilogue.bench.harness.redis_process import find_server
+from trilogue.bench.peers.servers import find_server
 
 
 def chromium() -> dict[str, Any]:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from local_system.waiting import eventually
 from redis_server import missing
-from trilogue.bench.harness.redis_process import find_server
+from trilogue.bench.peers.servers import find_server
 from trilogue.cluster.config.ports import choose_ports
 
 START_DEADLINE_S = 60

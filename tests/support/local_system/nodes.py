@@ -5,8 +5,11 @@ system is up, and exits when its standard input is closed.
 """
 
 import contextlib
+import logging
+import shutil
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -14,10 +17,54 @@ import psutil
 
 from local_system.system import COMMAND_TIMEOUT_S, UP_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
-from trilogue.bench.harness.system import simulated_nodes
+from trilogue.actors.protocol.errors import LaunchError
+from trilogue.client.connection.discovery import RAY_NAMESPACE
 from trilogue.cluster import launch
+from trilogue.cluster.on_ray.head import OBJECT_STORE_BYTES, ensure_ray_token, environment_of, head_environment, short_temp_dir
+from trilogue.cluster.on_ray.ray_start import with_chosen_agent_ports, without_unused_processes
 
 UP = "up"
+
+
+@contextlib.contextmanager
+def simulated_nodes(count: int, directory: Path) -> Iterator[None]:
+    """Run a local Ray cluster of `count` nodes during the `with` block, and connect this process to it. Raises `LaunchError`.
+
+    The cluster's ports accept only local connections and require a token.
+    """
+    temp_dir = short_temp_dir()
+    environment = head_environment(ensure_ray_token(directory))
+    # Ray writes the newest cluster's address under RAY_TMPDIR. Use a private directory, so that other programs do not find this
+    # cluster through `address="auto"`.
+    (temp_dir / "ray").mkdir()
+    environment["RAY_TMPDIR"] = str(temp_dir)
+    with contextlib.ExitStack() as ends:
+        ends.callback(shutil.rmtree, temp_dir, ignore_errors=True)
+        ends.enter_context(environment_of(environment))
+        import ray
+        from ray.cluster_utils import Cluster
+
+        if ray.is_initialized():
+            raise LaunchError("this process is already connected to Ray: start the simulated cluster from another process")
+        nodes = Cluster()
+        ends.callback(nodes.shutdown)
+        try:
+            with without_unused_processes(), with_chosen_agent_ports():
+                for _ in range(count):
+                    nodes.add_node(
+                        wait=True,
+                        node_ip_address="127.0.0.1",
+                        num_cpus=1,
+                        object_store_memory=OBJECT_STORE_BYTES,
+                        include_dashboard=False,
+                        include_log_monitor=False,
+                        temp_dir=str(temp_dir),
+                    )
+            ray.init(address=nodes.address, namespace=RAY_NAMESPACE, log_to_driver=False, logging_level=logging.ERROR)
+        except Exception as error:
+            raise LaunchError(f"{count} Ray nodes did not start: {' '.join(str(error).split())[:300]}") from None
+        ends.callback(ray.shutdown)
+        yield
 
 
 class SystemOnNodes(LocalSystem):

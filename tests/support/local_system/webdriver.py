@@ -16,7 +16,7 @@ import httpx
 from local_system.ports import unused_port
 from local_system.waiting import eventually
 from redis_server import missing
-from trilogue.bench.harness.redis_process import find_server
+from trilogue.bench.peers.servers import find_server
 
 DEADLINE_S = 180
 SCRIPT_DEADLINE_S = 900

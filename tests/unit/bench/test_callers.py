@@ -1,7 +1,6 @@
-"""The checker, the closed loops and the open-loop generator of `bench chat` and `bench peers`, without processes."""
+"""The checker and the closed loops of `bench chat` and `bench peers`, without processes."""
 
 import asyncio
-import heapq
 import itertools
 import time
 from collections import Counter
@@ -9,17 +8,11 @@ from collections import Counter
 import numpy as np
 import pytest
 
-from trilogue.bench.harness.trial import HISTORY
-from trilogue.bench.load import open_loop
-from trilogue.bench.load.callers import ReadingShare, Receipts, Share
+from trilogue.bench.load.callers import HISTORY, ReadBatch, ReadingShare, Receipts, Share
 from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.driver import CallerJob, Shape
-from trilogue.bench.load.endpoint import ReadBatch
-from trilogue.bench.load.traffic import TRAFFIC
-from trilogue.bench.load.workload import Noise
-from trilogue.bench.peers.comparison import COLD_READS
-
-MS = 1_000_000
+from trilogue.bench.load.workload import TRAFFIC, Noise
+from trilogue.bench.scenarios.peers import COLD_READS
 
 
 def new_receipts():
@@ -194,66 +187,3 @@ def test_generated_orders_have_their_events_in_order_and_get_new_names_in_each_c
     events = [kind for name, kind in zip(first, kinds, strict=True) if name == first[0]]
     assert events == ["placed", "reserved", "paid", "packed", "shipped"]
     assert max(Counter(first + again).values()) == 5
-
-
-def test_send_times_have_the_requested_rate_and_exponentially_distributed_gaps():
-    offsets = open_loop.schedule(2_000, 5, seed=1)
-    gaps = np.diff(offsets)
-    assert len(offsets) == 10_000
-    assert 0 <= offsets[0] <= offsets[-1] < 5_000 * MS
-    assert gaps.min() >= 0
-    assert (gaps.mean(), gaps.std()) == pytest.approx((MS / 2, MS / 2), rel=0.05)
-    assert offsets == open_loop.schedule(2_000, 5, seed=1) != open_loop.schedule(2_000, 5, seed=2)
-
-
-class SteppedClock:
-    """A fake clock that jumps to the next deadline whenever all tasks are waiting."""
-
-    def __init__(self):
-        self.now, self.sleepers, self.order = 0, [], itertools.count()
-
-    def now_ns(self):
-        return self.now
-
-    async def sleep_until(self, moment_ns):
-        cold = asyncio.Event()
-        heapq.heappush(self.sleepers, (moment_ns, next(self.order), cold))
-        await cold.wait()
-
-    async def drive(self, coroutine):
-        task = asyncio.create_task(coroutine)
-        while not task.done():
-            for _ in range(30):
-                await asyncio.sleep(0)
-            if self.sleepers:
-                moment_ns, _, cold = heapq.heappop(self.sleepers)
-                self.now = max(self.now, moment_ns)
-                cold.set()
-        return task.result()
-
-
-def generate_ms(clock, request, *bound):
-    """Run one request every 10 ms, and return the latencies and delays in milliseconds."""
-    series = asyncio.run(clock.drive(open_loop.generate([k * 10 * MS for k in range(1, 7)], request, clock, *bound)))
-    return [[ns / MS for ns in one] for one in series]
-
-
-@pytest.mark.parametrize(("in_flight_max", "delays"), [(100, [0] * 6), (1, [0, 0, 25, 15, 5, 0])])
-def test_system_stall_adds_latency_to_every_request_due_during_it(in_flight_max, delays):
-    clock = SteppedClock()
-
-    async def request(k):
-        if 20 * MS <= clock.now < 55 * MS:
-            await clock.sleep_until(55 * MS)
-
-    assert generate_ms(clock, request, in_flight_max) == [[0, 35, 25, 15, 5, 0], delays]
-
-
-def test_load_generator_stall_counts_as_latency():
-    clock = SteppedClock()
-
-    async def request(k):
-        if k == 1:
-            clock.now += 35 * MS
-
-    assert generate_ms(clock, request) == [[0, 35, 25, 15, 5, 0], [0, 0, 25, 15, 5, 0]]

@@ -4,7 +4,6 @@ import io
 import json
 import subprocess
 from collections.abc import Callable
-from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -18,16 +17,25 @@ from trilogue.actors.protocol.errors import DirectoryUnusable, Unavailable
 from trilogue.actors.runtime.locks import lock_directory
 from trilogue.bench.cli import app
 from trilogue.bench.harness import scratch, system
-from trilogue.bench.harness.measure import Bench
+from trilogue.bench.harness.baseline import HardwareBaseline, measure_baseline
 from trilogue.bench.harness.scratch import SCRATCH_MARK
-from trilogue.bench.harness.system import MeasuredSystem, SystemOptions, pids_by_role, scratch_directory
+from trilogue.bench.harness.system import SystemOptions, pids_by_role, scratch_directory
 from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.driver import Report
 from trilogue.bench.load.machine import commit
 from trilogue.bench.output import plots
-from trilogue.bench.output.conditions import with_conditions
-from trilogue.bench.output.report import BaselineFigures, BenchOutcome, BenchResult, CpuUs, Latency, show, spread, write_json
-from trilogue.bench.scenarios import floor, redis_recipe
+from trilogue.bench.output.report import (
+    BaselineFigures,
+    BenchOutcome,
+    BenchResult,
+    CpuUs,
+    Latency,
+    show,
+    spread,
+    with_conditions,
+    write_json,
+)
+from trilogue.bench.scenarios import redis_recipe
 from trilogue.cli.main import run
 from trilogue.cluster.files import PROGRAM, RayRun, RunFile
 from trilogue.cluster.health import kinds
@@ -50,36 +58,35 @@ from trilogue.cluster.health import kinds
         ("throughput --json /", "is not a writable file"),
         ("throughput --address 127.0.0.1:1 --data here", "leave out --address"),
         ("throughput --address 127.0.0.1:1 --partitions 2", "leave out --address"),
-        ("throughput --store h:1", "--store: give at most 3, each as redis"),
         ("throughput --outbox /dev/null", "name a new file"),
-        ("scale --partitions 1,x", "like 1,2,4,8"),
-        ("scale --partitions 1,0", "like 1,2,4,8"),
         ("scale --machines 3,65", "from 1 to 64, like 3,6,12"),
-        ("scale --machines 3 --messages 10", "--machines is for comparing machines, and --messages"),
-        ("scale --control --nodes 2", "--control is for comparing machines"),
         ("scale --control --cores 0 --machines 3", "a multiple of the smallest"),
         ("scale --control --cores 0 --machines 3,7", "a multiple of the smallest"),
         ("scale --cores 0.01", "at least 0.05"),
         ("scale --cores nan", "at least 0.05"),
         ("scale --workloads send", "not one of sends, calls, pipelined"),
-        ("scale --nodes 0", "--nodes"),
-        ("scale --processes 3 --sessions 2", "raise --sessions"),
-        ("fanout --readers 3 --processes 4", "--processes 4"),
-        ("catchup --rate 0", "--rate"),
+        ("throughput --processes 3 --sessions 2", "raise --sessions"),
+        ("throughput --processes 3 --rate 2 --seconds 1", "each needs a session and a message"),
+        ("throughput --processes 2 --skew 1", "--skew applies to a single client"),
+        ("throughput --processes 2 --outbox file", "--outbox FILE applies to a single client"),
+        ("throughput --timeout 0", "--timeout"),
+        ("throughput --ray-address=", "--ray-address is empty"),
+        ("throughput --address 127.0.0.1:1 --ray-address 127.0.0.1:1", "leave out --address"),
+        ("failover --ray-address 127.0.0.1:1", "on this machine alone: leave out --ray-address"),
+        ("latency", "`bench latency` was removed: use `bench chat --workloads lone`"),
+        ("gateway --messenger", "`bench gateway` was removed"),
+        ("scale --machines 3,x", "like 3,6,12"),
+        ("chat --workloads lone,neighbours", "name it alone"),
         ("idle --seconds 0", "--seconds"),
         ("sessions --sessions 99", "--sessions"),
         ("failover --kills 0", "--kills"),
         ("failover --kill raylet", "'raylet' is not one of"),
-        ("replay nowhere.jsonl", "nowhere.jsonl does not exist"),
-        ("redis-recipe --wait 5", "--wait"),
         ("chat --workloads lone,pipelined", "'pipelined' is not one of lone, callers"),
         ("chat --workloads neighbours --address 127.0.0.1:1", "leave out --address"),
         ("chat --processes 0", "--processes"),
         ("chat --seconds 0", "--seconds"),
         ("chat --address 127.0.0.1:1 --partitions 2", "leave out --address"),
         ("calls --workloads history", "'history' is not one of lone, callers, read-only"),
-        ("calls --turns 10", "add --workloads growing-chat"),
-        ("calls --workloads growing-chat --turns 0", "--turns"),
         ("calls --restate nowhere", "is not an executable file"),
         ("peers --peers pulsar", "'pulsar' is not one of trilogue, nats"),
         ("peers --configurations fast", "--configurations"),
@@ -120,15 +127,14 @@ def test_missing_redis_server_prints_install_advice(
 
 
 @pytest.mark.parametrize("command", get_group(app).commands)
-def test_each_command_passes_valid_options_to_its_scenario(command, monkeypatch, capsys, tmp_path):
+def test_each_command_passes_valid_options_to_its_scenario(command, monkeypatch, capsys):
     def refuse():
         raise Unavailable("the scenario asked for a directory")
 
     monkeypatch.setattr(system, "check_platform", refuse)
+    monkeypatch.setattr("trilogue.bench.harness.cluster_machines.check_platform", refuse)
     monkeypatch.setenv("REDIS_SERVER", "redis-server")
-    conversation = tmp_path / "conversation.jsonl"
-    conversation.write_text('{"session": "room", "sender": "alice", "sent_at": 0, "text": "hello"}')
-    assert run(["bench", command, *([str(conversation)] if command == "replay" else [])]) == 1
+    assert run(["bench", command, "--timeout", "5m"]) == 1
     assert "the scenario asked for a directory" in capsys.readouterr().err
 
 
@@ -182,27 +188,23 @@ def test_only_processes_on_this_machine_are_counted() -> None:
     assert pids_by_role(status) == {"session": [1], "store": []}
 
 
-def test_benchmark_fails_if_a_spare_replaced_a_redis_store_during_the_run(tmp_path: Path) -> None:
-    def checked(*members: str) -> None:
-        status: dict[str, Any] = {"partitions": [{"stores": list(members)}]}
-        MeasuredSystem(None, 1, 1, tmp_path, lambda: status, on_redis=("store-3",)).check_replicas()  # type: ignore[arg-type]
-
-    checked("store-1", "store-2", "store-3")
-    with pytest.raises(Unavailable, match="store-3 was replaced by a spare store during the run"):
-        checked("store-1", "store-2", "store-4")
-
-
-def test_the_floor_benchmark_leaves_no_files_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(floor, "scratch_directory", lambda _: nullcontext(tmp_path))
-
-    class Progress:
-        def phase(self, name: str) -> None:
-            assert name == "measuring the floor"
-
-    outcome = floor.floor(Bench(SystemOptions(), 1, Progress()), alone_s=0.01)  # type: ignore[arg-type]
-    assert outcome.result.floor.latency_ms_p50 > 0
-    assert outcome.result.messages_per_s > 0
+def test_the_floor_leaves_no_files_behind(tmp_path: Path) -> None:
+    floor = measure_baseline(tmp_path, 256, timeout_s=600, part_s=0.01)
+    assert min(floor.small_frames_ns) > 0
+    assert floor.messages > 0
     assert list(tmp_path.iterdir()) == []
+
+
+def test_a_start_waits_as_long_as_the_timeout_says(monkeypatch, capsys, tmp_path):
+    def launch(*, timeout_s, **_):
+        raise Unavailable(f"not started within {timeout_s:g} s")
+
+    monkeypatch.setattr(scratch, "filesystem_of", lambda _: "ext4")
+    monkeypatch.setattr("trilogue.cluster.launch", launch)
+    for command in ("throughput", "peers --peers trilogue"):
+        monkeypatch.setattr("trilogue.bench.harness.runner.measure_baseline", lambda *_: HardwareBaseline([1], [1]))
+        assert run(["bench", *command.split(), "--timeout", "10m", "--data", str(tmp_path)]) == 1
+        assert "not started within 600 s" in capsys.readouterr().err
 
 
 # ------------------------------------------------------------------ output
@@ -291,8 +293,7 @@ def test_percentiles_round_up_to_an_observed_latency() -> None:
 
 
 WAITS = np.random.default_rng(1).integers(1_000_000, 9_000_000, 5000)
-REPORT = Report(messages=1000, seconds=0.01, cpu_s={}, verdict=Anomalies(), timed_every=16, acked_ns=WAITS)
-ROWS = [result(own={"partitions": count}) for count in (1, 2)]
+REPORT = Report(messages=1000, seconds=0.01, cpu_s={}, verdict=Anomalies(), acked_ns=WAITS)
 
 
 @pytest.mark.parametrize(
@@ -301,10 +302,9 @@ ROWS = [result(own={"partitions": count}) for count in (1, 2)]
         ([plots.percentiles({"full load": WAITS, "floor": WAITS // 9})], "full load"),
         ([plots.percentiles({"one": WAITS[:1], "none": WAITS[:0]})], "percentile"),
         (
-            [plots.over_time(result(), REPORT), [plots.bars("Sessions", "messages", {"tea ☕": 3})] * 2],
+            [plots.over_time(REPORT), [plots.ranking("MiB", {"grown": 3, "shrunk": -1, "unknown": None})] * 2],
             "Acks over time",
         ),
-        ([plots.cpu_by_partitions(ROWS), plots.rate_by_partitions(ROWS)], "CPU time per message"),
         (
             [
                 plots.strips("kill", [[40.0, 0.0, float("nan")]] * 60, 10, 10, 4000, [9.0] * 60),

@@ -3,13 +3,14 @@
 import asyncio
 import collections
 import itertools
+from functools import partial
 
 import pytest
 
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.bench.harness.private_network import private_network
-from trilogue.bench.load.counters import Counters, CounterShare, ExpectedCounts
+from trilogue.bench.load.calls import CallShare, ExpectedCounts
 from trilogue.bench.load.driver import CallerJob, Shape
+from trilogue.bench.peers.on_restate import private_network
 from virtual_time import monotonic_ns
 
 
@@ -23,7 +24,7 @@ def test_a_wrong_counter_value_is_reported_as_one_loss_or_one_duplicate(second_a
         return counts[name]
 
     tally, job = ExpectedCounts(), CallerJob(Shape("", "", "call", 4, 8), "c", monotonic_ns(), 0.02)
-    sample = asyncio.run(CounterShare(Counters(add, add), tally, job, 0, 1).run())
+    sample = asyncio.run(CallShare(job, 0, 1, add, partial(tally.check, 1)).run())
     assert (tally.verdict.lost, tally.verdict.duplicated) == expected
     assert sample.messages == counts.total() + 1 - second_adds
 

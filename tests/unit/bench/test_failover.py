@@ -13,13 +13,13 @@ import pytest
 
 from trilogue.actors.protocol.errors import Unavailable, UsageError
 from trilogue.bench.load.checker import Anomalies
-from trilogue.bench.load.driver import SteadyReport
+from trilogue.bench.load.sending import SteadyReport
 from trilogue.bench.scenarios.failover import (
     BEFORE_MS,
     MS,
-    Fault,
     FaultImpact,
     FaultTarget,
+    Injection,
     choose,
     measure_impact,
     recovery_problem,
@@ -123,12 +123,12 @@ def report(told: Told) -> SteadyReport:
     )  # fmt: skip
 
 
-def kill(before: float, after: float | None = None, *partitions: int, epoch: int = 0) -> Fault:
+def kill(before: float, after: float | None = None, *partitions: int, epoch: int = 0) -> Injection:
     after = before if after is None else after
-    return Fault(FaultTarget("it", 1, list(partitions) or [0], epoch), int(before * MS), int(after * MS))
+    return Injection(FaultTarget("it", 1, list(partitions) or [0], epoch), int(before * MS), int(after * MS))
 
 
-def of(told: Told, *faults: Fault, partitions: int = 1, paused: bool = False) -> FaultImpact:
+def of(told: Told, *faults: Injection, partitions: int = 1, paused: bool = False) -> FaultImpact:
     return measure_impact(faults, report(told), np.arange(partitions), paused=paused)
 
 

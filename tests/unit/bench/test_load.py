@@ -1,23 +1,27 @@
 """A load submits each message once, times its ack and reads it back. Its subprocess exits when the parent dies."""
 
 import asyncio
+import math
 import os
 import pkgutil
 import subprocess
 import sys
 from collections import defaultdict
+from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from trilogue.actors.protocol.errors import Overloaded, Unavailable
-from trilogue.bench.load import driver as load
-from trilogue.bench.load.driver import LoadTarget, send_all, send_steadily
-from trilogue.bench.load.subprocesses import BenchSubprocess
+from trilogue.bench import load
+from trilogue.bench.load import driver
+from trilogue.bench.load.driver import SENDING, BenchSubprocess, CallerJob, LoadTarget, Report
+from trilogue.bench.load.redis_recipe import SenderJob, send_until_killed
+from trilogue.bench.load.sending import SendingPlan, send_all, send_planned, send_steadily
 from trilogue.bench.load.workload import at_random, over_partitions
-from trilogue.bench.scenarios import loads
-from trilogue.bench.scenarios.loads.redis_recipe import SenderJob, send_until_killed
 from trilogue.client import Ack, Message
+from virtual_time import monotonic_ns
 
 
 class FakeSystem:
@@ -66,10 +70,6 @@ class FakeSystem:
         loop.call_later(0.001, answer)
         return future
 
-    async def send(self, session: str, body: bytes, *, sender: str) -> Ack:
-        self.calls = 0
-        return await self.post(session, body, sender=sender)
-
     async def drain(self) -> None:
         self.drained += 1
 
@@ -82,30 +82,45 @@ class FakeSystem:
 
 
 class FakeParent:
-    """A `Parent` that discards progress reports."""
+    """A `Parent` that gives one job, and keeps its report."""
 
     done = acked_upto_ns = 0
     stop_requested = False
 
+    def __init__(self) -> None:
+        self._requests = iter([CallerJob(SENDING, "job", 0, 0), None, None])
+
     def enter(self, phase: str, total: int = 0) -> None:
         self.done = 0
+
+    def send(self, report: Report | None) -> None:
+        if report is not None:
+            self.report = report
+
+    async def receive(self) -> CallerJob | None:
+        job = next(self._requests)
+        return job and replace(job, start_ns=monotonic_ns())
+
+    async def run(self, load: Any, **options: Any) -> Any:
+        """Return the load's report, with the anomalies that its verification has found."""
+        verdicts = await load(self, **options)
+        return replace(self.report, verdict=verdicts["job"])
 
 
 @pytest.fixture
 def parent(monkeypatch: pytest.MonkeyPatch) -> Any:
     """Return a fake parent, and keep garbage collection enabled in the test process."""
-    monkeypatch.setattr(load, "disable_gc", lambda: None)
+    monkeypatch.setattr(driver, "gc", Mock())
     return FakeParent()
 
 
-@pytest.mark.parametrize("one_by_one", [False, True])
-def test_every_message_is_submitted_once_in_order_and_read_back(parent: Any, one_by_one: bool) -> None:
+def test_every_message_is_submitted_once_in_order_and_read_back(parent: Any) -> None:
     system: Any = FakeSystem()
     workload = at_random(1000, 5, 32, seed=1)
-    report = asyncio.run(send_all(parent, system, workload, warm_up=100, one_by_one=one_by_one))
+    report = asyncio.run(parent.run(send_all, target=system, workload=workload, warm_up=100))
     items = list(workload.items(0, 1000))
     for name, history in system.sessions.items():
-        assert [message.body for message in history] == [body for session, body, _ in items if session == name]
+        assert [message.body for message in history] == [body for session, body in items if session == name]
     assert (report.messages, len(report.waits_ns), report.verdict.examples) == (900, 900, [])
     assert report.waits_ns.min() >= 1_000_000
     assert report.seconds > 0
@@ -128,7 +143,8 @@ def test_a_bulk_load_submits_every_message_once_in_order_and_times_it(parent: An
             await asyncio.sleep(0.001)  # `gather` needs further iterations of the loop.
 
     system: Any = InBulk()
-    report = asyncio.run(send_all(parent, system, at_random(1000, 5, 32, seed=1), warm_up=100, bulk=True))
+    plan = SendingPlan(at_random(1000, 5, 32, seed=1), 100, 900, math.inf, None, seed=1, bulk=True)
+    report = asyncio.run(parent.run(send_planned, target=system, plan=plan))
     assert (report.messages, len(report.waits_ns), report.verdict.examples) == (900, 900, [])
     assert (system.bulk_calls, system.drained, sum(map(len, system.sessions.values()))) == (6, 1, 1000)
 
@@ -139,7 +155,7 @@ def test_message_that_cannot_be_read_back_counts_as_lost(parent: Any) -> None:
         async def history(self, session: str, after: int, limit: int) -> list[Message]:
             return [message for message in await super().history(session, after, limit) if message.seq != 9]
 
-    report = asyncio.run(send_all(parent, Forgetful(), at_random(50, 1, 32, seed=1)))  # type: ignore[arg-type]
+    report = asyncio.run(parent.run(send_all, target=Forgetful(), workload=at_random(50, 1, 32, seed=1)))
     assert (report.verdict.lost, report.verdict.duplicated, report.verdict.reordered) == (1, 0, 0)
 
 
@@ -148,7 +164,8 @@ def test_fixed_rate_load_skips_sends_while_a_stall_keeps_too_many_messages_in_fl
     system.is_full_at = 0
 
     async def hurt() -> Any:
-        work = asyncio.create_task(send_steadily(parent, system, over_partitions(2, 4, 32, seed=1), 2000, 300))
+        workload = over_partitions(2, 4, 32, seed=1)
+        work = asyncio.create_task(parent.run(send_steadily, target=system, workload=workload, per_s=2000, in_flight_max=300))
         await asyncio.sleep(0.5)
         system.stands_still = True
         await asyncio.sleep(0.5)
@@ -166,7 +183,7 @@ def test_fixed_rate_load_skips_sends_while_a_stall_keeps_too_many_messages_in_fl
 
 
 def test_subprocess_reports_its_progress_and_its_error() -> None:
-    job = SenderJob("redis://127.0.0.1:1/0", 0, 32, 1, first=5, last=9)
+    job = SenderJob("redis://127.0.0.1:1/0", 32, 1, first=5, last=9)
     with BenchSubprocess(send_until_killed, job) as worker:
         reports = worker.reports()
         assert next(reports) == ("submitted", 5)
@@ -182,8 +199,8 @@ def test_subprocess_that_exits_without_a_result_is_reported_with_its_exit_code()
 def test_subprocess_exits_silently_when_its_parent_is_killed() -> None:
     """The subprocess inherits stdout, so `subprocess.run` returns only after it has exited."""
     program = (
-        "import os; from trilogue.bench.load.driver import LoadTarget, first_ack;"
-        "from trilogue.bench.load.subprocesses import BenchSubprocess;"
+        "import os; from trilogue.bench.load.driver import BenchSubprocess, LoadTarget;"
+        "from trilogue.bench.load.sending import first_ack;"
         "worker = BenchSubprocess(first_ack, LoadTarget('127.0.0.1:1', 'secret', 3, {}));"
         "next(worker.reports()); os.kill(os.getpid(), 9)"
     )
@@ -192,7 +209,7 @@ def test_subprocess_exits_silently_when_its_parent_is_killed() -> None:
 
 
 def test_load_generator_modules_import_neither_ray_nor_matplotlib() -> None:
-    modules = ", ".join(f"{loads.__name__}.{module.name}" for module in pkgutil.iter_modules(loads.__path__))
+    modules = ", ".join(f"{load.__name__}.{module.name}" for module in pkgutil.iter_modules(load.__path__))
     code = f"import sys, {modules}; sys.exit(any(name in sys.modules for name in ('ray', 'matplotlib')))"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
     assert "secret" not in repr(LoadTarget("127.0.0.1:1", "secret", 3, {}))

@@ -7,9 +7,9 @@ from collections import Counter
 import pytest
 
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.bench.scenarios.loads import neighbours
-from trilogue.bench.scenarios.loads.neighbours import Footprint, HeavyReport, HeavyUser, LightReport, LightUser, Tally, Timing
-from trilogue.bench.scenarios.neighbours import Beside
+from trilogue.bench.load.calls import APPS, Tally
+from trilogue.bench.load.neighbours import Footprint, HeavyReport, HeavyUser, LightReport, LightUser, Timing, check_stored
+from trilogue.bench.scenarios.chat import Beside
 from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.real_clock
@@ -24,12 +24,12 @@ def run():
             return await work(client)
 
     with TestSystem(partitions=2) as system:
-        system.start(neighbours.app)
+        system.start(APPS["neighbours"])
         yield lambda work, sender="user": asyncio.run(with_client(work, sender))
 
 
 def anomalies(run, footprint):
-    verdict = run(lambda client: neighbours.check_stored(client, footprint), "checker")
+    verdict = run(lambda client: check_stored(client, footprint), "checker")
     return verdict.lost, verdict.duplicated, verdict.reordered
 
 
@@ -40,7 +40,8 @@ def test_the_light_user_keeps_its_schedule_and_counts_a_stall_for_each_operation
         time.sleep(1)  # noqa: ASYNC251
         return time.monotonic(), await running
 
-    resumed_s, (timings, footprint) = run(stalled)
+    resumed_s, report = run(stalled)
+    timings, footprint = report.timings, report.footprint
     schedule = sorted((one.due_s, operation) for operation, all_ in timings.items() for one in all_)
     assert [operation for _, operation in schedule] == ["send", "read", "call"] * 20
     assert [due_s - schedule[0][0] for due_s, _ in schedule] == pytest.approx([k / 150 for k in range(60)], abs=1e-6)
@@ -101,7 +102,7 @@ def test_the_check_finds_a_call_that_has_run_twice(run, monkeypatch):
 
 def test_only_operations_that_were_due_while_the_heavy_user_ran_are_measured():
     timings = [Timing(k, k / 1000, False) for k in range(1, 401)]
-    light = LightReport(dict.fromkeys(("send", "read", "call"), timings), Footprint("light"))
+    light = LightReport(timings=dict.fromkeys(("send", "read", "call"), timings), footprint=Footprint("light"))
     figures = Beside.of("large", light, HeavyReport(7.0, 100.0, Footprint("heavy"))).as_json()
     assert (figures["call"], figures["seconds"], figures["heavy_per_s"]) == ({"p50_ms": 50, "p99_ms": 99}, 2, 7)
     with pytest.raises(Unavailable, match="disk space"):

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from trilogue.bench.scenarios.loads.redis_recipe import AT_RANDOM, CLAIMED, SenderReports, StreamEntry, losses, unexplained
+from trilogue.bench.load.redis_recipe import AT_RANDOM, CLAIMED, SenderReports, StreamEntry, losses, unexplained
 
 
 def parse_reports(reports: str, killed_at: Sequence[tuple[int, str]] = ()) -> SenderReports:

@@ -5,9 +5,8 @@ import random
 
 import pytest
 
-from trilogue.bench.harness.rounds import Rounds, in_order
-from trilogue.bench.output.ratios import RoundRatio, Steadiness
-from trilogue.bench.output.report import Progress
+from trilogue.bench.harness.runner import Rounds, in_order
+from trilogue.bench.output.report import Progress, RoundRatio, Steadiness
 
 ROUNDS = 6
 TURN_S = 1.0

@@ -9,11 +9,12 @@ from matplotlib.figure import Figure
 
 from trilogue.actors.protocol.errors import Unavailable, UsageError
 from trilogue.bench.harness import fleet
-from trilogue.bench.harness.cpu_caps import CpuController, cpu_controller
-from trilogue.bench.harness.trial import CALLERS, Measurement
+from trilogue.bench.harness.fleet import CpuController, cpu_controller
+from trilogue.bench.load.callers import CALLERS
 from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.output.plots import rate_by_machines
-from trilogue.bench.scenarios.scale_results import ScalePoint
+from trilogue.bench.output.report import Measurement
+from trilogue.bench.scenarios.scale import ScalePoint
 
 
 def process_in(folder, memberships, *mounts):
@@ -141,7 +142,7 @@ def test_the_speedup_is_the_median_of_the_rounds():
             Measurement(shape=CALLERS, messages=count, seconds=2.0, cpu_s={"client": 1.0}, verdict=Anomalies())
             for count in operations
         ]
-        return ScalePoint(machines, runs, Anomalies(), 0)
+        return ScalePoint(machines, Measurement.of_turns(runs), 0)
 
     found = point(12, 9000, 400, 500).as_json(point(3, 200, 20, 220))
     assert found["operations_per_s"] == {"median": 250, "min": 200, "max": 4500}

@@ -11,12 +11,11 @@ import pytest
 from trilogue.actors.protocol.errors import DirectoryUnusable, Unavailable
 from trilogue.bench import limits
 from trilogue.bench.harness import scratch, system
-from trilogue.bench.harness.trial import CALLERS, Trial
+from trilogue.bench.harness.runner import Trial
+from trilogue.bench.load.callers import CALLERS
 from trilogue.bench.load.checker import Anomalies
-from trilogue.bench.load.driver import Report
-from trilogue.bench.load.subprocesses import ProgressUpdate
+from trilogue.bench.load.driver import ProgressUpdate, Report
 from trilogue.bench.output.report import Progress
-from trilogue.bench.scenarios.scale import divided
 from trilogue.cli.main import run
 
 SECOND = 1_000_000_000
@@ -56,7 +55,7 @@ class ScriptedClients:
 
 
 def trial_of(processes):
-    return Trial(ExitStack(), [None] * len(processes), ScriptedClients(processes), Progress())
+    return Trial(ExitStack(), [None] * len(processes), ScriptedClients(processes), Progress(), "", limits.STUCK_S)
 
 
 def test_a_job_lasts_until_the_last_ack_and_counts_every_clients_anomalies():
@@ -74,29 +73,24 @@ def test_a_job_lasts_until_the_last_ack_and_counts_every_clients_anomalies():
 
 @pytest.mark.parametrize(
     ("reports", "cause"),
-    [(itertools.repeat(ProgressUpdate("warming up", 1, 10, 0)), "warming up: no progress"), ([], "a client did not finish")],
+    [
+        (itertools.repeat(ProgressUpdate("warming up", 1, 10, 0)), "warming up: no progress"),
+        ([], "a client was silent for 60 s"),
+    ],
 )
 def test_a_trial_fails_if_a_client_is_stuck_or_silent(reports, cause, monkeypatch):
     monkeypatch.setattr(
-        "trilogue.bench.harness.measure.time", SimpleNamespace(monotonic=itertools.count(step=2 * limits.STUCK_S).__next__)
+        "trilogue.bench.harness.runner.time", SimpleNamespace(monotonic=itertools.count(step=2 * limits.STUCK_S).__next__)
     )
     with pytest.raises(Unavailable, match=cause):
         trial_of([Scripted([None]), Scripted(reports)])
 
 
-@pytest.mark.parametrize(("messages", "sessions", "processes"), [(1000, 256, 3), (7, 7, 7), (5, 100, 2)])
-def test_shares_add_up_to_the_load_and_have_no_session_in_common(messages, sessions, processes):
-    shares = [load.keywords for load in divided(None, messages, sessions, processes, seed=1)]
-    assert sum(share["workload"].messages - share["warm_up"] for share in shares) == messages
-    names = [name for share in shares for name in share["workload"].names]
-    assert len(names) == len({*names}) == sessions
-
-
 @pytest.mark.parametrize(
     ("arguments", "joins"),
     [
-        *((name, True) for name in ("scale", "chat", "throughput", "calls", "divide", "finding")),
-        *((name, False) for name in ("failover", "handlers", "idle", "sessions", "scale --nodes 2")),
+        *((name, True) for name in ("scale", "chat", "throughput", "calls")),
+        *((name, False) for name in ("failover", "handlers", "idle", "sessions")),
         ("peers --peers trilogue", False),
     ],
 )
@@ -132,3 +126,15 @@ def test_a_file_in_the_place_of_the_directory_is_refused(tmp_path: Path):
         scratch.temporary_directory(tmp_path / "deep" / "bench-1"),
     ):
         raise AssertionError("not reached")
+
+
+def test_the_option_names_the_ray_instead_of_the_variable(monkeypatch, capsys, tmp_path):
+    def refuse(address):
+        raise Unavailable(f"it joins {address}, and sees {os.environ.get('RAY_ADDRESS')}")
+
+    monkeypatch.setattr(scratch, "filesystem_of", lambda _: "ext4")
+    monkeypatch.setattr("trilogue.bench.harness.cluster_machines.is_connected", lambda: False)
+    monkeypatch.setattr("trilogue.bench.harness.cluster_machines.join", refuse)
+    monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")
+    assert run(["bench", "throughput", "--ray-address", "127.0.0.1:2", "--data", str(tmp_path)]) == 1
+    assert "it joins 127.0.0.1:2, and sees None" in capsys.readouterr().err

@@ -7,9 +7,9 @@ import pytest
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.bench.harness.baseline import HardwareBaseline
-from trilogue.bench.load.budget import DiskBudget
+from trilogue.bench.load.checker import ArrivalChecker
+from trilogue.bench.load.driver import DiskBudget
 from trilogue.bench.load.workload import at_random
-from trilogue.bench.scenarios.loads.throughput import ArrivalChecker
 from trilogue.cli.main import run
 
 GIB = 1 << 30
@@ -23,7 +23,7 @@ def test_help_leads_with_the_five_benchmarks_that_size_a_system(capsys):
         if line[:2] == "  " and line[2].islower()
     ]
     assert names[:5] == ["throughput", "calls", "failover", "scale", "peers"]
-    assert {"chat", "floor"} <= {*names[5:]}
+    assert {"chat", "idle"} <= {*names[5:]}
 
 
 @pytest.mark.parametrize(("skew", "shares"), [(0, [1 / 3] * 3), (1, [6 / 11, 3 / 11, 2 / 11]), (2, [36 / 49, 9 / 49, 4 / 49])])
@@ -34,7 +34,7 @@ def test_the_sessions_shares_follow_zipfs_law(skew, shares):
 
 def delivered(workload, count):
     seqs = dict.fromkeys(workload.names, 0)
-    for session, body, _ in workload.items(0, count):
+    for session, body in workload.items(0, count):
         seqs[session] += 1
         yield SimpleNamespace(session=session, seq=seqs[session], body=body)
 

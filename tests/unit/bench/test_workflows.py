@@ -1,4 +1,4 @@
-"""The checks of the workflows of `bench calls`, and their way into the verdict."""
+"""The checks of the workflows of `bench calls`."""
 
 import asyncio
 import itertools
@@ -8,14 +8,12 @@ from unittest.mock import Mock
 import pytest
 
 from trilogue.bench import cli
-from trilogue.bench.harness.baseline import HardwareBaseline
-from trilogue.bench.harness.trial import Measurement, combined
 from trilogue.bench.load import driver
+from trilogue.bench.load.calls import call_workflows
 from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.driver import CallerJob
-from trilogue.bench.load.workflows import serve
-from trilogue.bench.scenarios.call_results import CallFigures, ComparedSystems, outcome
-from trilogue.bench.scenarios.call_shapes import COUNTER_SHAPES, FAN_OUT, WORKFLOW_SHAPES
+from trilogue.bench.output.report import Measurement
+from trilogue.bench.scenarios.calls import COUNTER_SHAPES, FAN_OUT, WORKFLOW_SHAPES
 from virtual_time import monotonic_ns
 
 
@@ -45,7 +43,7 @@ def measure(shape, first_error=0):
         await asyncio.sleep(0.001)
         return parts + next(errors)
 
-    verdicts = asyncio.run(serve(parent, connect=lambda: nullcontext(call), process=0, processes=1))
+    verdicts = asyncio.run(call_workflows(parent, connect=lambda: nullcontext(call), process=0, processes=1))
     return Measurement.total(parent.reports, shape=shape, verdict=verdicts["w-"]), actors
 
 
@@ -67,14 +65,7 @@ def test_each_call_goes_to_a_new_actor_and_counts_in_the_workloads_unit(shape, e
     assert measurement.verdict == Anomalies()
 
 
-@pytest.mark.parametrize("wrong_system", ["trilogue", "Restate", "Ray tasks"])
 @pytest.mark.parametrize(("error", "expected"), [(-2, (2, 0)), (1, (0, 1))])
-def test_a_wrong_result_of_any_system_fails_the_benchmark(wrong_system, error, expected, tmp_path):
-    def figures(system):
-        measurement, _ = measure(FAN_OUT, error if system == wrong_system else 0)
-        return CallFigures(system, "1", "nothing", {FAN_OUT: Measurement.of_turns([measurement])}, measurement.verdict, None)
-
-    systems = ComparedSystems(figures("trilogue"), figures("Restate"), None, figures("Ray tasks"))
-    found = outcome(combined(systems.trilogue.totalled, Anomalies(), HardwareBaseline([1], [1]), tmp_path, {}), systems, 1)
-    assert found.failed
-    assert (found.result.lost, found.result.duplicated) == expected
+def test_a_wrong_result_is_an_anomaly(error, expected):
+    measurement, _ = measure(FAN_OUT, error)
+    assert (measurement.verdict.lost, measurement.verdict.duplicated) == expected

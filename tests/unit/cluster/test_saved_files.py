@@ -1,15 +1,12 @@
 """Every file that a person may edit is read the same way, whatever its encoding and line endings."""
 
 import asyncio
-import gzip
-import json
 
 import pytest
 
 from trilogue.actors.net.tls import check_actors_files
 from trilogue.actors.net.tokens import Trust, read_token
-from trilogue.actors.protocol.errors import DirectoryUnusable, UsageError
-from trilogue.bench.load.workload import read_conversation
+from trilogue.actors.protocol.errors import DirectoryUnusable
 from trilogue.cli.operations.certs import issue
 from trilogue.client.connection.discovery import find
 from trilogue.cluster.config.settings import open_data, redis_credentials, settings_of
@@ -88,19 +85,3 @@ def test_a_certificate_may_have_a_comment_in_another_encoding(tmp_path):
     authority = issue(tmp_path) / "ca.crt"
     authority.write_bytes(b"# Z\xfcrich\n" + authority.read_bytes())
     check_actors_files(str(authority.parent), mutual=True)
-
-
-@pytest.mark.parametrize("pack", [bytes, gzip.compress])
-def test_a_replay_file_is_read_in_any_common_text_encoding(tmp_path, resave, pack):
-    texts = ["grüß 👩\u200d💻", "a\u2028b\r\n", ""]
-    lines = [json.dumps({"session": "room", "sender": "ann", "sent_at": 1, "text": text}, ensure_ascii=False) for text in texts]
-    (path := tmp_path / "talk").write_text("\n".join(lines) + "\n")
-    resave(path)
-    path.write_bytes(pack(path.read_bytes()))
-    assert [line.text for line in read_conversation(path)] == texts
-
-
-def test_a_replay_file_in_a_legacy_encoding_is_refused_with_the_line_number(tmp_path):
-    (tmp_path / "talk").write_bytes(b'\n{"session": "room", "sender": "Am\xe9lie", "sent_at": 1, "text": ""}\n')
-    with pytest.raises(UsageError, match="line 2: it is not valid UTF-8"):
-        read_conversation(tmp_path / "talk")

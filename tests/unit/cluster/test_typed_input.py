@@ -97,7 +97,7 @@ def parsed(app, line):
         (cli.app, "send room hi --timeout 500ms", "timeout", 0.5), (cli.app, "top --seconds 1m", "seconds", 60),
         (cli.app, "top", "seconds", None), (cli.app, "certs here --days 2w", "days", 14), (cli.app, "certs here", "days", 365),
         (bench.app, "throughput --body-bytes 4Ki", "body_bytes", 4_096), (bench.app, "idle --after 0", "after", 0),
-        (bench.app, "idle --after 1m", "after", 60), (bench.app, "gateway --seconds 2min", "seconds", 120),
+        (bench.app, "idle --after 1m", "after", 60), (bench.app, "handlers --seconds 2min", "seconds", 120),
     ],
 )  # fmt: skip
 def test_an_option_with_a_default_unit_takes_other_units(app, line, name, value):
@@ -107,7 +107,7 @@ def test_an_option_with_a_default_unit_takes_other_units(app, line, name, value)
 
 @pytest.mark.parametrize(
     "line",
-    ["up --timeout nan", "up --timeout 10ms", "certs here --days 36h", "top --seconds soon", "bench table --body-bytes 1G"],
+    ["up --timeout nan", "up --timeout 10ms", "certs here --days 36h", "top --seconds soon", "bench sessions --body-bytes 1G"],
 )
 def test_an_option_with_a_default_unit_enforces_its_bounds(line, capsys):
     assert cli.run(line.split()) == 2

@@ -9,8 +9,9 @@ import pytest
 
 from journal_backends import KINDS, FilesPlace, MemoryPlace, Place, RedisPlace
 from journal_harness import Store
+from redis_process import RedisServer
 from redis_server import RestartableServer, missing
-from trilogue.bench.harness.redis_process import RedisServer, find_server
+from trilogue.bench.peers.servers import find_server
 
 DURABLE = {"appendonly": "yes", "appendfsync": "always", "maxmemory-policy": "noeviction"}
 

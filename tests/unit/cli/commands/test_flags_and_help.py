@@ -59,5 +59,5 @@ def test_no_description_is_cut_off_at_any_depth(capsys, monkeypatch):
             for name, description in re.findall(r"^  ([a-z-]+) +(.*\n(?:   .*\n)*)", section, re.MULTILINE):
                 assert re.search(r"[^.]\.\n$", description), (path, name)
                 paths.append((*path, name))
-    assert {("bench", "floor"), ("handlers", "retry"), ("tokens", "new"), ("tea", "kinds", "green"), ("down",)} <= {*shown}
+    assert {("bench", "idle"), ("handlers", "retry"), ("tokens", "new"), ("tea", "kinds", "green"), ("down",)} <= {*shown}
     assert shown["tea", "kinds"].endswith("gently, e.g. for guests.")

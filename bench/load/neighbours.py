@@ -1,10 +1,12 @@
-"""The light user and the heavy users of `bench chat --workloads neighbours`, their worker, and the check of what they stored.
+"""The light user and the heavy users of `bench chat --workloads neighbours`, and the check of what they stored.
 
 Each user returns a `Footprint`. These are checked after the last load, so that the check does not disturb a measurement.
 """
 
 import asyncio
 import itertools
+import os
+import random
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
@@ -13,12 +15,11 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.limits import KIB, MIB
 from trilogue.bench import limits
-from trilogue.bench.load.checker import Anomalies
-from trilogue.bench.load.driver import CLIENT_CALLS, LoadTarget, post_many_when_room
-from trilogue.bench.load.subprocesses import Parent
-from trilogue.bench.scenarios.loads import calls
+from trilogue.bench.load.calls import Tally
+from trilogue.bench.load.checker import Anomalies, Verdicts
+from trilogue.bench.load.driver import CLIENT_CALLS, LoadTarget, Parent, Report, jobs_of
+from trilogue.bench.load.sending import pages_of, post_many_when_room
 from trilogue.client import Client, Message
-from trilogue.cluster.app import App
 
 OPERATIONS: Final = ("send", "read", "call")
 LIGHT_PER_S: Final = 50  # of each operation
@@ -34,24 +35,8 @@ READ_MESSAGES: Final = 5_000
 ONE_WAY_CALLERS: Final = 512
 CALL_BYTES: Final = 256  # about what a call and its commit store
 SAMPLE_SESSIONS: Final = 500
-READY: Final = "ready"
 HEAVY_CALLS: Final = {**CLIENT_CALLS, "new-sessions": "post", "large": "send", "reads": "history"}
 """The call of `Client` that each heavy user makes, unless it calls actors."""
-
-app = App("bench-neighbours")
-
-
-@app.actor
-@dataclass
-class Tally:
-    """Counts its calls."""
-
-    count: int = 0
-
-    def add(self) -> int:
-        """Count this call, and return the count."""
-        self.count += 1
-        return self.count
 
 
 @dataclass(slots=True)
@@ -77,9 +62,8 @@ class Timing(NamedTuple):
     has_timed_out: bool
 
 
-class LightReport(NamedTuple):
-    """The light user's timings, by operation."""
-
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LightReport(Report):
     timings: Mapping[str, Sequence[Timing]]
     footprint: Footprint
 
@@ -103,7 +87,6 @@ class LightUser:
         self._returned: set[tuple[str, str, int]] = set()
 
     async def run(self, seconds: float) -> LightReport:
-        """Run the schedule, and wait for the last response."""
         start_s, sender = time.monotonic() + LIGHT_NOTICE_S, self._footprint.sender
         await asyncio.gather(
             *(
@@ -114,7 +97,7 @@ class LightUser:
                 for k, operation in enumerate(OPERATIONS)
             )
         )
-        return LightReport(self._timings, self._footprint)
+        return LightReport(timings=self._timings, footprint=self._footprint)
 
     async def _timed(self, operation: str, name: str, due_s: float) -> None:
         await asyncio.sleep(due_s - time.monotonic())
@@ -261,29 +244,27 @@ class HeavyUser:
 
 async def check_stored(client: Client, footprint: Footprint, advance: Callable[[], object] = lambda: None) -> Anomalies:
     """Check the length of each of the user's sessions. For a sample, also check each message, or the actor's count."""
-    verdict = Anomalies()
-    verdict.add(footprint.verdict)
+    verdict = Anomalies.total([footprint.verdict])
     acked = {**footprint.messages, **{_session_of(name): count for name, count in footprint.calls.items()}}
     heads: dict[str, int] = {}
-    sessions = iter(acked)
-    while batch := [*itertools.islice(sessions, limits.HEADS_SESSIONS)]:
+    for batch in itertools.batched(acked, limits.HEADS_SESSIONS, strict=False):
         heads |= await client.heads(batch)
         advance()
     for session, count in acked.items():
-        _check_count(verdict, f"{session}: messages", heads[session], count, count + footprint.unsure[session])
-    page_messages = max(1, min(limits.PAGE_MESSAGES, 8 * MIB // max(1, len(footprint.body))))
+        verdict.check_count(f"{session}: messages", heads[session], count, footprint.unsure[session])
+    page_messages = max(1, min(limits.PAGE_MESSAGES, limits.BURST_BYTES_MAX // max(1, len(footprint.body))))
     for session in _sample([*footprint.messages]):
         after = 0
-        while page := await client.history(session, after, page_messages):
+        async for page in pages_of(client, session, page_messages):
             _check_page(footprint, page, after, verdict)
             after = page[-1].seq
             advance()
-        _check_count(verdict, f"{session}: messages read", after, heads[session], heads[session])
+        verdict.check_count(f"{session}: messages read", after, heads[session])
 
     async def check_actor(name: str) -> None:
         stored = heads[_session_of(name)]
         add = client.actor(Tally, name).add.options(timeout_s=None)  # The worker may have a long backlog.
-        _check_count(verdict, f"{_session_of(name)}: calls run", await add() - 1, stored, stored)
+        verdict.check_count(f"{_session_of(name)}: calls run", await add() - 1, stored)
         advance()
 
     await asyncio.gather(*map(check_actor, _sample([*footprint.calls])))
@@ -301,13 +282,6 @@ def _check_page(footprint: Footprint, page: Sequence[Message], after: int, verdi
             verdict.found("reordered", f"{message.session} seq {message.seq} has n {message.n}, after {before.n}")
 
 
-def _check_count(verdict: Anomalies, what: str, found: int, least: int, most: int) -> None:
-    if found < least:
-        verdict.found("lost", f"{what}: {found} of {least}", least - found)
-    elif found > most:
-        verdict.found("duplicated", f"{what}: {found} instead of {most}", found - most)
-
-
 def _sample(names: list[str]) -> list[str]:
     return names[:: max(1, -(-len(names) // SAMPLE_SESSIONS))]
 
@@ -319,33 +293,28 @@ def _session_of(actor_id: str) -> str:
 # ---------------------------------------------------------------------- the subprocesses
 
 
-async def run_worker(parent: Parent, target: LoadTarget) -> None:
-    """Run the worker of `Tally`."""
-    await calls.run_worker(parent, target, app)
-
-
-async def run_light(parent: Parent, target: LoadTarget, seconds: int) -> None:
-    """Report `READY`. Then send a `LightReport` for each sender name that the parent sends, each from a new client."""
-    parent.send(READY)
-    while True:
-        sender = await parent.receive()
-        async with target.client(sender=sender) as client:
-            report = await LightUser(client, sender).run(seconds)
+async def run_light(parent: Parent, *, target: LoadTarget, seed: int) -> Verdicts:
+    """Run each job as another sender, from a new client. The verification is left to `run_check`."""
+    names = random.Random(seed)
+    async for job in jobs_of(parent):
+        async with target.client(sender=(sender := names.randbytes(4).hex())) as client:
+            report = await LightUser(client, sender).run(job.seconds)
         parent.send(report)
+    return {}
 
 
 async def run_heavy(parent: Parent, target: LoadTarget, sender: str, load: str, bytes_max: int) -> HeavyReport:
-    """Report `READY`, and run the load until the parent requests a stop."""
+    """Report the PID once it is ready, and run the load until the parent requests a stop."""
     async with target.client(sender=sender) as client:
         if load == "busy-core":
-            parent.send(READY)
+            parent.send(os.getpid())
             while not parent.stop_requested:
                 for _ in range(100_000):
                     pass
             return HeavyReport(0.0, time.monotonic(), Footprint(sender))
         user = HeavyUser(client, sender, load, bytes_max)
         await user.prepare()
-        parent.send(READY)
+        parent.send(os.getpid())
         running = asyncio.ensure_future(user.run())
         await parent.receive()
         user.stop()

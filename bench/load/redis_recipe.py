@@ -1,16 +1,16 @@
-"""The Redis recipe that trilogue replaces, implemented carefully with redis-py: SET NX EX, INCR, XADD (and WAIT).
+"""The Redis recipe that trilogue replaces, implemented carefully with redis-py: SET NX EX, INCR, XADD.
 
-1. A message is claimed (`SET dedupe:… NX EX 86400`), numbered (`INCR seq:…`) and then appended (`XADD stream:…`). If a message
-   is already claimed, the sender assumes that the message is stored. The recipe has no other duplicate detection.
-2. A message is stored once XADD returns. If there are replicas, `WAIT` must also have counted all of them. With `appendfsync
-   always`, Redis responds after its own fsync. `WAIT` counts the replicas that have received the message, synced or not.
-3. A batch runs each step for all its messages in one pipeline. All messages of a session use the same connection.
+- A message is claimed (`SET dedupe:… NX EX 86400`), numbered (`INCR seq:…`) and then appended (`XADD stream:…`). If a message
+  is already claimed, the sender assumes that the message is stored. The recipe has no other duplicate detection.
+- A message is stored once XADD returns. With `appendfsync always`, Redis responds after its fsync.
+- A batch runs each step for all its messages in one pipeline. All messages of a session use the same connection.
 
 A crash test repeatedly kills the sender. Each new sender resends the messages that got no response. Half of the kills are
 targeted: they happen right after SET NX or INCR. The others happen at random times.
 """
 
 import asyncio
+import itertools
 import random
 import time
 from collections import Counter, defaultdict
@@ -19,18 +19,14 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
-import numpy as np
 from redis.asyncio import Redis
 from redis.exceptions import RedisError
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
-from trilogue.bench.load.checker import Acks, Ledger, MessageColumns, ReadChecker
-from trilogue.bench.load.driver import Report, disable_gc
-from trilogue.bench.load.machine import CpuMeter
-from trilogue.bench.load.subprocesses import BenchSubprocess, Parent
-from trilogue.bench.load.workload import SENDER, Bodies, Ints, Noise, Workload
-from trilogue.client import Ack
+from trilogue.bench.load.checker import LogChecker, Verdicts
+from trilogue.bench.load.driver import BenchSubprocess, Parent, Report, disable_gc, jobs_of
+from trilogue.bench.load.workload import Bodies, Noise, Workload
 
 DEDUPE_S: Final = 86_400
 PAGE_ENTRIES: Final = 1_000
@@ -48,36 +44,26 @@ class RecipeMessage(NamedTuple):
     body: bytes
 
 
-class RecipeAck(NamedTuple):
-    """The result of storing a message. `seq` is 0 for a duplicate, because the recipe cannot find the original's seq."""
-
-    seq: int
-    copies: int
-    duplicate: bool
-
-
 class StreamEntry(NamedTuple):
-    """One entry of a Redis stream."""
-
     seq: int
     n: int
     body: bytes
 
 
 class Recipe:
-    """Runs the recipe over one Redis connection."""
-
-    def __init__(self, client: Redis, replicas: int) -> None:
+    def __init__(self, client: Redis) -> None:
         # redis-py types most commands as "a result or an awaitable". Here they are always awaitable.
         self._client: Any = client
-        self._replicas = replicas
 
-    async def store(self, batch: Sequence[RecipeMessage], reached: Callable[[str], None] = lambda _: None) -> list[RecipeAck]:
-        """Store a batch, calling `reached` after SET NX and after INCR. Raises `Unavailable` if WAIT times out."""
+    async def store(self, batch: Sequence[RecipeMessage], reached: Callable[[str], None] = lambda _: None) -> list[int]:
+        """Store a batch, and return its seqs. A duplicate gets 0, because the recipe cannot find the original's seq.
+
+        `reached` is called after SET NX and after INCR.
+        """
         claims = await self._execute([("SET", _dedupe(one.session, one.n), 1, "NX", "EX", DEDUPE_S) for one in batch])
         new = [message for message, claimed in zip(batch, claims, strict=True) if claimed]
         if not new:
-            return [RecipeAck(0, 0, duplicate=True)] * len(batch)
+            return [0] * len(batch)
         reached(CLAIMED)
         seqs = await self._execute([("INCR", f"seq:{one.session}") for one in new])
         reached(NUMBERED)
@@ -85,19 +71,11 @@ class Recipe:
             ("XADD", f"stream:{one.session}", "*", "seq", seq, "n", one.n, "body", one.body)
             for one, seq in zip(new, seqs, strict=True)
         ]
-        wait = [("WAIT", self._replicas, limits.WAIT_TIMEOUT_MS)] if self._replicas else []
-        responses = await self._execute([*added, *wait])
-        if wait and responses[-1] < self._replicas:
-            after = f"after {limits.WAIT_TIMEOUT_MS / 1000:g} s"
-            raise Unavailable(f"WAIT: {responses[-1]} of {self._replicas} replicas acknowledged the write {after}")
+        await self._execute(added)
         numbered = iter(seqs)
-        return [
-            RecipeAck(next(numbered), 1 + self._replicas, duplicate=False) if claimed else RecipeAck(0, 0, duplicate=True)
-            for claimed in claims
-        ]
+        return [next(numbered) if claimed else 0 for claimed in claims]
 
     async def read_all(self, session: str) -> list[StreamEntry]:
-        """Return all entries of a session's stream, reading page by page."""
         entries: list[StreamEntry] = []
         after = "-"
         while page := await self._client.xrange(f"stream:{session}", after, "+", PAGE_ENTRIES):
@@ -107,7 +85,6 @@ class Recipe:
         return entries
 
     async def numbered_upto(self, session: str) -> int:
-        """Return the last seq assigned in a session."""
         return int(await self._client.get(f"seq:{session}") or 0)
 
     async def claimed(self, session: str, numbers: Sequence[int]) -> set[int]:
@@ -131,11 +108,11 @@ def _dedupe(session: str, n: int) -> str:
 
 
 @asynccontextmanager
-async def connected(url: str, replicas: int = 0) -> AsyncIterator[Recipe]:
+async def connected(url: str) -> AsyncIterator[Recipe]:
     """Yield a `Recipe` on a new connection. Redis errors are raised as `Unavailable`."""
     client = Redis.from_url(url)
     try:
-        yield Recipe(client, replicas)
+        yield Recipe(client)
     except RedisError as error:
         raise Unavailable(f"the benchmark's Redis failed: {' '.join(str(error).split())}") from None
     finally:
@@ -145,106 +122,51 @@ async def connected(url: str, replicas: int = 0) -> AsyncIterator[Recipe]:
 # ------------------------------------------------------------------ the first run: maximum throughput
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RecipeReport(Report):
-    """A report on the Redis recipe. A message sent in a batch has the latency of the whole batch. `single_ns` are the latencies
-    of messages sent one at a time."""
+async def send_by_recipe(parent: Parent, *, url: str, workload: Workload, warm_up: int) -> Verdicts:
+    """Send the workload in batches, in one job, and verify it. A message has the latency of its whole batch."""
+    messages = _numbered_messages(workload)
+    seqs, waits_ns = dict[int, int](), list[int]()
 
-    single_ns: Ints
-
-
-async def send_by_recipe(
-    parent: Parent, url: str, replicas: int, pids: Sequence[int], workload: Workload, warm_up: int, singles: int
-) -> RecipeReport:
-    """Send the workload in batches, but send its last `singles` messages one at a time. Then verify all messages."""
-    messages = recipe_messages_of(workload)
-    responses: dict[int, RecipeAck] = {}
-    last = workload.messages - singles
-
-    async def share(recipe: Recipe, numbers: Sequence[int]) -> list[Ints]:
-        """Store these messages in batches, and return each batch's latency, repeated once per message."""
-        waits = []
-        for first in range(0, len(numbers), limits.BURST_MESSAGES):
-            batch = numbers[first : first + limits.BURST_MESSAGES]
+    async def store(recipe: Recipe, numbers: Sequence[int]) -> None:
+        for batch in itertools.batched(numbers, limits.BURST_MESSAGES, strict=False):
             began_ns = time.monotonic_ns()
             stored = await recipe.store([messages[number] for number in batch])
-            waits.append(np.full(len(batch), time.monotonic_ns() - began_ns))
-            responses.update(zip(batch, stored, strict=True))
+            waits_ns.extend([time.monotonic_ns() - began_ns] * len(batch))
+            seqs.update(zip(batch, stored, strict=True))
             parent.done += len(batch)
-        return waits
 
-    async def submit_all(recipes: Sequence[Recipe], first: int, upto: int) -> list[Ints]:
+    async def store_all(phase: str, first: int, upto: int) -> None:
+        parent.enter(phase, upto - first)
         shares: list[list[int]] = [[] for _ in recipes]
         for number in range(first, upto):
             shares[int(workload.order[number]) % len(recipes)].append(number)
-        return [ns for waits in await asyncio.gather(*map(share, recipes, shares)) for ns in waits]
+        await asyncio.gather(*map(store, recipes, shares))
 
     async with AsyncExitStack() as stack:
-        recipes = [await stack.enter_async_context(connected(url, replicas)) for _ in range(limits.CONNECTIONS)]
-        parent.enter("warming up", warm_up)
-        await submit_all(recipes, 0, warm_up)
-        parent.enter("sending", last - warm_up)
+        recipes = [await stack.enter_async_context(connected(url)) for _ in range(limits.CONNECTIONS)]
+        await store_all("warming up", 0, warm_up)
         disable_gc()
-        meter, began_ns = CpuMeter({"store": pids}), time.monotonic_ns()
-        batches_ns = np.concatenate(await submit_all(recipes, warm_up, last))
-        seconds = (time.monotonic_ns() - began_ns) / 1e9
-        cpu_s = meter.stop()
-        parent.enter("sending one at a time", singles)
-        alone = [ns for number in range(last, workload.messages) for ns in await share(recipes[0], [number])]
-        acks = acks_of(workload, messages, responses, 1 + replicas)
-        ledger, verdict = Ledger(workload, workload.messages, acks), acks.check_order()
+        async for job in jobs_of(parent):
+            async with job.timed() as timing:
+                await store_all("sending", warm_up, workload.messages)
+            parent.send(Report.of_waits(waits_ns[warm_up:], messages=workload.messages - warm_up, **timing))
+        checker = LogChecker(workload, [seqs[number] for number in range(workload.messages)], counts_from_one=True)
         parent.enter("reading back", len(workload.names))
-        for index, name in enumerate(workload.names):
-            reading = ReadChecker(ledger.session(index), verdict)
-            reading.take(rows_in(await recipes[0].read_all(name)))
-            reading.end()
+        for name in workload.names:
+            for entry in await recipes[0].read_all(name):
+                checker.take(name, entry.seq, entry.body)
             parent.done += 1
-    return RecipeReport.of_waits(
-        batches_ns,
-        messages=last - warm_up,
-        seconds=seconds,
-        cpu_s=cpu_s | {"session": 0.0},
-        verdict=verdict,
-        single_ns=np.concatenate(alone[singles // 10 :]),  # the first 10 % are warm-up
-    )
+    return {job.prefix: checker.end()}
 
 
-def recipe_messages_of(workload: Workload) -> list[RecipeMessage]:
+def _numbered_messages(workload: Workload) -> list[RecipeMessage]:
     """Return the workload's messages in order, numbered within each session."""
     last: Counter[str] = Counter()
     messages = []
-    for session, body, _ in workload.items(0, workload.messages):
+    for session, body in workload.items(0, workload.messages):
         last[session] += 1
         messages.append(RecipeMessage(session, last[session], body))
     return messages
-
-
-def acks_of(workload: Workload, messages: Sequence[RecipeMessage], responses: dict[int, RecipeAck], copies: int) -> Acks:
-    """Convert the recipe's responses to acks for the checker."""
-    acks = Acks(workload, copies)
-    acks.add(
-        [
-            Ack(
-                one.session,
-                responses[number].seq,
-                SENDER,
-                SENDER,
-                one.n,
-                responses[number].copies,
-                0,
-                responses[number].duplicate,
-            )
-            for number, one in enumerate(messages)
-        ]
-    )
-    return acks
-
-
-def rows_in(entries: Sequence[StreamEntry]) -> MessageColumns:
-    """Convert stream entries to rows for the checker."""
-    return MessageColumns(
-        [one.seq for one in entries], [SENDER] * len(entries), [one.n for one in entries], [one.body for one in entries]
-    )
 
 
 # ------------------------------------------------------------------ the second run: its sender is killed
@@ -257,7 +179,6 @@ class SenderJob(NamedTuple):
     """
 
     url: str
-    replicas: int
     body_bytes: int
     seed: int
     first: int
@@ -269,7 +190,7 @@ class SenderJob(NamedTuple):
 async def send_until_killed(parent: Parent, job: SenderJob) -> None:
     """Send messages one at a time, notifying the parent before each message's first command and after its response."""
     bodies = Noise(job.body_bytes, job.seed)
-    async with connected(job.url, job.replicas) as recipe:
+    async with connected(job.url) as recipe:
         for n in range(job.first, job.last + 1):
 
             def reached(step: str, n: int = n) -> None:
@@ -279,8 +200,8 @@ async def send_until_killed(parent: Parent, job: SenderJob) -> None:
                         time.sleep(limits.TICK_S)
 
             parent.send(("submitted", n))
-            (stored,) = await recipe.store([RecipeMessage(CRASHES, n, bodies([n])[0])], reached)
-            parent.send(("duplicate" if stored.duplicate else "stored", n))
+            (seq,) = await recipe.store([RecipeMessage(CRASHES, n, bodies([n])[0])], reached)
+            parent.send(("stored" if seq else "duplicate", n))
 
 
 @dataclass(slots=True)
@@ -309,7 +230,7 @@ class SenderReports:
         return kind
 
 
-def crash(url: str, replicas: int, kills: int, body_bytes: int, seed: int, show: Callable[..., None]) -> SenderReports:
+def crash(url: str, kills: int, body_bytes: int, seed: int, show: Callable[..., None]) -> SenderReports:
     """Start and kill `kills` senders in turn, then let a final one finish. `show` updates the progress bar."""
     reports, choose = SenderReports(), random.Random(seed)
     for number in range(kills):
@@ -317,7 +238,7 @@ def crash(url: str, replicas: int, kills: int, body_bytes: int, seed: int, show:
         step = (CLAIMED, AT_RANDOM, NUMBERED, AT_RANDOM)[number % 4]
         responses, delay_s = choose.randint(1, limits.CRASH_RESPONSES_MAX), choose.uniform(0, limits.CRASH_DELAY_S_MAX)
         first = reports.responded_upto + 1
-        job = SenderJob(url, replicas, body_bytes, seed, first, limits.MESSAGES_MAX, first + responses if step else 0, step)
+        job = SenderJob(url, body_bytes, seed, first, limits.MESSAGES_MAX, first + responses if step else 0, step)
         with BenchSubprocess(send_until_killed, job) as sender:
             for report in sender.reports():
                 kind = reports.record(report)
@@ -330,7 +251,7 @@ def crash(url: str, replicas: int, kills: int, body_bytes: int, seed: int, show:
             for report in sender.kill():
                 reports.record(report)
         reports.killed_at.append((reports.submitted_upto if reports.submitted_upto > reports.responded_upto else 0, step))
-    job = SenderJob(url, replicas, body_bytes, seed, reports.responded_upto + 1, reports.submitted_upto)
+    job = SenderJob(url, body_bytes, seed, reports.responded_upto + 1, reports.submitted_upto)
     with BenchSubprocess(send_until_killed, job) as sender:
         for report in sender.reports():
             reports.record(report)

@@ -1,4 +1,4 @@
-"""The handlers that `bench handlers` runs, and their loads.
+"""The handler that `bench handlers` runs, and its loads.
 
 A session's state holds the count of its messages and a CRC of their numbers. Together these reveal lost, duplicated and
 reordered messages.
@@ -18,23 +18,22 @@ from zlib import crc32
 import psutil
 
 from trilogue.actors.protocol.delivery.shares import divide, share_of
-from trilogue.actors.protocol.errors import ProofOfLoss, SessionParked
-from trilogue.actors.protocol.limits import MIB
+from trilogue.actors.protocol.errors import ProofOfLoss
+from trilogue.actors.runtime.tasks import for_each
 from trilogue.bench import limits
-from trilogue.bench.load.checker import Anomalies
-from trilogue.bench.load.driver import ClientLoad, LoadTarget, Report, disable_gc
-from trilogue.bench.load.subprocesses import Parent
+from trilogue.bench.load.checker import Anomalies, Verdicts
+from trilogue.bench.load.driver import LoadTarget, Parent, Report, disable_gc, jobs_of
+from trilogue.bench.load.machine import largest_memory_mib
+from trilogue.bench.load.sending import ClientLoad
 from trilogue.bench.load.workload import Workload
-from trilogue.client import Client
+from trilogue.client import Client, Message
 from trilogue.client.client import parts_of
 from trilogue.client.commit_io.partition_io import PartitionAccess, workers_of
-from trilogue.client.reading.bulk import SeqRange
 from trilogue.cluster.app import App
 from trilogue.commits.commit import GroupSessionNames, unpack
 from trilogue.commits.commit_codec import commit_of
 from trilogue.durable.handlers.context import Context
 from trilogue.durable.handlers.event import Event
-from trilogue.durable.management import operator_commands
 
 PREFIX: Final = "handled/"
 PROBE: Final = f"{PREFIX}probe"
@@ -46,21 +45,14 @@ app = App(NAMES.group, begin="now")
 
 @app.on(f"{PREFIX}*")
 def count(event: Event, ctx: Context) -> None:
-    """Add the message to the count and the CRC in the session's state."""
     state = ctx.state
     state["count"] = state.get("count", 0) + 1
     state["crc"] = crc32(event.body[: limits.BODY_BYTES_MIN], state.get("crc", 0))
 
 
-@app.on("trouble/*")
-async def trouble(event: Event, _: Context) -> None:
-    """Sleep for the number of seconds in the message body, or fail if the body is not a number."""
-    await asyncio.sleep(float(event.body))
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HandledReport(Report):
-    """A report on handled messages. `seconds` lasts from the first send to the last commit.
+    """A report on handled messages. `seconds` lasts from the first send to the last commit of any session.
 
     `memory_mib` has the memory use of each role's largest process, sampled once per second.
     """
@@ -81,7 +73,7 @@ async def worker_pids(client: Client) -> list[int]:
         await asyncio.sleep(limits.POLL_S)
 
 
-async def submit_all(parent: Parent, target: LoadTarget, workload: Workload, warm_up: int) -> HandledReport:
+async def send_to_handlers(parent: Parent, *, target: LoadTarget, workload: Workload, warm_up: int) -> Verdicts:
     """Send like `send_all`, wait until all messages are handled, and check each state against what was sent."""
     async with ClientLoad(parent, target, workload) as load:
         roles = {"worker": await worker_pids(load.client), **target.pids}
@@ -91,7 +83,7 @@ async def submit_all(parent: Parent, target: LoadTarget, workload: Workload, war
         async def watch() -> None:
             while True:
                 for role, pids in roles.items():
-                    memory_mib[role].append(max(map(_memory_mib, pids)))
+                    memory_mib[role].append(largest_memory_mib(pids))
                 if sum(one.cpu_percent() for one in workers) > 100 * limits.QUIET_CORES:  # a busy worker is not hung
                     parent.done += 1
                 await asyncio.sleep(1.0)
@@ -103,60 +95,48 @@ async def submit_all(parent: Parent, target: LoadTarget, workload: Workload, war
         watching = asyncio.create_task(watch())
         parent.enter("warming up", warm_up)
         await until_handled(warm_up)
-        async with load.clock("handling", workload.messages - warm_up):
-            began_s = time.time()
-            await until_handled(workload.messages)
-            seconds = time.time() - began_s
-        watching.cancel()
-        await load.checked_acks()
-        commits, last_us = await _verify_states(parent, load.client, workload, load.verdict)
-        seconds = max(seconds, last_us / 1e6 - began_s)  # the last commit of any session ends the measurement
-        return load.report(HandledReport, seconds=seconds, commits=commits, memory_mib=memory_mib)
+        await load.end_warm_up()
+        async for job in jobs_of(parent):
+            async with load.clock(job, workload.messages - warm_up):
+                began_s = time.time()
+                await until_handled(workload.messages)
+                seconds = time.time() - began_s
+            watching.cancel()
+            commits = await _verify_states(parent, load.client, workload, load.verdict)
+            seconds = max(seconds, max(one.stored_at_us for one in commits) / 1e6 - began_s)
+            count = sum(one.seq for one in commits)
+            parent.send(load.report(HandledReport, seconds=seconds, commits=count, memory_mib=memory_mib))
+        load.checked_acks()
+        return {job.prefix: load.verdict}
 
 
-def _memory_mib(pid: int) -> float:
-    """Return the resident size, or 0 if the process has exited. Shared pages are excluded: the kernel can reclaim them."""
-    with contextlib.suppress(psutil.NoSuchProcess):
-        memory = psutil.Process(pid).memory_info()
-        return round(float(memory.rss - memory.shared) / MIB, 1)
-    return 0.0
-
-
-async def _verify_states(parent: Parent, client: Client, workload: Workload, verdict: Anomalies) -> tuple[int, int]:
-    """Check all states against the workload. Return the number of commits and the last commit's timestamp in µs."""
+async def _verify_states(parent: Parent, client: Client, workload: Workload, verdict: Anomalies) -> list[Message]:
+    """Check all states against the workload, and return each session's last commit."""
     parent.enter("reading the states", len(workload.names))
     wanted: dict[str, tuple[int, int]] = {}
-    for session, body, _ in workload.items(0, workload.messages):
+    for session, body in workload.items(0, workload.messages):
         messages, crc = wanted.get(session, (0, 0))
         wanted[session] = messages + 1, crc32(body[: limits.BODY_BYTES_MIN], crc)
-    access = PartitionAccess(parts_of(client), 0)
-    left = sorted(wanted)
-    commits = 0
-    last_us = 0
-    while left:  # if a session never finishes, the progress timeout stops the benchmark
-        some = {NAMES.commits(session): session for session in left[-limits.HEADS_SESSIONS :]}
-        del left[-len(some) :]
-        heads = await access.heads(some)
-        for runs in await access.read([SeqRange(name, head - 1, head) for name, head in heads.items() if head]):
-            if not runs:
-                continue
-            run = runs[0]
-            commit, session = commit_of(run.bodies[0]), some[run.session]
-            messages, crc = wanted[session]
-            if commit.cursor >= messages:
-                del some[run.session]
-                verify_state(session, unpack(commit.state), messages, crc, verdict)
-                commits, last_us = commits + run.first_seq, max(last_us, run.stored_at_us)
-                parent.done += 1
-        left += some.values()
-    return commits, last_us
+    commits = list[Message]()
+
+    async def verify(session: str) -> None:
+        messages, crc = wanted[session]
+        while True:  # If a session never finishes, the lack of progress stops the benchmark.
+            last = await client.history(NAMES.commits(session), last=1)
+            if last and (commit := commit_of(last[0].body)).cursor >= messages:
+                break
+            await asyncio.sleep(limits.POLL_S)
+        verify_state(session, unpack(commit.state), messages, crc, verdict)
+        commits.extend(last)
+        parent.done += 1
+
+    await for_each(wanted, verify, limits.READ_AT_ONCE_SESSIONS)
+    return commits
 
 
 def verify_state(session: str, state: dict[str, int], messages: int, crc: int, verdict: Anomalies) -> None:
-    """Record anomalies in a state that should have this message count and CRC."""
-    if more := state["count"] - messages:
-        verdict.found("duplicated" if more > 0 else "lost", f"{session} has counted {state['count']} of {messages}", abs(more))
-    elif state["crc"] != crc:
+    verdict.check_count(f"the count of {session}", state["count"], messages)
+    if state["count"] == messages and state["crc"] != crc:
         verdict.found("reordered", f"{session} has handled other messages, or in another order")
 
 
@@ -190,9 +170,8 @@ async def _timed(parent: Parent, once: Callable[[], Awaitable[object]], times: i
 async def waits(parent: Parent, target: LoadTarget, probes: int) -> dict[str, list[int]]:
     """Measure the latencies of single messages. Return a list of latencies in ns for each kind of measurement.
 
-    A `plain` latency ends at the ack, and a `handled` latency ends at the handler's commit. `beside` is like `handled`, but one
-    other session is parked and another is slow. For the keys that end in `_alone`, each message reaches an idle system. For the
-    other keys, messages are sent back to back.
+    A `plain` latency ends at the ack, and a `handled` latency ends at the handler's commit. For the keys that end in `_alone`,
+    each message reaches an idle system. For the other keys, messages are sent back to back.
     """
     parent.enter("handling one by one")
     disable_gc()
@@ -202,10 +181,10 @@ async def waits(parent: Parent, target: LoadTarget, probes: int) -> dict[str, li
         found[f"{name}_alone"] += await _timed(parent, once, math.ceil(times * limits.ALONE_SHARE), limits.ALONE_GAP_S)
         found[name] += await _timed(parent, once, times)
 
-    async def interleaved(count: int) -> None:
-        """Alternate sends with and without running workers, so that drift in the machine's speed affects both equally."""
-        for done in range(0, count, limits.PROBES_PER_ROUND):
-            times, workers = min(limits.PROBES_PER_ROUND, count - done), await worker_pids(client)
+    async with target.client() as client, _prober(client) as probe:
+        # Alternate sends with and without running workers, so that drift in the machine's speed affects both equally.
+        for done in range(0, probes, limits.PROBES_PER_ROUND):
+            times, workers = min(limits.PROBES_PER_ROUND, probes - done), await worker_pids(client)
             for worker in workers:
                 os.kill(worker, signal.SIGSTOP)
             try:
@@ -215,17 +194,6 @@ async def waits(parent: Parent, target: LoadTarget, probes: int) -> dict[str, li
                     os.kill(worker, signal.SIGCONT)
             await probe()
             await both_ways("handled", probe, times)
-
-    async with target.client() as client, _prober(client) as probe:
-        await interleaved(probes // 2)
-        with contextlib.suppress(SessionParked):
-            await app.state(client, "trouble/parked", after=await client.send("trouble/parked", b"no number"))
-        await asyncio.gather(*(client.post("trouble/slow", b"0.5") for _ in range(limits.SLOW_MESSAGES)))
-        found["beside"] = await _timed(parent, probe, probes)
-        await app.state(client, "trouble/slow", after=1)
-        await operator_commands.order(client, NAMES.group, "trouble/parked", "skip")
-        await operator_commands.order(client, NAMES.group, "trouble/slow", "pause")
-        await interleaved(probes // 2)
     return found
 
 

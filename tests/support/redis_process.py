@@ -1,31 +1,23 @@
-"""Runs a private Redis or Valkey server for benchmarks and tests.
+"""Runs a private Redis or Valkey server that a test can kill and restart.
 
 The server listens only on loopback, and keeps its directory and port across `kill` and `restart`. It runs until `stop` is
 called. The kernel also kills it when the thread that started it exits.
 """
 
-import ctypes
-import os
 import random
-import shutil
 import signal
 import socket
 import subprocess
-import sys
 import time
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Mapping
 from pathlib import Path
 
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.bench import limits
+from trilogue.bench.peers.servers import HOST, LOG_TAIL_BYTES, PORTS_TRIED, end_with_the_parent
 from trilogue.cluster.config.ports import PORTS, free_port
 
-HOST = "127.0.0.1"
-PORTS_TRIED = 50
 RESPONSE_BYTES_MAX = 4096
-LOG_TAIL_BYTES = 300
-PR_SET_PDEATHSIG = 1
+SERVER_TIMEOUT_S = 20.0
 SETTINGS = {
     "save": '""',
     "protected-mode": "yes",
@@ -34,20 +26,6 @@ SETTINGS = {
     "repl-diskless-sync-delay": "0",
 }
 """Default settings: periodic snapshots are off, and a replica's initial sync starts without waiting for other replicas."""
-
-_libc = ctypes.CDLL(None)
-
-
-def find_server(name: str = "redis-server") -> Path | None:
-    """Find the binary `name`. Try its environment variable (such as REDIS_SERVER), this Python's prefix, and PATH."""
-    configured = os.environ.get(name.upper().replace("-", "_"))
-    if configured:
-        return Path(configured)
-    beside = Path(sys.prefix) / "bin" / name
-    if beside.exists():
-        return beside
-    found = shutil.which(name)
-    return Path(found) if found else None
 
 
 class RedisServer:
@@ -109,13 +87,13 @@ class RedisServer:
             )
         except OSError as error:
             raise Unavailable(f"{self.binary} cannot be started: {error.strerror or error}") from None
-        deadline = time.monotonic() + limits.SERVER_TIMEOUT_S
+        deadline = time.monotonic() + SERVER_TIMEOUT_S
         # Check that the server still runs, because the response may come from another process that took the port.
         while not (self.answers() and self.runs):
             if not self.runs or time.monotonic() > deadline:
                 self.kill()
                 raise Unavailable(f"{self.binary} on {self.address} did not come up: {self._log_tail()}")
-            time.sleep(limits.TICK_S)
+            time.sleep(0.001)
 
     def answers(self) -> bool:
         """Return whether the server has finished loading its data and responds to PING."""
@@ -145,7 +123,7 @@ class RedisServer:
         process.send_signal(by)
         process.send_signal(signal.SIGCONT)  # a suspended process cannot handle SIGTERM
         try:
-            process.wait(limits.SERVER_TIMEOUT_S)
+            process.wait(SERVER_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()
@@ -155,17 +133,3 @@ class RedisServer:
         if not log.exists():
             return "it wrote no log (it may have rejected a setting)"
         return " / ".join(log.read_text(errors="replace")[-LOG_TAIL_BYTES:].split("\n")).strip(" /")
-
-
-@contextmanager
-def replicated_servers(binary: Path, directory: Path, settings: dict[str, str], replicas: int) -> Iterator[list[RedisServer]]:
-    """Yield a list of servers: the primary first, then its replicas. The replicas may not have connected yet."""
-    with RedisServer(binary, directory / "primary", settings) as primary, ExitStack() as stack:
-        following = settings | {"replicaof": f"{HOST} {primary.port}"}
-        others = (RedisServer(binary, directory / f"replica-{k}", following) for k in range(replicas))
-        yield [primary, *map(stack.enter_context, others)]
-
-
-def end_with_the_parent() -> None:
-    """Ask the kernel to kill this child process when the thread that started it exits."""
-    _libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)

@@ -587,7 +587,7 @@ class Outbox:
         """Hurry a session's messages, and resolve `waiter` when this pending one has left, for whatever reason."""
         self._watchers[ticket] = [*(one for one in self._watchers.get(ticket, ()) if not one.done()), waiter]
         flow = self.flow_of(session)
-        flow.urgent.add(session)
+        flow.urgent.update([session] if flow.fields else ())
         flow.urgent_n = self.last_n
         self.wake()
 

@@ -188,8 +188,11 @@ class PartitionFlow:
             self._seal(role, own)
         if urgent:
             self.urgent_n = outbox.last_n
-            if not self.fields:
-                urgent.clear()
+            self._bound_urgent()
+
+    def _bound_urgent(self) -> None:
+        if len(self.urgent) * WIDTH > 2 * len(self.fields):
+            self.urgent.intersection_update(self.fields[SESSION::WIDTH])
 
     def _seal(self, role: int, fields: Fields) -> None:
         outbox, bytes_max = self._outbox, self._limits.submit_bytes_max
@@ -287,6 +290,7 @@ class PartitionFlow:
         fields = self.fields[start:stop]
         is_dropped = [*map(tickets.__contains__, fields[TICKET::WIDTH])]
         self.fields[start:stop] = rows_where(fields, map(not_, is_dropped))
+        self._bound_urgent()
         return messages_in(rows_where(fields, is_dropped))
 
     def drop_after(self, n: int) -> tuple[list[PendingMessage], list[tuple[Stream, Columns]]]:

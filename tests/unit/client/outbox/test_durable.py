@@ -107,6 +107,7 @@ def test_a_message_that_changes_its_stream_waits_for_the_commit_that_says_so_eve
     bench.submitted()
     unsaved = bench.post(b"3")
     bench.ack()
+    assert bench.submitted() == []
     file.commit()
     assert bench.submitted() == [], "that commit had begun earlier"
     for _ in range(OUTBOX_DISK_TRIES):
@@ -197,6 +198,17 @@ def test_waiting_for_messages_to_be_saved_does_not_wait_for_messages_posted_late
     assert heard == ["nothing to wait for"]
     file.commit()
     assert heard == ["nothing to wait for", "both"]
+
+
+@pytest.mark.guarantee("G4")
+def test_a_send_overtakes_a_saved_backlog_and_its_sessions_next_post_follows_it():
+    file, bench = opened(Limits(turn_runs_max=2))
+    for bodies, session, awaited in ([b"posted"] * 3, "red", False), ([b"sent"], "blue", True), ([b"next"], "blue", False):
+        bench.post(*bodies, session=session, awaited=awaited)
+        file.commit_all()
+    assert bench.submitted() == [[b"sent"], [b"posted"] * 2, [b"posted"]]
+    finish(file, bench)
+    assert bench.log.cluster.bodies("blue") == [b"sent", b"next"]
 
 
 def test_an_attachment_is_in_the_file_as_long_as_its_call():

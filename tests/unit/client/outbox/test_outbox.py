@@ -346,6 +346,7 @@ def test_after_a_conflict_the_messages_follow_in_another_stream_and_in_order(has
         bench.log.spoiled.clear()
         bench.flow.opened(0.0, 1)
         del bench.sent[:]
+        assert bench.submitted() == [[b"2"]]
     bench.serve()
     assert seqs(callers) == [ConflictingRetry, 1, 2, 3, 4]
 

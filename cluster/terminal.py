@@ -1,8 +1,9 @@
-"""Terminal support for all commands: output streams, signal handling, and command lines for the user to paste.
+"""Terminal support for all commands: output streams, signals, warnings, and command lines for the user to paste.
 
-1. A command keeps working if an output stream is closed, cannot encode a character, or has lost its reader.
-2. The first stop signal starts the cleanup. Further signals are ignored for `second_signal_ms`, because the `timeout` program
-   sends two, and people press Ctrl-C twice. After that time, a signal exits the process at once, in case the cleanup hangs.
+A command keeps working if an output stream is closed, cannot encode a character, or has lost its reader.
+
+The first stop signal starts the cleanup. Further signals are ignored for `second_signal_ms`, because the `timeout` program
+sends two, and people press Ctrl-C twice. After that time, a signal exits the process at once, in case the cleanup hangs.
 
 This module imports little, so that `trilogue send` starts quickly.
 """
@@ -23,6 +24,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import IO, Any, Final, Protocol
 
 from trilogue.actors.printable import printable_text
+from trilogue.actors.protocol.caller_warnings import warn_caller
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
 INTERRUPTED: Final = 130
@@ -229,3 +231,12 @@ def reporting_interruption(doing: str, state: str | Callable[[], str] = "") -> I
 
 
 SIGNAL_REPEAT_S: Final = 0.01
+
+
+class SettingsWarning(UserWarning):
+    """A setting is accepted, but is probably not what the user wants."""
+
+
+def warn(message: str) -> None:
+    """Issue a warning, attributed to the first caller outside this package."""
+    warn_caller(message, SettingsWarning)

@@ -1,10 +1,10 @@
 """`trilogue node`: runs this machine's Ray node, so that the loss of any one machine stops nothing.
 
-1. The node has the environment of ``ray_settings``, and requires Ray's token. It outlives the head for a week.
-2. The head keeps Ray's tables on its disk, so the other nodes accept it after a restart.
-3. Ray is started again whenever its raylet or its GCS exits. No process of Ray outlives this one.
-4. The head runs only while ``head_guards`` finds that it cannot harm the other nodes.
-5. No token crosses the network in the clear. Ray's gRPC uses TLS (``ray_tls``), and the dashboard is off.
+- The node has the environment of ``ray_settings``, and requires Ray's token. It outlives the head for a week.
+- The head keeps Ray's tables on its disk, so the other nodes accept it after a restart.
+- Ray is started again whenever its raylet or its GCS exits. No process of Ray outlives this one.
+- The head runs only while ``head_guards`` finds that it cannot harm the other nodes.
+- No token crosses the network in the clear. Ray's gRPC uses TLS (``ray_tls``), and the dashboard is off.
 """
 
 import contextlib
@@ -23,17 +23,16 @@ import psutil
 
 from trilogue.actors.net.addresses import join_address
 from trilogue.actors.protocol.errors import LaunchError, UsageError
-from trilogue.cluster.config.hosts import is_own_name, network_address, resolved
-from trilogue.cluster.config.ports import is_free, is_own_host
+from trilogue.cluster.config.addresses import is_free, is_own_host, is_own_name, network_address, resolved
 from trilogue.cluster.config.ray_settings import NODE_ENVIRONMENT, NODE_MARK, TABLES, TABLES_PATH
 from trilogue.cluster.config.settings import ANY_HOST
 from trilogue.cluster.files import RayRun, make_directory
 from trilogue.cluster.on_ray import head_guards
 from trilogue.cluster.on_ray.head import NOT_FOR_RAY, QUIET, boot_mark, end_session, members, name_of
-from trilogue.cluster.on_ray.start_failures import BAD_OPTION, REFUSED, StartFailure
+from trilogue.cluster.on_ray.ray_start import BAD_OPTION, REFUSED, StartFailure
 from trilogue.cluster.ray_support.ray_auth import installed_ray
 from trilogue.cluster.running import ray_tls
-from trilogue.cluster.running.local_nodes import only_node_of, witness_file
+from trilogue.cluster.running.local_nodes import only_node_of, peer_file
 from trilogue.cluster.terminal import Progress
 
 RAY_WITH_TABLES: Final = (2, 61)
@@ -97,7 +96,7 @@ class _Node:
         self._host, self._port, self._data, self._ray_options = host, port, data, ray_options
         self._say, self._said = say, ""
         self._is_head = False
-        self._witnesses = witness_file(self.address)
+        self._peers = peer_file(self.address)
         # Tables belong to one address and one version of Ray and Python, like the nodes that they list.
         python = "{}.{}".format(*sys.version_info)
         self._tables = Path.home() / ".ray" / f"tables-{host}-{port}-ray{version('ray')}-python{python}"
@@ -131,7 +130,7 @@ class _Node:
         if not is_free(self._host, self._port):
             return f"another program listens on {self.address}: if that is a Ray, stop it"
         has_tables = self._tables.is_dir() and any(self._tables.iterdir())
-        isolation = head_guards.isolation(self._witnesses, self._data)
+        isolation = head_guards.isolation(self._peers, self._data)
         return isolation or ("" if has_tables else head_guards.earlier_nodes(self._host, self._port))
 
     def _prepare_tls(self) -> dict[str, str]:
@@ -157,7 +156,7 @@ class _Node:
         if self._is_head:
             make_directory(self._tables)
             environment |= {TABLES: "rocksdb", TABLES_PATH: str(self._tables)}
-            own = ["--watch", str(self._witnesses), str(self._data)]
+            own = ["--watch", str(self._peers), str(self._data)]
             options = ["--head", f"--port={self._port}", f"--node-ip-address={self._host}", NO_DASHBOARD, *self._ray_options]
         environment = {name: value for name, value in environment.items() if name not in NOT_FOR_RAY}
         with tempfile.TemporaryFile("w+", errors="replace") as reasons:
@@ -196,7 +195,7 @@ class _Node:
                 return f"its {ended[0]} has exited"
             if not self._is_head:
                 head_guards.probe_head(self._host, self._port, has_ray=RAYLET in servers)
-            elif not (isolation := head_guards.isolation(self._witnesses, self._data)):
+            elif not (isolation := head_guards.isolation(self._peers, self._data)):
                 connected_s = time.monotonic()
             elif time.monotonic() - connected_s >= ISOLATED_S_MAX:
                 return isolation

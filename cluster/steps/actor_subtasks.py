@@ -1,7 +1,7 @@
-"""Follows the work that a cancelled call to a Ray actor has submitted. Rules:
+"""Follows the work that a cancelled call to a Ray actor has submitted.
 
-1. Ray passes the cancellation on to that work, but only the actor's process knows when it has ended. So that process is asked.
-2. The question queues like any call. An actor that gives no answer within `ANSWER_S_MAX` is not waited for.
+Ray passes the cancellation on to that work, but only the actor's process knows when it has ended, so that process is asked. The
+question queues like any call. An actor that gives no answer within `ANSWER_S_MAX` is not waited for.
 """
 
 import time

@@ -1,10 +1,8 @@
-"""Follows a step's request through a Ray Serve handle, and stops it. Rules:
+"""Follows a step's request through a Ray Serve handle, and stops it.
 
-1. Serve reports a cancelled request as ended at once, while its handler may run on. So a request is cancelled only where the
-   end of its handler can be seen.
-2. A request that no replica has got yet is withdrawn, also as soon as the step's code stops waiting for it.
-3. An async handler is cancelled. The replica is then asked until the handler has reacted.
-4. A plain handler cannot be interrupted, so its request is left to end. So is one whose replica cannot say which kind it is.
+Serve reports a cancelled request as ended at once, while its handler may run on. So a request is cancelled only where the end
+of its handler can be seen. For an async handler, the replica is asked until it has reacted. A plain handler cannot be
+interrupted, so its request is left to end, and so is one whose replica cannot say which kind it is.
 """
 
 import asyncio
@@ -42,7 +40,7 @@ class ServeRequest:
         self._answer: Any = None
 
     def begin(self, assignment: Any, method: str, will_be_stopped: Callable[[], bool]) -> Any:
-        """Return the future that the step gets in place of the router's, whose cancellation would break rule 1."""
+        """Return the future that the step gets in place of the router's, whose cancellation would hide the handler's end."""
         self._assignment, self._method = assignment, method
         if not isinstance(assignment, Future):  # The router runs in the step's own loop.
             return assignment
@@ -75,7 +73,7 @@ class ServeRequest:
         return self._assignment.done() and (self._reference is None or _is_ready(self._reference))
 
     def withdraw(self) -> None:
-        """Apply rule 2."""
+        """Withdraw the request if no replica has got it yet, as when the step's code stops waiting for it."""
         with self._lock:
             self._is_withdrawn = True
 

@@ -27,6 +27,7 @@ same contents.
 
 import contextlib
 import fcntl
+import hashlib
 import logging
 import os
 import shutil
@@ -47,6 +48,7 @@ from trilogue.wire.batches import BATCH
 
 logger = logging.getLogger(__name__)
 
+_FORMER_ROLE: Final = -1
 TRANSACTION_BYTES: Final = 256 * 1024
 """Disk space for the SQLite pages that a migration adds, and for its rollback journal."""
 
@@ -99,6 +101,7 @@ def _number_for_streams(database: sqlite3.Connection) -> None:
     numbers = dict(zip(pending, count(1)))
     given_up = {*execute("SELECT * FROM given_up")}
     execute("DELETE FROM batches")
+    secret = hashlib.blake2b(digest_size=16)
     for _, group in groupby(pending, lambda name: pending[name][0]):
         names = [*group]
         sessions, senders, _, _ = zip(*names, strict=True)
@@ -106,6 +109,7 @@ def _number_for_streams(database: sqlite3.Connection) -> None:
         messages = BATCH, sessions, senders, "", numbers[names[0]], 0, 0, *contents
         former = {numbers[name]: (f"/{name[2]}", name[3]) for name in names}
         payload = msgpack.packb([messages, [numbers[name] for name in names if name in given_up], former])
+        secret.update(payload)
         execute("INSERT INTO batches VALUES (?, ?, ?)", (numbers[names[0]], payload, crc32(payload)))
     execute(
         "CREATE TABLE pieces (n INTEGER NOT NULL, app TEXT NOT NULL, size INTEGER NOT NULL, crc INTEGER NOT NULL,"
@@ -123,7 +127,9 @@ def _number_for_streams(database: sqlite3.Connection) -> None:
     execute("ALTER TABLE pieces RENAME TO attachments")
     execute("CREATE TABLE IF NOT EXISTS system (id TEXT NOT NULL)")
     execute("CREATE TABLE streams (state BLOB NOT NULL)")
-    execute("INSERT INTO streams VALUES (?)", (msgpack.packb([len(numbers), {}]),))
+    # Equal copies of a file get the same stream, so that they store each message once.
+    roles = {_FORMER_ROLE: (secret.hexdigest(), ())} if pending else {}
+    execute("INSERT INTO streams VALUES (?)", (msgpack.packb([len(numbers), roles]),))
 
 
 STEPS: Final[tuple[MigrationStep[Callable[[sqlite3.Connection], None]], ...]] = (

@@ -65,7 +65,7 @@ from trilogue.client.outbox.parcels import (
     Stream,
     messages_in,
 )
-from trilogue.client.outbox.partition_flow import Lane, PartitionFlow
+from trilogue.client.outbox.partition_flow import FORMER, Lane, PartitionFlow
 from trilogue.client.outbox.submit_pacing import Pacer
 
 GIVEN_UP_BEFORE: Final = GivenUp("this message was given up, and that was already reported", False)
@@ -500,7 +500,7 @@ class Outbox:
         if kept:
             self.keep(stream, parcel.columns.take(kept))
         if moved:
-            stream.successor = stream.successor or Stream(self._fresh_id())
+            stream.successor = stream.successor or (Stream(self._fresh_id()) if stream.secret else self.stream(FORMER))
             flow.add(stream.successor, Parcel(columns := parcel.columns.take(moved)))
             self.changed(columns.ns)
         self.forget(settled)

@@ -66,6 +66,7 @@ from trilogue.client.outbox.submit_pacing import EXTENDED_MESSAGES_MIN, PIPELINE
 
 MAIN: Final = 0
 EXPRESS: Final = 1
+FORMER: Final = -1  # For the messages from a file of an earlier format that the system lacks.
 ATTACHED: Final = range(2, 10)
 """The roles of an outbox's streams. If more sessions of a log wait for attachments than these roles, some share a stream."""
 STALLED_S: Final = 0.25

@@ -63,12 +63,15 @@ def test_outbox_is_migrated_once_with_its_cursors_and_its_system(old, state, cap
 
 @pytest.mark.parametrize("state", STATES[:6])
 @in_loop
-async def test_unsent_messages_are_stored_once_and_in_order(old, state):
+async def test_unsent_messages_are_stored_once_and_in_order_even_if_a_copy_sends_them_too(old, state):
     sender_id = (old / f"{state[0]}.sender_id").read_text()
     actor = FakeSessionActor(Cluster())
     cluster = actor.cluster
     cluster.sessions["room"] = [(sender_id, 1, b"acked"), (sender_id, 2, b"stored, not acked")]
-    async with Client("ann", address=await actor.start(), token=TOKEN, outbox=old / state / "outbox.db") as client:
+    address, copy = await actor.start(), shutil.copytree(old / state, old / "copy")
+    async with Client("ann", address=address, token=TOKEN, outbox=copy / "outbox.db") as client:
+        await client.flush()
+    async with Client("ann", address=address, token=TOKEN, outbox=old / state / "outbox.db") as client:
         await until(lambda: not client.waiting, "all acks")
         await client.send("room", b"new")
         assert cluster.bodies("room") == [b"acked", b"stored, not acked", b"unsent \x00\xff", b"last", b"new"]

@@ -191,7 +191,7 @@ async def leave_in_file(system):
 @in_system
 async def test_the_next_client_of_an_outbox_file_finishes_a_call_that_was_cut_off(system, are_collected):
     path = await leave_in_file(system)
-    assert query_file(path, "PRAGMA user_version") == (5,)
+    assert query_file(path, "SELECT count(*) FROM attachments") > (0,)
     assert await stored_sizes(system) == []
     if are_collected:
         await delete_value(system, ref_of_body(system.client.actor(Shelf, "a").put._body(SEND, [TEXT], {})))

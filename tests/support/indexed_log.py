@@ -4,12 +4,13 @@ import hashlib
 from pathlib import Path
 from typing import Any
 
+from page_rows import messages_of
 from trilogue.actors.index.entries import RecordLocation
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.index.partition import PartitionIndex
 from trilogue.actors.protocol.format.blocks import as_stored
 from trilogue.actors.protocol.format.frames import decode_frame, encode_frame
-from trilogue.actors.protocol.format.records import KEYED, RUN, SKIP, Run, Skip, messages_of, pack_records
+from trilogue.actors.protocol.format.records import KEYED, RUN, SKIP, Run, Skip, pack_records
 from trilogue.actors.protocol.limits import Limits, tuned
 from trilogue.actors.protocol.messages import Message
 

@@ -1,10 +1,22 @@
-"""Reads a pattern reader's page as it arrives, without the client's code."""
+"""Reads what servers return, for tests that have no client."""
 
 from typing import NamedTuple
 
 import msgpack
 
 from trilogue import wire
+from trilogue.actors.protocol.messages import Message, MessageWithHeaders
+
+
+def messages_of(run):
+    """Return the messages of a run in the form that readers get."""
+    kind, session, sender_id, n, seq, stored_at_us, sent_at_us, bodies, *headers = run
+    edit = {1: "", 12: "erased"}.get(kind, "replaced")
+    messages = [
+        Message(session, seq + k, sender_id[:-33], sender_id, n + k, body, sent_at_us[k], stored_at_us, edit)
+        for k, body in enumerate(bodies)
+    ]
+    return [*map(MessageWithHeaders.of, messages, *headers)] if headers else messages
 
 
 class Row(NamedTuple):

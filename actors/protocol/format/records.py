@@ -48,8 +48,7 @@ import msgspec
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.format.headers import erased_headers
-from trilogue.actors.protocol.ids import sender_of
-from trilogue.actors.protocol.messages import Edit, Message, MessageWithHeaders, with_edit_form
+from trilogue.actors.protocol.messages import Edit
 from trilogue.wire import BATCH, Batch
 
 RUN = 1
@@ -549,21 +548,6 @@ def size_of(run: Run) -> int:
     """Return the total size of a run's bodies and headers, in bytes."""
     size = sum(map(len, run[BODIES]))
     return size if len(run) == RUN_FIELDS else size + sum(map(len, run.headers))
-
-
-def messages_of(run: Run) -> list[Message]:
-    """Expand a run into individual messages for readers."""
-    if run[KIND] in EDIT_FORMS:
-        return [with_edit_form(one, EDIT_FORMS[run[KIND]]) for one in messages_of(run_of((REPLACED, *run[SESSION:])))]
-    if len(run) != RUN_FIELDS:
-        plain = zip(messages_of(Run._make(run[:-1])), headers_of(run), strict=True)
-        return [MessageWithHeaders.of(message, packed) if packed else message for message, packed in plain]
-    kind, session, sender_id, first_n, first_seq, stored_at_us, sent_at_us, bodies = run
-    if len(sent_at_us) != len(bodies):
-        raise ValueError("a run has different numbers of timestamps and bodies")
-    # This avoids a Python-level loop, because a lagging reader decodes hundreds of thousands of messages per second.
-    same = repeat(session), count(first_seq), repeat(sender_of(sender_id)), repeat(sender_id), count(first_n)
-    return [*map(_new, repeat(Message), zip(*same, bodies, sent_at_us, repeat(stored_at_us), repeat(EDITS.get(kind, ""))))]
 
 
 def part_of(run: Run, first_seq: int, count: int) -> Run:

@@ -9,9 +9,10 @@ from typing import Any
 import msgpack
 
 from handled.world import BEGIN_US, Answer, Partition, Worker, World, runs_in
+from page_rows import messages_of
 from recording_handler import DOINGS, HOPELESS, RecordingHandler, anomalies_of
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
-from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, RUN, Expiry, messages_of
+from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, RUN, Expiry
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.session.retention import expiry_rules

@@ -6,11 +6,12 @@ from collections.abc import Iterator
 import pytest
 
 from indexed_log import SENDERS, TINY, Log
+from page_rows import messages_of
 from trilogue.actors.index.entries import IndexPart, RecordLocation
 from trilogue.actors.index.partition import PartitionIndex
 from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition
 from trilogue.actors.protocol.delivery.pattern_pages import LogPosition, PageQuery
-from trilogue.actors.protocol.format.records import EDIT, RUN, SKIP, messages_of
+from trilogue.actors.protocol.format.records import EDIT, RUN, SKIP
 from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.store.pattern_scan import PatternScan
 from trilogue.wire import Batch

@@ -9,11 +9,12 @@ from pathlib import Path
 import pytest
 
 from indexed_log import FOR_EVER, SENDERS, SMALL, TINY, Log
+from page_rows import messages_of
 from trilogue.actors.index import disk_index
 from trilogue.actors.index.disk_index import FILE, DiskIndex, DiskIndexDamaged, Segment, crc_of
 from trilogue.actors.index.disk_writer import DiskIndexWriter
 from trilogue.actors.index.manager import IndexManager
-from trilogue.actors.protocol.format.records import RUN, Run, messages_of
+from trilogue.actors.protocol.format.records import RUN, Run
 from trilogue.actors.protocol.limits import tuned
 from trilogue.wire import SessionStateQuery
 

@@ -8,10 +8,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from indexed_log import FOR_EVER, SENDERS, SESSIONS, TINY, Log
+from page_rows import messages_of
 from trilogue.actors.index.disk_index import DiskIndexDamaged
 from trilogue.actors.index.partition import PartitionIndex
 from trilogue.actors.index.search import list_names
-from trilogue.actors.protocol.format.records import FLOOR, RUN, TRIM, LowWatermark, Run, TrimRecord, messages_of
+from trilogue.actors.protocol.format.records import FLOOR, RUN, TRIM, LowWatermark, Run, TrimRecord
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.limits import Limits, tuned
 from trilogue.actors.protocol.messages import Message

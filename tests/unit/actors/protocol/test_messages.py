@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from page_rows import messages_of
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.records import (
     RUN,
@@ -14,13 +15,11 @@ from trilogue.actors.protocol.format.records import (
     Record,
     Run,
     Skip,
-    messages_of,
     pack_records,
     part_of,
     unpack_record,
     unpack_records,
 )
-from trilogue.actors.protocol.messages import Message
 
 pytestmark = pytest.mark.quick
 
@@ -97,12 +96,3 @@ def test_slicing_a_run_preserves_its_messages_and_their_seqs(run: Run, data: st.
     count = data.draw(st.integers(1, len(run.bodies) - skip))
     part = part_of(run, run.first_seq + skip, count)
     assert messages_of(part) == messages_of(run)[skip : skip + count]
-
-
-def test_messages_of_a_run_have_consecutive_seqs() -> None:
-    run = Run(RUN, "room", SENDER_ID, 7, 21, 99, [1, 2], [b"a", b"b"])
-    assert messages_of(run) == [
-        Message("room", 21, "alice", SENDER_ID, 7, b"a", 1, 99),
-        Message("room", 22, "alice", SENDER_ID, 8, b"b", 2, 99),
-    ]
-    assert messages_of(run)[1].unique_key == "room_22"

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from page_rows import messages_of
 from trilogue import wire
 from trilogue.actors.index.disk_index import FILE, remove
 from trilogue.actors.protocol.format.body_forms import BodyForm
@@ -21,7 +22,6 @@ from trilogue.actors.protocol.format.records import (
     SKIP,
     TRIM,
     Properties,
-    messages_of,
     pack_records,
     unpack_items,
 )

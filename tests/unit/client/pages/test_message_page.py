@@ -62,6 +62,11 @@ def test_messages_and_tables_have_the_values_of_their_batches(seed):
     assert joined_tables([MessagePage([one]).table().cast(SCHEMA) for one in batches]).cast(PLAIN_SCHEMA).equals(table)
 
 
+def test_a_message_has_a_unique_key():
+    batch = wire.ReaderBatch("room", "ann", "/", 7, 21, 99, 1, [b"a", b"b"])
+    assert [one.unique_key for one in MessagePage([batch]).messages()] == ["room_21", "room_22"]
+
+
 def test_an_empty_page_has_all_columns():
     assert MessagePage([]).messages() == []
     assert MessagePage([]).table().equals(PLAIN_SCHEMA.empty_table())

@@ -22,7 +22,7 @@ from trilogue.actors.runtime.loop_thread import LoopThread
 from trilogue.actors.runtime.process import embed
 from trilogue.actors.session.actor import SessionActor
 from trilogue.actors.store.actor import StoreActor
-from trilogue.testing.failures import NotSettled
+from trilogue.testing.crashes import NotSettled
 from trilogue.testing.loops import ActorLoop
 from trilogue.testing.memory_medium import MemoryDisk, MemoryMedium
 
@@ -82,7 +82,6 @@ class InProcessActors:
             self.addresses.append(await (await self.start_writer(log)).ready())
 
     async def start_writer(self, log: int) -> SessionActor:
-        """Start a SessionActor, and have it take over the log."""
         name = f"session-{len(self._actors) - 1}"
         config = SessionConfig(name, stores=(STORE,), copies=1, min_copies=1, salt=self._salt, **self._shared_config())
         actor = SessionActor(config, self)

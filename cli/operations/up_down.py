@@ -17,7 +17,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.platforms import check_platform
 from trilogue.cli.operations.project_records import record_up, yield_to_up
 from trilogue.client.connection.projects import systems_of_up
-from trilogue.cluster.config.hosts import is_same_address
+from trilogue.cluster.config.addresses import is_same_address
 from trilogue.cluster.config.keep_rules import check_removed, options_text
 from trilogue.cluster.config.placement import machine_of
 from trilogue.cluster.config.settings import Settings, changes, check_running, option_text, rules_after, settings_of
@@ -64,12 +64,11 @@ from trilogue.cluster.on_ray.startup import (
 )
 from trilogue.cluster.ray_support.former_ray import move_advice
 from trilogue.cluster.running.changes import add_copies, grow, request_supervisor
-from trilogue.cluster.running.local_nodes import forget_witnesses, head_of, node_data
+from trilogue.cluster.running.local_nodes import forget_peers, head_of, node_data
 from trilogue.cluster.running.locate import LocatedSystem, local_run_file, locate, run_file_behind, wait_for
 from trilogue.cluster.running.status import gather_running, is_change_complete, record_in
-from trilogue.cluster.settings_warnings import SettingsWarning, warn
 from trilogue.cluster.status_types import SystemStatus
-from trilogue.cluster.terminal import Progress, run, shell_command_line
+from trilogue.cluster.terminal import Progress, run, shell_command_line, warn
 
 
 class UpResult(NamedTuple):
@@ -117,9 +116,9 @@ def reporting_applied_changes(result: UpResult) -> Iterator[None]:
         yield
     except BaseException:
         if applied := ", ".join(option_text(name, now) for name, (_, now) in result.changed.items()):
-            warn(f"the command did not finish, but these settings were applied: {applied}", SettingsWarning)
+            warn(f"the command did not finish, but these settings were applied: {applied}")
         if result.warning:
-            warn(result.warning, SettingsWarning)
+            warn(result.warning)
         raise
 
 
@@ -350,7 +349,7 @@ def down(address: str | None, data: Path | None, progress: Progress) -> RunFile 
     run_file = _find_run_file_to_stop(address, data)
     stopped = _stop(run_file, progress) if run_file is not None else None
     if directory := (Path(run_file.data) if run_file is not None else data):
-        forget_witnesses(directory)
+        forget_peers(directory)
     return stopped
 
 

@@ -1,35 +1,33 @@
-"""Collect the status of a running system: the object that `trilogue status --json` prints. Its keys are stable.
+"""Collects the status of a running system, which `trilogue status --json` prints, and describes it in words.
 
-An actor that does not respond is listed as missing.
+An actor that does not respond is listed as missing. The field `may_lose` says how many more stores can be lost while messages
+are still acked (key `acks`), and while the register still works (key `register`). `at_once` is for stores that are lost
+simultaneously. `in_turn` assumes that each is replaced, as a replica and as a voter, before the next one is lost. A number is
+None if it is unknown, or if acks or the register have already stopped.
 
-The field `may_lose` says how many more stores can be lost while messages are still acked (key `acks`), and while the metadata
-quorum still works (key `register`). Each key has two numbers. `at_once` is for stores that are lost simultaneously. `in_turn`
-assumes that each lost store is replaced, as a replica and as a voter, before the next one is lost. A number is None if it is
-unknown, or if acks or the quorum have already stopped. The numbers follow from these rules:
-
-1. A partition can replace a store only while the metadata quorum works. If it loses two replicas at once, it replaces neither,
-   and waits until one of them returns.
-2. A partition acks as long as it has `min_copies` stores.
-3. The metadata quorum needs a majority of its voters. Voters that are lost one by one are replaced while other stores are
-   left. After that, two of three voters are enough.
+A partition acks as long as it has `min_copies` stores. It can replace one only while the register works, which needs two of its
+three voters. If it loses two replicas at once, it replaces neither, and waits until one returns.
 """
 
 import asyncio
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any, Final, cast
 
 from trilogue import wire
+from trilogue.actors.journal.media.redis_address import parse_redis_url
 from trilogue.actors.net.addresses import newest
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.errors import Unavailable, counted
 from trilogue.actors.protocol.layout import Layout, partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.register.voter_set import FOUNDERS
-from trilogue.actors.protocol.retention_policy import policy_as_json, policy_in
+from trilogue.actors.protocol.retention_policy import RetentionPolicy, RetentionRule, policy_as_json, policy_in
 from trilogue.actors.status import SessionActorStatus, StoreStatus
 from trilogue.client.connection.discovery import SUPERVISORS
-from trilogue.cluster.config.descriptions import protection
+from trilogue.cluster.config.quantities import bytes_text, time_text
+from trilogue.cluster.config.settings import COPIES_DEFAULT, LOOPBACK
 from trilogue.cluster.files import SUPERVISOR, ClusterRecord, find_run_file, record_of, session_name
 from trilogue.cluster.running.locate import LocatedSystem, ask_all, is_response
 from trilogue.cluster.status_types import (
@@ -47,6 +45,64 @@ from trilogue.cluster.status_types import (
     SystemStatus,
     VoterSetStatus,
 )
+from trilogue.cluster.terminal import shell_command_line
+
+
+def protection(hosts: Mapping[str, str], copies: int, servers: Mapping[str, str] = MappingProxyType({})) -> str:
+    """Describe in one line which failures the data survives. `servers` maps each Redis store to its server's URL."""
+    addresses = {name: parse_redis_url(url) for name, url in servers.items()}
+    # A Redis server on loopback runs on the same machine as its store.
+    data_hosts = {**hosts, **{name: server.host for name, server in addresses.items() if server.host not in LOOPBACK}}
+    text = _protection_text(data_hosts, copies)
+    if servers:
+        text += f"; {', '.join(f'{name} is on {url}' for name, url in sorted(servers.items()))}"
+    shared = len({(server.host, server.port) for server in addresses.values()}) < len(servers)
+    return text + (": they share a server, which is lost as one" if shared else "")
+
+
+def _protection_text(hosts: Mapping[str, str], copies: int) -> str:
+    machines = min(copies, len(set(hosts.values())))
+    if copies == 1:
+        return "one copy only: a lost disk loses messages"
+    where = f"{copies} copies on {counted(machines, 'machine')}"
+    if machines == copies > 2:
+        return f"{where}: {copies - 1} lost disks or machines lose nothing"
+    if machines > 1:
+        return f"{where}: a lost disk or machine loses nothing"
+    return f"{where}: a crashed process loses nothing; a lost disk or machine can lose messages"
+
+
+def one_copy_in_words(data: str | None) -> tuple[str, str]:
+    """Return a warning about data that has one copy, and the advice that goes with it."""
+    command = shell_command_line("up", *(("--data", data) if data else ()), "--copies", str(COPIES_DEFAULT))
+    return "there is only one copy of each message, so a lost disk loses messages", f"`{command}` adds copies"
+
+
+def describe_retention(seconds: int, size: int) -> str:
+    parts = []
+    if seconds:
+        parts.append(f"messages older than {time_text(seconds)}")
+    if size:
+        parts.append(f"the oldest of more than {bytes_text(size)} in a partition")
+    return f"deletes {' and '.join(parts)}" if parts else "keeps everything"
+
+
+def describe_policy(policy: RetentionPolicy) -> list[str]:
+    """Describe the retention settings: one line for each rule, and one for the sessions that no rule matches."""
+    others = describe_retention(policy.keep_s, policy.keep_bytes)
+    lines = [f"{rule.pattern}: {_describe_rule(rule)}" for rule in policy.rules]
+    if policy.rules and policy.rules[-1].pattern == "*":
+        return lines
+    return [*lines, f"other sessions: {others}" if lines else others]
+
+
+def _describe_rule(rule: RetentionRule) -> str:
+    last = f"the last {counted(rule.last, 'message')}"
+    if rule.keep_s:
+        exception = f", except {last} of that age" if rule.last else ""
+        return f"deletes messages older than {time_text(rule.keep_s)}{exception}"
+    return f"keeps {last} of each session" if rule.last else "keeps everything"
+
 
 FORMAT: Final = 1
 ADDRESS_HOPS_MAX: Final = 4
@@ -114,12 +170,10 @@ def leading(actors: Mapping[str, AnyActorStatus]) -> SupervisorStatus | None:
 
 
 def stores_in(actors: Mapping[str, AnyActorStatus]) -> dict[str, StoreStatus]:
-    """Return the stores among `actors`."""
     return {name: one for name, one in actors.items() if one["role"] == "store"}
 
 
 def session_actors_in(actors: Mapping[str, AnyActorStatus]) -> dict[str, SessionActorStatus]:
-    """Return the SessionActors among `actors`."""
     return {name: one for name, one in actors.items() if one["role"] == "session"}
 
 
@@ -246,7 +300,6 @@ def _generation_in(actors: Mapping[str, AnyActorStatus]) -> int:
 
 
 def layout_in(status: SystemStatus) -> Layout:
-    """Return the layout of the partitions that `status` lists."""
     return Layout(len(status["partitions"]), _generation_in(status["actors"]))
 
 
@@ -261,7 +314,6 @@ def _run_facts(system: LocatedSystem, supervisor: SupervisorStatus | None) -> Ru
 def _expected_actors(
     owners: Iterable[SessionActorStatus], supervisor: SupervisorStatus | None, route: dict[str, Any]
 ) -> set[str]:
-    """Return the names of the actors that should respond."""
     expected = {name for one in owners for name in (*one["members"], *one["spares"])}
     routed = {SUPERVISOR, *route.get("actors", ())}
     if supervisor is None:

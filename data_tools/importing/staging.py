@@ -1,18 +1,15 @@
-"""The validated input of an import, grouped by session in a temporary SQLite file, so that memory stays bounded.
+"""The validated input of an import, grouped by session. It is read only once, so it may be a pipe, or change later.
 
-The input is read only once, so it may be a pipe, and later changes to it do no harm. SQLite removes the temporary file even
-after a crash. Rules:
+A session's rows are sorted (``sorting``), and those without seqs then get 1, 2, 3, … If the rows have the seqs 1 and 3, then 2
+gets a *filler*, which is imported as an erased message. The messages are stored as *pages*, which are packed lists of a bounded
+size.
 
-1. A session's rows are sorted (``ordering``). Rows without seqs then get the seqs 1, 2, 3, …
-2. A missing seq between two rows gets a *filler*, which is imported as an erased message.
-3. A message's *fingerprint* is a hash of that message and all earlier ones in its session. Two inputs therefore have the same
-   fingerprint at a seq only if they have the same messages up to that seq. It hashes a value's former text (``old_json``).
-4. A session's messages are stored as *pages*, which are packed lists of a bounded size.
+A message's *fingerprint* is a hash of that message and all earlier ones in its session. Two inputs therefore have the same
+fingerprint at a seq only if they have the same messages up to that seq. It hashes a value's former text (``old_json``).
 """
 
 import hashlib
-import sqlite3
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from heapq import nsmallest
 from itertools import chain
@@ -23,10 +20,39 @@ import msgpack
 
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RELAYED
 from trilogue.actors.protocol.limits import KIB
-from trilogue.data_tools.importing.dating import Dating
 from trilogue.data_tools.importing.findings import InputFindings
-from trilogue.data_tools.importing.ordering import DirectionCheck, Ordering
-from trilogue.data_tools.importing.sorting import FILE, MEMORY_BYTES, NUMBER, RowSorter, SortedRows
+from trilogue.data_tools.importing.sorting import FILE, MEMORY_BYTES, NUMBER, DirectionCheck, Ordering, RowSorter, SortedRows
+from trilogue.data_tools.importing.temporary_database import TemporaryDatabase
+
+UNDATED_ROWS: Final = "rows without a time got the time of the previous row of their session, or else of the next one"
+UNDATED_SESSIONS: Final = "no row of these sessions has a time in the past, so rows without one get the time of the import"
+
+
+class Dating:
+    """Dates the fillers and undated rows of one session. `times_us` yields the time of each of its messages, or None.
+
+    Each gets the time of the previous message, or at the start the first time that follows. A time in the future is not passed
+    on. An assumed time is neither hashed nor compared, because it is no part of the input.
+    """
+
+    def __init__(self, session: str, times_us: Iterable[int | None], now_us: int, findings: InputFindings) -> None:
+        self._now_us = now_us
+        self._findings = findings
+        self._known_us = next((one for one in times_us if one is not None and one <= now_us), None)
+        if self._known_us is None:
+            findings.warn(UNDATED_SESSIONS, session=session)
+
+    def completed(self, times_us: Sequence[int | None], are_rows: Sequence[bool]) -> list[int | None]:
+        """Return the times of the session's next messages. `are_rows` is false for a filler."""
+        completed = []
+        for time_us, is_row in zip(times_us, are_rows, strict=True):
+            if time_us is None and is_row and self._known_us is not None:
+                self._findings.warn(UNDATED_ROWS, 1)
+            elif time_us is not None and time_us <= self._now_us:
+                self._known_us = time_us
+            completed.append(self._known_us if time_us is None else time_us)
+        return completed
+
 
 FILLERS_PER_SESSION_MAX: Final = 100_000
 SESSIONS_PER_QUERY: Final = 1024
@@ -35,7 +61,6 @@ PAGE_BYTES: Final = 256 * KIB
 FINGERPRINT_BYTES: Final = (OUTBOX_ID_HEX_DIGITS - len(RELAYED)) // 2
 FILLED: Final = "missing seqs between a session's rows became erased messages"
 _TABLES: Final = """
-    PRAGMA journal_mode = OFF;
     PRAGMA cache_size = -32768;
     CREATE TABLE pages (session TEXT, last_seq, rows, data);
     CREATE INDEX by_seq ON pages (session, last_seq, rows);
@@ -50,7 +75,7 @@ _TABLES: Final = """
 
 
 class SessionPlan(NamedTuple):
-    """What must be stored of a session (``planning``)."""
+    """What must be stored of a session (``loading``)."""
 
     done: int  # The input's messages after this seq are missing in the system.
     head: int = 0  # The session's last seq in the system.
@@ -87,7 +112,7 @@ class StagedMessage(NamedTuple):
     former_body: bytes | None = None  # as in `Row`
     former_headers: bytes | None = None
     outbox_id: str | None = None  # as in `Row`, and None for a filler
-    dated_us: int | None = None  # The send time to store (``dating``), or None for the time of the import.
+    dated_us: int | None = None  # The send time to store, or None for the time of the import.
     row: int | None = None  # The index of its row in the input (``sorting``).
 
 
@@ -108,25 +133,17 @@ def _page(data: bytes) -> list[StagedMessage]:
     return [*map(_message, msgpack.unpackb(data, use_list=False))]
 
 
-class Staging:
-    """The staged input of one import. Its methods raise `sqlite3.Error` if the temporary directory is full."""
-
+class Staging(TemporaryDatabase):
     def __init__(
         self, findings: InputFindings, memory_bytes: int = MEMORY_BYTES, page_messages_max: int = PAGE_MESSAGES_MAX
     ) -> None:
         self._findings = findings
         self._page_messages_max = page_messages_max
-        # `terminal.run` may use this connection from another thread.
-        self._database = sqlite3.connect("", check_same_thread=False)
-        self._database.executescript(_TABLES)
+        super().__init__(_TABLES)
         self._sorter = RowSorter(self._database, memory_bytes)
         self._pack = msgpack.Packer().pack
         self._labels: list[str] = []
         self.session_count = self.message_count = 0
-
-    def close(self) -> None:
-        """Remove the temporary file."""
-        self._database.close()
 
     def add(self, label: str, numbers: Sequence[int], rows: Sequence[tuple[Any, ...]]) -> None:
         """Add the next `Row`s of the file with this label, with their line or row numbers."""
@@ -136,7 +153,6 @@ class Staging:
             self._sorter.add(len(self._labels) - 1, numbers, rows)
 
     def drop_fractions(self, field: str) -> None:
-        """Change the ids such as 42.0 to 42, in the field "session" or "sender"."""
         self._sorter.drop_fractions(field)
 
     def arrange(self, on_step: Callable[[], object], ordering: Ordering = Ordering()) -> None:  # noqa: B008
@@ -160,7 +176,7 @@ class Staging:
             self._date(session, now_us)
 
     def _number(self, session: str, portions: SortedRows, on_step: Callable[[], object]) -> None:
-        # The import markers (``markers``) in existing logs depend on this hash, so it must never change.
+        # The import markers (``loading``) in existing logs depend on this hash, so it must never change.
         hashed = hashlib.blake2b(digest_size=FINGERPRINT_BYTES)
         update, digest, pack = hashed.update, hashed.digest, self._pack
         page: list[tuple[Any, ...]] = []
@@ -240,7 +256,6 @@ class Staging:
             self._database.execute(query, (self._pack(dated), session, page[-1].seq))
 
     def _pages(self, session: str, after: int) -> Iterator[list[StagedMessage]]:
-        """Yield the pages that end after this seq."""
         query = "SELECT data FROM pages WHERE session = ? AND last_seq > ? ORDER BY last_seq"
         return (_page(data) for (data,) in self._database.execute(query, (session, after)))
 
@@ -253,15 +268,12 @@ class Staging:
             above = sessions[-1].name
 
     def set_plan(self, session: str, plan: SessionPlan) -> None:
-        """Record what must be stored of the session."""
         self._database.execute(f"UPDATE sessions SET {_PLAN} WHERE name = ?", (*plan, session))
 
     def message(self, session: str, seq: int) -> StagedMessage:
-        """Return one message."""
         return next(self.messages(session, seq - 1))
 
     def messages(self, session: str, after: int) -> Iterator[StagedMessage]:
-        """Yield the session's messages after the seq `after`, in order."""
         return chain.from_iterable(page[max(after + 1 - page[0].seq, 0) :] for page in self._pages(session, after))
 
     def large_arguments(self, message: StagedMessage) -> bytes | None:

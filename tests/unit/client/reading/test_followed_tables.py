@@ -3,6 +3,7 @@
 import asyncio
 import random
 from collections import defaultdict
+from fnmatch import fnmatchcase
 
 import pytest
 
@@ -59,8 +60,8 @@ class Traffic:
                 await self.client.trim(session, before=seq + 1)
                 self.rows[session] = {at: row for at, row in rows.items() if at > seq}
 
-    def expected(self, prefix):
-        return {name: sorted(rows.items()) for name, rows in self.rows.items() if rows and name.startswith(prefix)}
+    def expected(self, pattern):
+        return {name: sorted(rows.items()) for name, rows in self.rows.items() if rows and fnmatchcase(name, pattern)}
 
 
 async def take(reader, how):
@@ -101,9 +102,9 @@ async def test_any_mix_of_tables_batches_and_resumptions_returns_each_message_on
 
     async def check():
         async with system.new_client(limits) as client:
-            for prefix in ("in-", ""):
-                expected = traffic.expected(prefix)
-                got, gaps = await read(client, f"{prefix}*", start, sum(map(len, expected.values())), rng)
+            for pattern in ("in-*[13579]", "*"):
+                expected = traffic.expected(pattern)
+                got, gaps = await read(client, pattern, start, sum(map(len, expected.values())), rng)
                 assert got == expected
                 assert all(len(traffic.rows[name]) < traffic.heads[name] for name in gaps)
                 assert gaps >= {name for name, rows in expected.items() if rows[0][0] > 1}

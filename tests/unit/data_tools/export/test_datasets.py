@@ -14,7 +14,6 @@ from hypothesis import strategies as st
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop, until
 from trilogue import wire
 from trilogue.actors.protocol.errors import TrilogueError
-from trilogue.actors.protocol.format.records import RUN, Run
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import tuned
 from trilogue.client import Client
@@ -23,6 +22,7 @@ from trilogue.client.reading.selection import SelectedSessions
 from trilogue.data_tools.export.datasets import assign, nodes_of, plan
 from trilogue.data_tools.export.manifest import RANGES
 from trilogue.data_tools.export.read_tasks import Cutter, Part, read
+from trilogue.wire import ReaderBatch
 
 SMALL = tuned(part_rows_max=100)
 
@@ -161,7 +161,7 @@ def test_dataset_blocks_are_split_the_same_way_however_the_messages_are_grouped_
     cutter, tables, at = Cutter(tuned(part_rows_max=rows, part_bytes=size_bytes)), list[pa.Table](), 0
     for count in [*cuts, len(sizes)]:
         if bodies := [b"x" * size for size in sizes[at : at + count]]:
-            tables += cutter.take(Run(RUN, "s", f"a/{'0' * 32}", at + 1, at + 1, 1, [1] * len(bodies), bodies))
+            tables += cutter.take([ReaderBatch("s", "a", "/" + "0" * 32, at + 1, at + 1, 1, 1, bodies)])
         at += count
     if (rest := cutter.rest()) is not None:
         tables.append(rest)

@@ -21,7 +21,6 @@ from pyarrow import dataset, fs
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop
 from trilogue import wire
 from trilogue.actors.protocol.errors import DirectoryInUse, NewerFormat, TrilogueError, UsageError, WrongCluster
-from trilogue.actors.protocol.format.records import RUN, Run
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import tuned
 from trilogue.client.pages.columns import SCHEMA
@@ -387,9 +386,9 @@ def test_the_missing_seqs_are_those_of_no_range(former: list[tuple[str, int, int
         assert one.last_seq == ends[name]
 
 
-def runs() -> Iterator[Run]:
+def runs() -> Iterator[wire.ReaderBatch]:
     for session, first, count in (("a", 1, 3), ("a", 4, 2), ("a", 9, 1), ("b", 1, 1), ("b", 2, 1)):
-        yield Run(RUN, session, f"ann/{'0' * 32}", 1, first, 1, [1] * count, [b""] * count)
+        yield wire.ReaderBatch(session, "ann", "/" + "0" * 32, 1, first, 1, 1, [b""] * count)
 
 
 def test_exported_seq_ranges_split_at_session_boundaries_and_trimmed_gaps() -> None:

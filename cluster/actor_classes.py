@@ -1,11 +1,8 @@
-"""The classes that Ray runs as actors, and the address book that it passes to them.
-
-Each Ray class wraps one of trilogue's own actor classes.
+"""The classes that Ray runs as actors, each around one of trilogue's own, and the address book that it passes to them.
 
 Ray exports a class by name and keeps its constructor arguments for restarts. An actor therefore runs the code installed on its
-node. That code may be one version older or newer than the code that created the actor. So the names and arguments of these
-classes and methods must not change (see ``trilogue.cluster``). Add new settings as fields of the dataclass arguments
-(``config.by_name``).
+node, which may be one version older or newer than the code that created it. So the names and arguments of these classes and
+methods must not change (see ``trilogue.cluster``). Add new settings as fields of the dataclass arguments (``config.by_name``).
 
 Every actor process imports this module at each start, so each class imports its implementation lazily.
 """
@@ -28,7 +25,7 @@ from trilogue.actors.runtime.process import aligned_delay_s, defer_collections, 
 from trilogue.actors.runtime.tasks import shielded
 from trilogue.client.connection.discovery import name_of_system
 from trilogue.client.connection.ray_calls import await_ray
-from trilogue.cluster.config.ports import outward_address
+from trilogue.cluster.config.addresses import outward_address
 from trilogue.cluster.config.settings import ANY_HOST, LOOPBACK
 from trilogue.cluster.control.ray_deployment import RayDeployment
 from trilogue.cluster.control.state import NoResponseYet
@@ -120,8 +117,6 @@ async def _export(sample: Callable[[], Awaitable[list[MetricSample]]], poll_ms: 
 
 
 class StoreActor(_Remote):
-    """A StoreActor that listens on its Ray node."""
-
     def __init__(self, config: StoreConfig) -> None:
         from trilogue.actors.host_checks import further_checks
         from trilogue.actors.store import actor as store_actor
@@ -134,8 +129,6 @@ class StoreActor(_Remote):
 
 
 class SessionActor(_Remote):
-    """A SessionActor that listens on its Ray node."""
-
     def __init__(self, config: SessionConfig, book: RayAddressBook) -> None:
         from trilogue.actors.session import actor as session_actor
 
@@ -208,7 +201,6 @@ class Worker:
         await asyncio.to_thread(ray.kill, handle, no_restart=True)
 
     async def ready(self) -> None:
-        """Return once the worker is running."""
         await shielded(asyncio.wrap_future(self._thread.ready))
 
     async def stop(self) -> None:
@@ -217,7 +209,6 @@ class Worker:
         self._thread.stop()
 
     async def ended(self) -> None:
-        """Return once the worker has exited."""
         await shielded(asyncio.wrap_future(self._thread.ended))
         if self._moves_because:
             end_process(self._moves_because)
@@ -225,7 +216,7 @@ class Worker:
 
 async def _move_when_due(worker: Worker, namespace: str, group_to_spread: str | None) -> None:
     """When the worker must leave its node, let it finish its running calls and then restart."""
-    from trilogue.cluster.scaling.worker_moves import until_move_is_due
+    from trilogue.cluster.autoscaling import until_move_is_due
 
     reason = await until_move_is_due(namespace, group_to_spread, worker._preferred, worker._avoided)
     worker._moves_because = "" if worker._is_stopped else reason

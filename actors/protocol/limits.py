@@ -26,7 +26,6 @@ OUTBOX_LOCK_AGAIN_S = 0.05  # maximum delay between attempts to lock an outbox f
 OUTBOX_DISK_TRIES = 4  # how many times a transaction may fail on a full disk before its messages are refused
 OUTBOX_DELETABLE_MAX = 16_384  # how many acked or refused messages may await deletion from the outbox file
 HEADS_KEPT_MAX = 131_072  # how many sessions' last seqs a client caches
-ANSWERS_KEPT_MAX = 4_096  # how many response times a client remembers per partition, to schedule retries
 ADDRESSES_MAX = 4_096  # how many actor addresses a client remembers
 WHERE_AT_ONCE = 3  # how many actors a client queries initially when it looks up the partitions' writers
 WINDOW_MESSAGES = 8_192  # maximum messages per subscription that are in flight or buffered for its reader
@@ -110,6 +109,8 @@ class FixedLimits:
 
     # A SessionActor's session cache
     sessions_hot_max: int = 65_536  # Maximum number of cached sessions.
+    resting_bytes_max: int = 128 * MIB  # Memory for the last seqs of evicted sessions, which is enough for about 800,000.
+    streams_hot_max: int = 65_536  # Maximum number of cached streams.
     senders_hot_max: int = 262_144  # Maximum number of cached senders across all sessions.
     session_senders_hot_max: int = 4_096  # Maximum number of cached senders of one session.
     loads_at_once_max: int = 8  # Maximum number of requests that may each wait for several uncached sessions to load.
@@ -156,9 +157,7 @@ class FixedLimits:
     index_recent_bytes_max: int = 48 * MIB  # Memory for index entries that are not on disk yet.
     index_resting_bytes_max: int = 1 * MIB  # An idle store flushes its index at once if this many bytes are unflushed.
     index_merge_segments_max: int = 8  # This many on-disk index segments of the same level are merged into one.
-    # Maximum number of Bloom filters in memory. Each filter takes less than 1/200 of the size of the index entries that it
-    # covers.
-    index_filters_max: int = 64
+    index_filters_bytes_max: int = 64 * MIB  # Memory for the index's Bloom filters: enough for 16 million sessions and keys.
     senders_answered_max: int = 64  # A store's STATES response lists all senders of a session if there are at most this many.
     store_check_ms: int = 1_000  # Interval at which a store checks its directory and its threads.
     store_look_ms: int = 100  # Interval at which a store that was recently busy looks for background work.
@@ -167,22 +166,14 @@ class FixedLimits:
     sent_by_messages_max: int = 1_024  # Maximum number of seqs in a SENT_BY response.
 
     # A store's index
-    index_batch_bytes: int = 256 * KIB  # Indexing a batch of frames of this size takes about one slice of background work.
-    index_bulk_records_min: int = 320  # From this many records on, columns save more than their fixed cost.
-    index_bulk_links_min: int = 128  # From this many new keys on, numpy links them.
-    index_first_entries_max: int = 32  # A query first collects this many of a session's entries in memory.
-    index_kept_entries_min: int = 16  # Fewer entries are collected again for each query.
-    index_step_entries_max: int = 4_096  # One step of a flush handles about this many names or entries, or twice as many keys.
-    index_step_rows_max: int = 1_024  # One step of a merge or a conversion handles about this many rows.
-    index_step_bundles_max: int = 32  # One step handles about this many bundles.
+    index_searched_items_min: int = 16  # From this many entries or keys in memory on, a session keeps its search aids.
+    index_step_entries_max: int = 4_096  # One step of a flush handles about this many names, entries or keys.
+    index_step_rows_max: int = 1_024  # One step of a merge handles about this many rows other than bundles.
+    index_step_bundles_max: int = 48  # One step handles about this many bundles.
     index_insert_rows_max: int = 128  # One statement inserts this many rows.
-    index_part_entries_max: int = 40  # Maximum number of entries in a row of the table `parts`.
-    index_bundled_entries_max: int = 64  # A session with more entries in a segment gets rows of its own.
     index_bundle_bytes_max: int = 3_800  # Two bundles of about this size share a page.
-    index_key_filters_bytes_max: int = 64 * MIB  # Memory for the Bloom filters of keys, which is enough for 32 million.
-    index_conversion_steps_max: int = 64  # A search waits for this many steps of the conversion of keys.
     index_whole_keys_max: int = 16  # A STATES response lists all keys of a session that has at most this many.
-    index_decoded_bytes_max: int = 16 * MIB  # Memory for decoded long runs.
+    index_decoded_bytes_max: int = 16 * MIB  # Memory for decoded blocks and long runs.
 
     # Retention
     retention_look_ms: int = 10_000  # Interval at which a writer checks for messages beyond the age or size limit.
@@ -245,7 +236,6 @@ class FixedLimits:
     # Interval at which a SessionActor checks its feed for timeouts. A paused worker sends heartbeats at the same interval.
     feed_tick_ms: int = 500
     feed_commits_behind_max: int = 4_096  # A pattern reader that lags by more batches of frames reads from a store.
-    feed_chunk_runs_max: int = 256  # Maximum number of runs that are packed together for pattern readers.
 
     # A handler worker, per partition
     call_ms: int = 20  # After running this long, a handler call takes no further messages and commits its work.
@@ -411,20 +401,19 @@ class Limits(FixedLimits):
     submit_bytes_max: int = 1 * MIB
     run_messages_max: int = 4096  # Maximum number of messages in a run.
     keyed_run_messages_max: int = 128  # Maximum number of messages in a run with idempotency keys.
-    turn_runs_max: int = 4_096  # Maximum number of runs in one submission.
+    turn_runs_max: int = 4_096  # Maximum number of messages in one submission.
     in_flight_messages_max: int = 16_384  # Maximum number of submitted messages without a response, per partition.
     in_flight_bytes_max: int = 16 * MIB  # Maximum size of the submitted messages without a response, per partition.
     writes_at_once_max: int = 8  # Concurrent WRITE requests to one partition.
     outbox_commit_bytes_max: int = 4 * MIB  # Target total size of the messages in one outbox file transaction.
     outbox_tidy_ms: int = 1_000  # An idle outbox deletes acked and refused messages from its file after this delay.
-    # Number of pairs of a sender and a session whose message numbers an outbox tracks, before it evicts the idle pairs.
-    lanes_max: int = 131_072
+    lanes_max: int = 131_072  # Number of sessions, and of senders, whose checked names an outbox caches.
 
     # Reading
     history_messages_max: int = 10_000  # Maximum number of messages in a page of history.
     history_bytes_max: int = 4 * MIB  # Target size of a page of history. The last run may exceed it.
     heads_sessions_max: int = 10_000  # Maximum number of sessions in one request for last seqs.
-    records_sessions_max: int = 4_096  # Maximum number of sessions in one page of a RECORDS or SESSIONS request.
+    records_sessions_max: int = 4_096  # Maximum number of sessions in one request or response of a bulk read.
     subscribe_sessions_max: int = 2_000  # Maximum number of sessions in one subscribe request.
     credit_bytes_max: int = 4 * MIB  # Maximum flow-control credit, in bytes, that a subscription holds.
     hedge_ms: int = 500  # Time to wait for a store's response before also querying another store.
@@ -563,8 +552,6 @@ _CONSTRAINTS: Final[tuple[tuple[str, Callable[[Limits], bool]], ...]] = (
     # Clocks and keys
     ("the clock tolerance is below a key's lifetime", lambda x: x.clock_tolerance_ms < x.key_honoured_ms),
     ("at least two clock jumps are kept, so that they can be merged", lambda x: x.clock_leaps_max >= 2),
-    ("the keys of a run fit in 32 KiB", lambda x: x.keyed_run_messages_max * 256 <= 32 * KIB),
-    ("a session's key cache holds the keys of two runs", lambda x: 2 * x.keyed_run_messages_max <= x.session_keys_hot_max),
     ("a session's keys fit the key cache", lambda x: x.session_keys_hot_max <= x.keys_hot_max),
     # Stores
     ("an index merge combines at least two segments", lambda x: x.index_merge_segments_max >= 2),
@@ -590,7 +577,6 @@ _CONSTRAINTS: Final[tuple[tuple[str, Callable[[Limits], bool]], ...]] = (
     ("a connection outlives the query that it was opened for", lambda x: x.where_timeout_ms <= x.questions_kept_ms),
     ("the messages in flight fit the outbox", lambda x: x.in_flight_messages_max <= x.outbox_messages_max),
     ("the bytes in flight fit the outbox", lambda x: x.in_flight_bytes_max <= x.outbox_bytes_max),
-    ("an outbox at its queue limit has idle queues to evict", lambda x: x.outbox_messages_max < x.lanes_max),
     ("a full submission fits the limit on bytes in flight", lambda x: x.submit_bytes_max <= x.in_flight_bytes_max),
     ("a machine that returns with a new address gets no new stores", lambda x: x.machine_joined_ms >= x.ray_notice_ms),
     # A writer and its stores

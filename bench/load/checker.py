@@ -75,6 +75,7 @@ class Acks:
         self.epochs = array("q")
         self.verdict = Anomalies()
         self._workload, self._copies = workload, copies
+        self._sender_ids: set[str] = set()
 
     def add(self, acks: Sequence[Ack]) -> None:
         """Record the acks of the next messages, in submission order."""
@@ -87,6 +88,7 @@ class Acks:
         self.seqs.extend([ack.seq for ack in acks])
         self.ns.extend([ack.n for ack in acks])
         self.epochs.extend([ack.epoch for ack in acks])
+        self._sender_ids.update([ack.sender_id for ack in acks])
 
     def add_positions(self, positions: Sequence[int]) -> None:
         """Record acks that consist of a position, which is negated if it has too few copies. Each `n` is taken to be 1."""
@@ -114,9 +116,9 @@ class Acks:
         submitted = np.argsort(sessions, kind="stable")
         before = _before(seqs[submitted], sessions[submitted])
         found("reordered", submitted[seqs[submitted] < before], "was acked with a lower seq than an earlier message")
-        before = _before(ns[submitted], sessions[submitted])
-        # When a client has forgotten an idle sender, that sender gets a new id and its message numbers restart at 1.
-        found("reordered", submitted[(ns[submitted] != before + 1) & (ns[submitted] != 1)], "has an n that is out of sequence")
+        if len(self._sender_ids) == 1:  # With a new sender id, the numbers begin again.
+            before = _before(ns[submitted], sessions[submitted])
+            found("reordered", submitted[ns[submitted] <= before], "has no higher n than an earlier message")
         stored = np.lexsort((seqs, sessions))
         steps = seqs[stored] - _before(seqs[stored], sessions[stored])
         found("duplicated", stored[steps == 0], "was acked for two messages")

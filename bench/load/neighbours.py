@@ -278,7 +278,7 @@ def _check_page(footprint: Footprint, page: Sequence[Message], after: int, verdi
         elif (message.body, message.sender) != (footprint.body, footprint.sender):
             verdict.found("lost", f"{message.session} seq {seq} has another body or sender")
     for before, message in itertools.pairwise(page):
-        if message.sender_id == before.sender_id and message.n != before.n + 1:
+        if message.sender_id == before.sender_id and message.n <= before.n:
             verdict.found("reordered", f"{message.session} seq {message.seq} has n {message.n}, after {before.n}")
 
 

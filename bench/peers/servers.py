@@ -17,7 +17,7 @@ from typing import Final
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
 from trilogue.client.extras import install_advice
-from trilogue.cluster.config.ports import PORTS, free_port
+from trilogue.cluster.config.addresses import PORTS, free_port
 
 HOST: Final = "127.0.0.1"
 PORTS_TRIED: Final = 50

@@ -1,7 +1,6 @@
 """`trilogue export`, `backup`, `restore`, `verify` and `rescue`."""
 
 import math
-import sys
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from fractions import Fraction
@@ -11,11 +10,12 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 import typer
 
 from trilogue.actors.protocol.errors import Unavailable, UsageError, counted
-from trilogue.cli.commands.declaring import Commands
 from trilogue.cli.commands.options import (
     Address,
+    Commands,
     Data,
     Json,
+    Yes,
     flag,
     named_by,
     named_path,
@@ -23,7 +23,7 @@ from trilogue.cli.commands.options import (
     option,
     time_option,
 )
-from trilogue.cli.commands.output import PROBLEMS_SHOWN, console, end_with, long_work, print_lines
+from trilogue.cli.commands.output import PROBLEMS_SHOWN, confirms, console, end_with, long_work, print_lines
 from trilogue.client.paths import absolute_data_path
 from trilogue.cluster.config.keep_rules import NONE
 from trilogue.cluster.config.quantities import FOREVER, KEEP_S_MAX, parse_duration, time_text
@@ -62,8 +62,10 @@ def export(
     if abandon:
         if last or session is not None or partition is not None:
             raise UsageError("--abandon exports nothing: pass it without --last, --session and --partition")
-        end_with(run(exporting.abandon_move(locate(address, data), to)), json, _print_abandoned)
-        return
+        done = run(exporting.abandon_move(locate(address, data), to))
+        end_with(
+            done, json, "the system is open again: start its workers" if done["was_closed"] else "the system was not closed"
+        )
     chosen = selection.ExportSelection(session or [], partition)
     state = f"the files in {shown_url(to)} are intact: repeat the command to add the rest"
     with long_work("exporting", state) as bars:
@@ -73,12 +75,8 @@ def export(
     end_with(report, json, _print_exported, report["ok"])
 
 
-def _print_abandoned(report: dict[str, Any]) -> None:
-    print_lines("the system is open again: start its workers" if report["was_closed"] else "the system was not closed")
-
-
 def _print_exported(report: dict[str, Any]) -> None:
-    from trilogue.data_tools.export.left_behind import left_behind_lines
+    from trilogue.data_tools.export.survey import left_behind_lines
 
     _print_exported_messages(report)
     if report["left_behind"] is None:
@@ -135,7 +133,8 @@ def backup(
         ),
     ] = None,
 ) -> None:
-    from trilogue.data_tools.backups.writing import open_place, write_backup
+    from trilogue.data_tools.backups.places import open_place
+    from trilogue.data_tools.backups.writing import write_backup
 
     keep_s = None if keep_for is None else _kept_seconds(keep_for)
     state = f"any earlier backup in {shown_url(to)} is intact: repeat the command"
@@ -197,8 +196,8 @@ def restore(
         list[str] | None, option("PATTERN", "Bring these sessions back, although they were forgotten since; repeatable.")
     ] = None,
 ) -> None:
+    from trilogue.data_tools.backups.places import open_place
     from trilogue.data_tools.backups.restore import restore_backup
-    from trilogue.data_tools.backups.writing import open_place
 
     until = datetime.now(UTC) - at if isinstance(at, timedelta) else at
     with long_work("restoring", "the backup is intact: repeat the command") as bars:
@@ -238,8 +237,8 @@ def verify(
     from trilogue.cli.operations.verifying import verify_up_or_down
 
     if backup is not None:
+        from trilogue.data_tools.backups.places import open_place
         from trilogue.data_tools.backups.restore import verify_place
-        from trilogue.data_tools.backups.writing import open_place
 
         if (address, data, export) != (None, None, None):
             raise UsageError("--backup checks only a backup: leave out --address, --data and --export")
@@ -308,7 +307,7 @@ def rescue(
         list[str] | None, option("STORE", "A store whose process or directory is permanently lost; repeatable.", "--lost")
     ] = None,
     accept_loss: Annotated[bool, flag("Continue even if acked messages may be lost.", "--accept-loss")] = False,
-    yes: Annotated[bool, flag("Skip the confirmation prompt.", "--yes")] = False,
+    yes: Yes = False,
     address: Address = None,
     data: Data = None,
     json: Json = False,
@@ -317,7 +316,7 @@ def rescue(
 
     def confirm(facts: RescueFacts) -> bool:
         _print_plan(facts)
-        return yes or _ask("Confirm that these stores are permanently lost, and start the rescue?")
+        return yes or confirms("Confirm that these stores are permanently lost, and start the rescue?")
 
     if not lost and (directory := run(data_unless_running(address, data))) is not None and read_record(directory) is not None:
         _rescue_stopped(directory, accept_loss=accept_loss, yes=yes, json=json)
@@ -330,14 +329,8 @@ def rescue(
     end_with(report, json, lambda _: _print_rescued(report, named_by(address, data)), report["ok"])
 
 
-def _ask(question: str) -> bool:
-    if not sys.stdin.isatty():
-        raise UsageError("cannot prompt for confirmation without a terminal: pass --yes")
-    return typer.confirm(question, default=False, err=True)
-
-
 def _rescue_stopped(data: Path, *, accept_loss: bool, yes: bool, json: bool) -> NoReturn:
-    from trilogue.cli.operations.repair import discard_lost_frames, inspect_losses
+    from trilogue.cli.operations.verifying import discard_lost_frames, inspect_losses
 
     with long_work("reading the stores", "nothing was changed") as bars:
         before = inspect_losses(data, bars)
@@ -346,7 +339,7 @@ def _rescue_stopped(data: Path, *, accept_loss: bool, yes: bool, json: bool) -> 
     if not accept_loss:
         advice = "look for older copies of the stores, or pass --accept-loss"
         raise Unavailable(f"nothing was changed: some frames are on no store; {advice}")
-    if not (yes or _ask("Discard the frames that no store has, with their messages?")):
+    if not (yes or confirms("Discard the frames that no store has, with their messages?")):
         raise Unavailable("nothing was changed")
     with long_work("discarding the lost frames", "repeat the command to continue") as bars:
         report = discard_lost_frames(data, before, bars)

@@ -1,9 +1,8 @@
-"""`trilogue dev`: a system in this process, a gateway, and a worker that is replaced whenever its code changes. Rules:
+"""`trilogue dev`: a system in this process, a gateway, and a worker that is replaced whenever its code changes.
 
-1. The worker is a child process. Each version of the code is therefore imported afresh.
-2. The old worker stops only after the new one has started. Code that cannot start changes nothing.
-3. A start is abandoned only if a file that it has read changes. Other changes wait for it, so they cannot prevent a reload.
-4. A worker ends with this process, even if this process is killed.
+The worker is a child process (``development_worker``), so each version of the code is imported afresh. The old worker stops
+only after the new one has started, so code that cannot start changes nothing. A start is abandoned only if a file that it has
+read changes. Other changes wait for it, so they cannot prevent a reload.
 """
 
 import asyncio
@@ -19,11 +18,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.protocol.errors import LaunchError
 from trilogue.actors.runtime.loop_thread import LoopThread
-from trilogue.cli.operations.development_worker import WorkerProcess
+from trilogue.cli.operations.development_worker import SourceWatch, WorkerProcess
+from trilogue.cli.operations.gateway_launcher import sign_in_lines
 from trilogue.cli.operations.handler_groups import check_module
 from trilogue.cli.operations.project_records import claiming_data, recorded
-from trilogue.cli.operations.sign_in import sign_in_lines
-from trilogue.cli.operations.source_watch import SourceWatch
 from trilogue.client.paths import absolute_data_path
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.on_ray.launcher import launch

@@ -1,11 +1,10 @@
-"""Finds the fields of a message in a *record*, which maps the input's column names to values. Rules:
+"""Finds the fields of a message in a *record*, which maps the input's column names to values.
 
-1. Names match regardless of case and surrounding spaces; for example, "Sent At" matches `sent_at`.
-2. A name with dots is a column of that name, or else a path into a nested value, such as `author.name` or `parts.0`.
-3. A record may lack an optional field, or one with a default. But every column that the user names must occur somewhere.
-4. A column that is kept (``kept``) may hold another field as well.
-5. A JSON wrapper or a folder may give the session and the sender too. `../NAME` is its column, and `./NAME` the record's own.
-6. The report names each column that holds no field, and each member that the paths into a nested value pass by.
+- Names match regardless of case and surrounding spaces: "Sent At" matches `sent_at`.
+- A name with dots is a column of that name, or else a path into a nested value, such as `author.name` or `parts.0`.
+- A JSON wrapper or a folder may give the session and the sender too. `../NAME` is its column, and `./NAME` the record's own.
+- A record may lack an optional field, or one with a default. But every column that the user names must occur somewhere.
+- A column that is kept (``values``) may hold another field as well. The report names each column and member that holds none.
 """
 
 import shlex
@@ -16,14 +15,13 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.data_tools.importing.findings import Ambiguous, InputFindings, short
-from trilogue.data_tools.importing.kept import MEMBER, has_members, kept_among
-from trilogue.data_tools.importing.values import is_null
+from trilogue.data_tools.importing.values import MEMBER, has_members, is_null, kept_among
 
 FIELDS: Final = ("session", "sender", "body", "body_base64", "headers", "seq", "sent_at", "sent_at_us", "sender_id", "edit")
 ORDER: Final = "order"
 """A field that is read only if the user names its column, because a column of this name usually means something else."""
 MESSAGES: Final = "messages"
-"""Names the array that holds the records of a JSON object (``wrappers``). It is also that array's usual name."""
+"""Names the array that holds the records of a JSON object (``json_records``). It is also that array's usual name."""
 TEXT: Final = "text"
 """The column with a body's text, in an export and in the output of `trilogue tail --json`."""
 TIMES: Final = ("sent_at_us", "sent_at")
@@ -34,13 +32,12 @@ _DERIVED: Final = {"n", "stored_at", "stored_at_us", "partition", "call"}
 
 
 class NestedKeys:
-    """Finds keys in the objects of one record, by rule 1. It normalizes each object's keys at most once."""
+    """Finds keys in the objects of one record, as columns are found. It normalizes each object's keys at most once."""
 
     def __init__(self) -> None:
         self._by_object: dict[int, dict[str, Any]] = {}
 
     def key_in(self, value: dict[Any, Any], name: str) -> Any:
-        """Return the key that matches the name, or None."""
         if name in value:
             return name
         if (keys := self._by_object.get(id(value))) is None:
@@ -57,8 +54,6 @@ class _Use(NamedTuple):
 
 
 class FieldLocation(NamedTuple):
-    """The location of a field in a record."""
-
     column: str
     path: tuple[str, ...] = ()
 
@@ -98,7 +93,6 @@ class RecordLayout(NamedTuple):
 
     @property
     def is_flat(self) -> bool:
-        """Whether each field is a whole column."""
         return not any(place.path for place in self.places.values())
 
 
@@ -151,16 +145,13 @@ class Columns:
         return [field for field in REQUIRED if field not in found and (field != "body" or not has_body)]
 
     def body_among(self, fields: Iterable[str]) -> list[str]:
-        """Return those of the fields that are the body, or its members."""
         return [field for field in fields if field in ("body", "body_base64") or field.startswith(MEMBER)]
 
     def columns_of_body(self, names: tuple[str, ...]) -> set[str]:
-        """Return those of the columns that hold the body, or its members."""
         found = self._match(names)
         return {found[field].column for field in self.body_among(found)}
 
     def fields_in(self, names: tuple[str, ...]) -> frozenset[str]:
-        """Return the fields that these columns hold."""
         return frozenset(self._match(names))
 
     def named_array(self, keys: Iterable[str]) -> str | None:
@@ -324,7 +315,6 @@ class Columns:
 
 
 def value_at(record: Any, keys: Iterable[Any]) -> Any:
-    """Return the nested value to which the keys lead."""
     for key in keys:
         record = record[key]
     return record

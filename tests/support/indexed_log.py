@@ -4,11 +4,13 @@ import hashlib
 from pathlib import Path
 from typing import Any
 
+from page_rows import messages_of
 from trilogue.actors.index.entries import RecordLocation
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.index.partition import PartitionIndex
+from trilogue.actors.protocol.format.blocks import as_stored
 from trilogue.actors.protocol.format.frames import decode_frame, encode_frame
-from trilogue.actors.protocol.format.records import KEYED, RUN, SKIP, Run, Skip, messages_of, pack_records
+from trilogue.actors.protocol.format.records import KEYED, RUN, SKIP, Run, Skip, pack_records
 from trilogue.actors.protocol.limits import Limits, tuned
 from trilogue.actors.protocol.messages import Message
 
@@ -20,12 +22,8 @@ TINY = tuned(
     index_step_rows_max=3,
     index_step_bundles_max=2,
     index_insert_rows_max=2,
-    index_part_entries_max=2,
-    index_bundled_entries_max=2,
     index_bundle_bytes_max=350,
-    index_bulk_links_min=10,
-    index_first_entries_max=2,
-    index_kept_entries_min=3,
+    index_searched_items_min=3,
 )
 """With these, twenty messages reach the states that take millions in production."""
 FOR_EVER = float("inf")
@@ -45,7 +43,7 @@ class Log:
         for session_at, sender_at, count in steps:
             records.append(self._record(SESSIONS[session_at], SENDERS[sender_at], count))
             if count % 2:
-                self.append(records)
+                self.append(as_stored(records) if count < 5 else records)  # The latter is the form of earlier releases.
                 records = []
         self.append(records)
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench.peers.servers import HOST, LOG_TAIL_BYTES, PORTS_TRIED, end_with_the_parent
-from trilogue.cluster.config.ports import PORTS, free_port
+from trilogue.cluster.config.addresses import PORTS, free_port
 
 RESPONSE_BYTES_MAX = 4096
 SERVER_TIMEOUT_S = 20.0

@@ -1,20 +1,19 @@
-"""Builds a child's frames from those of its parent, when a partition is divided (``layout``). Pure. Rules:
+"""Builds a child's frames from those of its parent, when a partition is divided (``layout``). Pure.
 
-1. The child's frame k has those records of the parent's frame k that concern the child, in order and unchanged, except that
-   internal sessions are renamed (`name_in_partition`).
-2. The commits, results and states of a session follow that session. A handler group's other internal sessions describe the
-   whole partition, so each child gets a copy, and ignores what concerns the others (``stored_kinds``).
-3. Each such frame begins with an `Inherited` record, which keeps positions and marks valid.
-4. A parent's log ends with frames that hold only a `Sealed` record. The first one becomes the child's last inherited frame.
-5. So the first record of a log's last frame tells whether the log may take messages (`ending_of`).
+- The child's frame k has those records of the parent's frame k that concern the child, in order and unchanged, except that
+  internal sessions are renamed (`name_in_partition`).
+- The commits, results and states of a session follow that session. A handler group's other internal sessions describe the whole
+  partition, so each child gets a copy, and ignores what concerns the others (``stored_kinds``).
+- Each such frame begins with an `Inherited` record, which keeps positions and marks valid.
+- A parent's log ends with frames that hold only a `Sealed` record. The first one becomes the child's last inherited frame.
+- So the first record of a log's last frame tells whether the log may take messages (`ending_of`).
 """
 
 from collections.abc import Iterable
 from functools import lru_cache
 from typing import Any, Final
 
-import msgpack
-
+from trilogue.actors.protocol.format.blocks import as_stored
 from trilogue.actors.protocol.format.compacted_frame import header_of, items_of, payload_of_records
 from trilogue.actors.protocol.format.frames import ANY_FRAME_BYTES
 from trilogue.actors.protocol.format.handler_sessions import (
@@ -62,7 +61,7 @@ def marker_in(frame: bytes) -> Inherited | Sealed | None:
 
 
 def ending_of(frame: bytes) -> Inherited | Sealed | None:
-    """Return the record by which a log that ends with this frame takes no messages, or None if it takes them (rule 5)."""
+    """Return the record by which a log that ends with this frame takes no messages, or None if it takes them."""
     marker = marker_in(frame)
     return None if isinstance(marker, Inherited) and marker.is_last else marker
 
@@ -113,15 +112,14 @@ class ChildFilter:
 
         For a frame that is expanded from a span, `crc` is the original's CRC, or 0 if that is unknown.
         """
-        view = memoryview(frame)
-        parts: list[bytes | memoryview] = []
+        parts: list[list[Any]] = []
         crcs = [header_of(frame, ANY_FRAME_BYTES).header_crc if crc is None else crc]
         earlier: dict[int, int] = {}  # The `elsewhere` of the parent, if it has inherited this frame itself.
         elsewhere: dict[int, int] = {}
         runs = kept_runs = 0
         is_last = False
         item: list[Any] = []
-        for item, offset, size in items_of(frame):
+        for item, _, _ in items_of(frame):
             kind = item[KIND]
             if kind == INHERITED:
                 inherited = Inherited._make(item)
@@ -132,13 +130,13 @@ class ChildFilter:
                 continue
             session = item[SESSION]
             if type(session) is not str:  # Retention and clock jumps concern all sessions.
-                parts.append(view[offset : offset + size])
+                parts.append(item)
                 continue
             if (name := self.name_of(session)) is session:
-                parts.append(view[offset : offset + size])
+                parts.append(item)
                 self.note((session,))
             elif name is not None:
-                parts.append(pack_records([kind, name, *item[SESSION + 1 :]]))
+                parts.append([kind, name, *item[SESSION + 1 :]])
             if kind in (RUN, KEYED, GONE) and not session.startswith(HIDDEN):
                 missing = earlier.pop(runs, 0) + (0 if name else messages_in(item))
                 if missing:
@@ -149,7 +147,8 @@ class ChildFilter:
             elsewhere[kept_runs] = elsewhere.get(kept_runs, 0) + sum(earlier.values())
         stored_at_us = unpack_record(item).stored_at_us if item else 0
         marker = Inherited(INHERITED, crcs, is_last, [number for pair in elsewhere.items() for number in pair], stored_at_us)
-        return b"".join([msgpack.Packer().pack_array_header(len(parts) + 1), pack_records([*marker]), *parts]), len(parts) + 1
+        records = as_stored([marker, *parts])
+        return pack_records(records), len(records)
 
 
 def messages_in(item: list[Any]) -> int:

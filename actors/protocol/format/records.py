@@ -1,8 +1,13 @@
 """The records in a frame's payload. The record `Edit` is public, so it is defined in ``protocol.messages``.
 
-A payload is a msgpack array of records, and a record is an array whose first item is its kind. Message k of a run has the
-numbers n = first_n + k and seq = first_seq + k. The kinds are:
+A payload is a msgpack array of records, and a record is an array whose first item is its kind. Messages are stored as batches
+(`wire.Batch`). Code that works on one session's messages sees a batch as *runs* (``blocks``). Message k of a run has the
+numbers n = first_n + k and seq = first_seq + k. A frame has a run as a record only if compaction has removed one of its bodies,
+or if an earlier release has written it. The kinds are:
 
+    BATCH [19, …]                                       the columns of `wire.Batch`
+    THINNED [20, Batch, [count …], [keyed …]]           a batch with trimmed runs. Each run has a count, which is 0 unless it is
+                                                        trimmed. Its one row then stands for a GONE with the next `keyed`
     RUN   [1, session, sender_id, first_n, first_seq, stored_at_us, [sent_at_us …], [body …]]
     SKIP  [2, session, sender_id, n, stored_at_us]      an abandoned number, which consumes its n but no seq
     ALIAS [3, session, sender_id, n, seq, stored_at_us, digest]   a number whose message repeats the key of the message at
@@ -33,7 +38,8 @@ has an unexpired key, and is empty in all other cases. A message's headers are r
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from itertools import count, repeat
+from itertools import chain, compress, count, repeat
+from operator import ne, or_, sub
 from typing import Any, Final, NamedTuple
 
 import msgpack
@@ -42,8 +48,8 @@ import msgspec
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.format.headers import erased_headers
-from trilogue.actors.protocol.ids import sender_of
-from trilogue.actors.protocol.messages import Edit, Message, MessageWithHeaders, with_edit_form
+from trilogue.actors.protocol.messages import Edit
+from trilogue.wire import BATCH, Batch
 
 RUN = 1
 SKIP = 2
@@ -63,6 +69,7 @@ INHERITED = 15
 SEALED = 16
 FOLD = 17
 OMITTED = 18
+THINNED = 20
 FORMED = 32
 NO_BODIES: Final = 0
 """As the size of a page, says that the reader needs only senders and erasures. The page may then have empty bodies."""
@@ -185,7 +192,7 @@ class ClockJumps(NamedTuple):
 
 
 class TrimmedRun(NamedTuple):
-    """A run whose bodies were removed by compaction. Its seqs and sender numbers remain, to recognize retries (G5)."""
+    """A run whose bodies were removed by compaction. Its seqs and sender numbers remain, to recognize retries."""
 
     kind: int
     session: str
@@ -307,14 +314,81 @@ def unpack_records(payload: bytes | memoryview) -> list[Record]:
 
 
 def unpack_items(payload: bytes | memoryview) -> list[Any]:
-    """Decode a payload into unvalidated arrays, for use with `unpack_record` and `keys_of`."""
+    """Decode a payload into unvalidated arrays, for use with `unpack_record` and `keys_of`. A batch becomes its runs."""
     try:
         raw = msgpack.unpackb(payload, use_list=True, raw=False, strict_map_key=True)
     except (ValueError, msgpack.exceptions.UnpackException) as error:
         raise ProtocolError(f"a frame's payload is not msgpack: {error}") from None
     if not isinstance(raw, list):
         raise ProtocolError("a frame's payload is not an array of records")
-    return raw
+    return [*chain.from_iterable(map(items_in, raw))]
+
+
+def items_in(record: Any) -> list[Any]:
+    """Return the arrays of the runs in a decoded record that is a batch, or else the record itself. Raises `ProtocolError`."""
+    if type(record) is not list or not record or record[KIND] not in (BATCH, THINNED):
+        return [record]
+    try:
+        if record[KIND] == THINNED:
+            _, columns, counts, keyed = record
+            runs = items_in(columns)
+            for (k, messages), keys in zip(compress(enumerate(counts), counts), keyed, strict=True):
+                runs[k] = [GONE, *runs[k][SESSION:SENT_AT_US], messages, keys]
+            return runs
+        batch = msgspec.convert(record, Batch, builtin_types=(bytes,))
+        batch.check()
+    except (ValueError, TypeError, IndexError) as error:
+        raise ProtocolError(f"a batch in a frame is malformed: {error}") from None
+    return [*map(list, runs_of(batch, with_keys=True))]
+
+
+def run_starts(batch: Batch) -> list[int]:
+    """Return the row with which each of the batch's runs begins."""
+    sessions, rows = batch.sessions, len(batch.bodies)
+    is_new: Iterable[object] | None = None
+    if isinstance(sessions, list) and all(is_new := [*map(ne, sessions[1:], sessions)]):
+        return [*range(rows)]
+    for column in batch.senders, batch.origins, batch.stored_at_us:
+        if isinstance(column, list):
+            differs = map(ne, column[1:], column)
+            is_new = differs if is_new is None else map(or_, is_new, differs)
+    for numbers in batch.ns, batch.seqs:
+        if isinstance(numbers, list):
+            jumps = map(ne, map(sub, numbers[1:], numbers), repeat(1))
+            is_new = jumps if is_new is None else map(or_, is_new, jumps)
+    return [0] if is_new is None else [0, *compress(count(1), is_new)]
+
+
+def runs_of(batch: Batch, *, with_keys: bool = False) -> list[Any]:
+    """Return a batch's runs as tuples. They are those that readers get, unless `with_keys` asks for KEYED records."""
+    rows = len(bodies := batch.bodies)
+    starts = run_starts(batch) if rows > 1 else [0]
+    keys, headers = batch.keys if with_keys else None, batch.headers
+    if len(starts) == 1 and list not in map(type, firsts := (batch.sessions, batch.sender_ids, batch.ns, batch.seqs)):
+        stored_at_us = batch.stored_at_us
+        time_us = stored_at_us if isinstance(stored_at_us, int) else stored_at_us[0]
+        runs = [(RUN, *firsts, time_us, batch.listed(batch.sent_at_us), bodies)]
+        slices = [slice(rows)]
+    else:
+        columns: list[Iterable[Any]] = [
+            batch.listed(batch.sessions),
+            batch.listed(batch.sender_ids),
+            batch.numbers(batch.ns),
+            batch.numbers(batch.seqs),
+            batch.listed(batch.stored_at_us),
+        ]
+        if len(starts) < rows:
+            columns = [map(column.__getitem__, starts) for column in columns]  # type: ignore[attr-defined]
+        slices = [*map(slice, starts, [*starts[1:], rows])]
+        contents = (map(column.__getitem__, slices) for column in (batch.listed(batch.sent_at_us), bodies))
+        runs = [*zip(repeat(RUN), *columns, *contents, strict=False)]
+    if keys:
+        own_keys = map(keys.__getitem__, slices)
+        runs = [(KEYED, *run[SESSION:], own) if any(own) else run for run, own in zip(runs, own_keys, strict=True)]
+    if headers:
+        own_headers = map(headers.__getitem__, slices)
+        runs = [(*run, own) if any(own) else run for run, own in zip(runs, own_headers, strict=True)]
+    return runs
 
 
 def is_plain_run(item: Any) -> bool:
@@ -459,20 +533,6 @@ def headers_of(item: Sequence[Any]) -> Sequence[bytes]:
     return item[-1] if len(item) > fields else ()
 
 
-def unpack_runs(records: bytes) -> list[Run]:
-    """Unpack concatenated runs. Raises `ProtocolError` if the data contains anything else."""
-    unpacker = msgpack.Unpacker(raw=False, max_buffer_size=max(len(records), 1), strict_map_key=True)
-    unpacker.feed(records)
-    try:
-        runs = [unpack_record(item) for item in unpacker]
-    except (ValueError, msgpack.exceptions.UnpackException) as error:
-        raise ProtocolError(f"a record is not msgpack: {error}") from None
-    for run in runs:
-        if not isinstance(run, Run):
-            raise ProtocolError("the response to RECORDS has a record that is not a run")
-    return runs  # type: ignore[return-value]
-
-
 def run_of(item: Sequence[Any]) -> Run:
     """Convert an array that a reader has received to a `Run`, without validation. Raises `TypeError` for a wrong length."""
     return _new(HeadedRun, item) if len(item) == RUN_FIELDS + 1 else Run._make(item)
@@ -484,61 +544,10 @@ def readable_run(item: Sequence[Any]) -> Run:
     return run_of((RUN, *item[SESSION:RUN_FIELDS], *headers))
 
 
-def message_count(runs: Iterable[Sequence[Any]]) -> int:
-    """Return the total number of messages in these runs, which may be plain arrays."""
-    return sum([len(run[BODIES]) for run in runs])
-
-
 def size_of(run: Run) -> int:
     """Return the total size of a run's bodies and headers, in bytes."""
     size = sum(map(len, run[BODIES]))
     return size if len(run) == RUN_FIELDS else size + sum(map(len, run.headers))
-
-
-def messages_of(run: Run) -> list[Message]:
-    """Expand a run into individual messages for readers."""
-    if run[KIND] in EDIT_FORMS:
-        return [with_edit_form(one, EDIT_FORMS[run[KIND]]) for one in messages_of(run_of((REPLACED, *run[SESSION:])))]
-    if len(run) != RUN_FIELDS:
-        plain = zip(messages_of(Run._make(run[:-1])), headers_of(run), strict=True)
-        return [MessageWithHeaders.of(message, packed) if packed else message for message, packed in plain]
-    kind, session, sender_id, first_n, first_seq, stored_at_us, sent_at_us, bodies = run
-    if len(sent_at_us) != len(bodies):
-        raise ValueError("a run has different numbers of timestamps and bodies")
-    # This avoids a Python-level loop, because a lagging reader decodes hundreds of thousands of messages per second.
-    same = repeat(session), count(first_seq), repeat(sender_of(sender_id)), repeat(sender_id), count(first_n)
-    return [*map(_new, repeat(Message), zip(*same, bodies, sent_at_us, repeat(stored_at_us), repeat(EDITS.get(kind, ""))))]
-
-
-def messages_in(session: str, raw: Iterable[Any]) -> tuple[list[Message], bool]:
-    """Return the messages in a page of unvalidated run arrays, and whether the runs are contiguous.
-
-    Raises `ValueError` or `TypeError` if the arrays are not runs of this session.
-    """
-    messages: list[Message] = []
-    next_seq = 0
-    dense = True
-    known_id = sender = ""
-    for item in raw:
-        try:  # The fast path is tuned for chats, which have few senders, and mostly runs of one message without headers.
-            kind, name, sender_id, n, seq, stored_at_us, (sent_at_us,), (body,) = item
-        except ValueError:
-            kind = None
-        if kind == RUN and name == session and type(seq) is int and type(n) is int and seq > 0:
-            if sender_id != known_id:
-                known_id, sender = sender_id, sender_of(sender_id)
-            messages.append(_new(Message, (session, seq, sender, sender_id, n, body, sent_at_us, stored_at_us, "")))
-            end = seq + 1
-        else:
-            kind, name, _, n, seq, _, _, bodies = item if len(item) == RUN_FIELDS else item[:-1]
-            if kind not in EDITS or name != session or type(seq) is not int or type(n) is not int or seq <= 0 or not bodies:
-                raise ValueError("a run of unknown shape, or of another session")
-            messages += messages_of(item)
-            end = seq + len(bodies)
-        if seq != next_seq and next_seq:
-            dense = False
-        next_seq = end
-    return messages, dense
 
 
 def part_of(run: Run, first_seq: int, count: int) -> Run:

@@ -78,7 +78,7 @@ def test_different_message_at_the_acked_seq_counts_as_lost(other: dict[str, obje
         ({"sender": "mallory"}, "lost"),
         ({"seq": 3}, "duplicated"),  # two messages share seq 3
         ({"seq": 9}, "reordered"),  # no message has seqs 6 to 8
-        ({"n": 5}, "reordered"),
+        ({"n": 3}, "reordered"),
     ],
 )
 def test_inconsistent_ack_is_detected(other: dict[str, object], kind: str) -> None:
@@ -87,9 +87,10 @@ def test_inconsistent_ack_is_detected(other: dict[str, object], kind: str) -> No
     assert getattr(anomalies(acks, history), kind) >= 1
 
 
-def test_sender_numbering_may_restart_at_one() -> None:
+@pytest.mark.parametrize("other", [{"n": 9}, {"n": 2, "sender_id": "bench/new"}])
+def test_a_senders_numbers_may_have_gaps_and_begin_again_under_a_new_id(other: dict[str, object]) -> None:
     acks, history = run()
-    acks[4], history[4] = acks[4]._replace(n=1), history[4]._replace(n=1)
+    acks[4], history[4] = acks[4]._replace(**other), history[4]._replace(**other)  # type: ignore[arg-type]
     assert anomalies(acks, history) == Anomalies()
 
 

@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from page_rows import messages_of
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.records import (
     RUN,
@@ -14,14 +15,11 @@ from trilogue.actors.protocol.format.records import (
     Record,
     Run,
     Skip,
-    messages_in,
-    messages_of,
     pack_records,
     part_of,
     unpack_record,
     unpack_records,
 )
-from trilogue.actors.protocol.messages import Message
 
 pytestmark = pytest.mark.quick
 
@@ -98,29 +96,3 @@ def test_slicing_a_run_preserves_its_messages_and_their_seqs(run: Run, data: st.
     count = data.draw(st.integers(1, len(run.bodies) - skip))
     part = part_of(run, run.first_seq + skip, count)
     assert messages_of(part) == messages_of(run)[skip : skip + count]
-
-
-def test_messages_of_a_run_have_consecutive_seqs() -> None:
-    run = Run(RUN, "room", SENDER_ID, 7, 21, 99, [1, 2], [b"a", b"b"])
-    assert messages_of(run) == [
-        Message("room", 21, "alice", SENDER_ID, 7, b"a", 1, 99),
-        Message("room", 22, "alice", SENDER_ID, 8, b"b", 2, 99),
-    ]
-    assert messages_of(run)[1].unique_key == "room_22"
-
-
-def test_decoded_page_keeps_the_sender_of_each_message_and_detects_a_gap() -> None:
-    alice, bob = "alice/" + "0" * 32, "bob/" + "1" * 32
-    page = [[1, "s", alice, 7, 3, 90, [80], [b"a"]], [1, "s", bob, 1, 4, 91, [81, 82], [b"b", b"c"]]]
-    page.append([12, "s", bob, 3, 6, 92, [83], [b""]])
-    wanted = [
-        ("s", 3, "alice", alice, 7, b"a", 80, 90, ""),
-        ("s", 4, "bob", bob, 1, b"b", 81, 91, ""),
-        ("s", 5, "bob", bob, 2, b"c", 82, 91, ""),
-        ("s", 6, "bob", bob, 3, b"", 83, 92, "erased"),
-    ]
-    assert messages_in("s", page) == (wanted, True)
-    assert messages_in("s", page[::2]) == (wanted[::3], False)
-    for place, wrong in [(0, 2), (1, "other"), (2, None), (3, "7"), (4, 0), (4, True), (6, []), (7, [])]:
-        with pytest.raises((ValueError, TypeError)):
-            messages_in("s", [[*page[0][:place], wrong, *page[0][place + 1 :]]])

@@ -26,12 +26,15 @@ from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.index.entries import ENTRY_BYTES, IndexPart, Packed, senders_in
 from trilogue.actors.index.rows import DiskIndexDamaged, Job, insert, segments_in
-from trilogue.actors.protocol.name_filter import just_after
+from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES, just_after
 
 type Position = tuple[str, int, int]
 
+KEPT_ROWS_MAX: Final = 1024
+"""Neighbouring names are often wanted together. A decoded row takes up to about 10 kB."""
 NAME_BYTES: Final = 3  # Apart from its characters.
 SHARED_NAMES_BYTES: Final = 64
+_AFTER_ALL: Final = ABOVE_ALL_NAMES, 0, 0
 _ORDER: Final = struct.Struct("<QQ")
 _COLUMNS: Final = "last, major, minor, id, content, crc"
 _new = tuple.__new__
@@ -143,21 +146,29 @@ class BundleTable:
         self._ending_with = f"{select} last = ? ORDER BY major DESC, minor DESC, id DESC LIMIT 1"
         self._by_id = f"{select} id = ?"
         (self._last_id,) = database.execute(f"SELECT coalesce(max(id), 0) FROM {table}").fetchone()
-        # Each segment's last search, and the row that it has found. Lookups and listings ask for names in order.
-        self._searched: dict[int, tuple[Position, BundleRow | None]] = {}
+        # The rows that searches have found, by segment: their positions in order, and each with the lowest search for it.
+        self._searched: dict[int, tuple[list[Position], list[tuple[Position, BundleRow | None]]]] = {}
+        self._searches = 0
 
     # ------------------------------------------------------------------ reading
 
     def first_from(self, segment: int, position: Position) -> BundleRow | None:
-        if (searched := self._searched.get(segment)) is not None:
-            low, row = searched
-            if low <= position and (row is None or position <= row.position):
-                return row
         if segment not in self.segments:
             return None
+        positions, found = self._searched.get(segment) or ([], [])
+        if (at := bisect_left(positions, position)) < len(found):
+            low, row = found[at]
+            if low <= position or (row is not None and row.bundle.sessions[0] < position[0]):
+                return row
         row = self._row(self._from, (segment, *position))
         if not self._database.in_transaction:  # It could be rolled back.
-            self._searched[segment] = position, row
+            end = row.position if row is not None else _AFTER_ALL
+            same = slice(at, at + (positions[at : at + 1] == [end]))
+            positions[same], found[same] = [end], [(position, row)]
+            self._searched[segment] = positions, found
+            self._searches += 1
+            if not self._searches % KEPT_ROWS_MAX:
+                self._searched.clear()
         return row
 
     def rows_from(self, segment: int, position: Position) -> Iterator[BundleRow]:

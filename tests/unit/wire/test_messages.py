@@ -11,7 +11,7 @@ from trilogue.actors.protocol.rights import Rights
 
 EVERY_RIGHT = Rights("eve", read=["*"], write=["*"], trim=["*"], senders=["*"], watch=True)
 FOR_TOKENS = {
-    "AWAIT", "BULK", "CREDIT", "FACTS", "EDITS", "END_GRANTS", "EXTENTS", "FOLLOW", "GIVE_UP", "HEADS", "HISTORY",
+    "AWAIT", "BULK", "CREDIT", "FACTS", "EDITS", "END_GRANTS", "EXTENTS", "FOLLOW", "HEADS", "HISTORY",
     "HOLDERS", "LIST", "LISTEN", "LOGS", "MARK", "NEWEST", "ORIGIN", "OWN_CALL", "PING", "QUERY", "PAGES", "RELAY", "SCAN",
     "SEEK", "SENT_BY", "NAMES", "STATUS", "SUBMIT", "SUBSCRIBE", "TRIM", "UNSUBSCRIBE", "WHERE", "WITHDRAW", "WRITE",
 }  # fmt: skip

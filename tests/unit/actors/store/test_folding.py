@@ -10,6 +10,7 @@ from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.format.compacted_frame import header_of, payload_of_records
 from trilogue.actors.protocol.format.records import EDIT, FOLD, REVISED, Alias, Run, Skip, unpack_items
 from trilogue.actors.protocol.format.spans import ChainFollower
+from trilogue.actors.protocol.ids import STREAMED, STREAMS
 from trilogue.actors.protocol.limits import tuned
 from trilogue.cluster.verify.log_checker import Findings, PartitionChecker
 from trimmed_store import LOG_ID, SMALL
@@ -194,6 +195,22 @@ def test_ten_times_the_messages_leave_a_few_bytes_for_each_change_of_sender(new_
     assert late_frames < 6 * segments
     assert late_entries <= early_entries + 2
     check(store, log)
+
+
+@pytest.mark.guarantee("G5")
+def test_a_stream_whose_records_are_folded_keeps_its_numbers_even_in_a_rebuilt_index(new_store):
+    log, stream = Log([store := new_store()]), f"{STREAMED:0<32}"
+    for sender_id in [f"ann/{stream}"] * 60 + SENDERS[:1] * 60:
+        log.append(log.run("room-1", sender_id))
+    store.journal.close_segment(len(store.journal.closed_segments()) + 1)
+    log.append()
+    fold_everything(log, store)
+    assert not any(stream.encode() in frame for frame in store.frames(1, 60))
+    for _ in range(2):
+        _, _, states, _ = store.ask(wire.States([[STREAMS, [stream], []], ["room-1", [], []]]), log.last)
+        assert [state[:3] for state in states] == [[0, {stream: 60}, False], [120, {SENDERS[0]: 60}, True]]
+        assert seqs_of_retry(store, log, "room-1", f"ann/{stream}", 7, 8) == {7: 7, 8: 8}
+        store.reopen(index=False)
 
 
 def test_a_store_answers_while_a_flush_has_put_its_folds_both_on_disk_and_in_memory(new_store):

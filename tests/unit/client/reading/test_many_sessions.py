@@ -12,7 +12,7 @@ import pytest
 from in_process_system import TOKEN, in_system
 from source_patches import fails_without
 from trilogue import Client, HistoryTrimmed, wire
-from trilogue.actors.index.partition import PartitionIndex
+from trilogue.actors.index.bundles import BundleTable
 from trilogue.actors.net.tokens import token_with_patterns
 from trilogue.actors.protocol.delivery.fan_out import PartitionSubscriptions
 from trilogue.actors.protocol.errors import Corrupt
@@ -124,11 +124,12 @@ async def test_uncached_sessions_need_neither_a_state_nor_a_page_nor_a_search_ea
         await client.heads(["a", "b", "c", "d"])
         asked.clear()
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(PartitionIndex, "newest_part", None)
+            rows, read_row = [], BundleTable._row
+            patch.setattr(BundleTable, "_row", lambda *asked: rows.append(None) or read_row(*asked))
             patch.setattr(catch_up, "monotonic", lambda: 0)
             async with client.subscribe(dict.fromkeys(ROOMS, 0)) as reader:
                 assert await read(reader, len(ROOMS)) == {room: [(1, b"hello", {})] for room in ROOMS}
-    assert asked[wire.CatchUp] == 2
+    assert (asked[wire.CatchUp], len(rows) < len(ROOMS) // 4) == (2, True)
     assert asked[wire.States] == asked[wire.Pages] == 0
 
 

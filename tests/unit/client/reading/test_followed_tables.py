@@ -136,7 +136,7 @@ async def test_a_live_reader_of_tables_misses_nothing_beside_a_writer(system):
             for session, seq, row in await take(reader, "table"):
                 got[session].append((seq, row))
         await writing
-    assert got == traffic.expected("")
+    assert got == traffic.expected("*")
 
 
 @in_system

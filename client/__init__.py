@@ -64,9 +64,9 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Ack, Edit, Message, SessionInfo
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, RetentionRule
 from trilogue.actors.protocol.rights import Rights
-from trilogue.client.calls.child_handle import ChildHandle
 from trilogue.client.calls.events import CallEvent, CallProgress
 from trilogue.client.calls.methods import ActorMethod, CallHandle, SyncActorMethod, SyncCallHandle
+from trilogue.client.calls.one_way import ChildHandle
 from trilogue.client.calls.pending_schedules import ScheduledCall
 from trilogue.client.calls.references import ActorRef, SyncActorRef
 from trilogue.client.client import Client

@@ -30,9 +30,9 @@ from trilogue.durable.handlers.group import Function, Group
 from trilogue.durable.handlers.limit import Limit, limit_settings
 from trilogue.durable.management import deploy_check, listing, operator_commands, rebuilding
 from trilogue.durable.management.deploy_check import CheckReport
-from trilogue.durable.management.failures.failed_calls import selected_calls
-from trilogue.durable.management.failures.resuming import Included, resume_all
+from trilogue.durable.management.failed_calls import selected_calls
 from trilogue.durable.management.rebuilding import RebuildReport
+from trilogue.durable.management.resuming import Included, resume_all
 from trilogue.durable.management.unfinished_calls import CallQuery, UnfinishedCall, classes_of
 from trilogue.durable.retries import DEFAULT_RETRY, RetryPolicy
 from trilogue.durable.workers.worker_thread import WorkerThread

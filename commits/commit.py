@@ -5,7 +5,7 @@
     $trilogue/checkpoints/GROUP~K        where the next worker of each share resumes (``checkpoints``)
     $trilogue/alarms/GROUP/SPAN~K        [due_us, session]: check this session at that time. One session per ten minutes
     $trilogue/parked/GROUP~K             sessions that were parked, for `trilogue handlers status`
-    $trilogue/parked/GROUP:suspended~K   actors that were suspended (``suspended_list``)
+    $trilogue/parked/GROUP:suspended~K   actors that were suspended (``bookkeeping.session_lists``)
     $trilogue/parked/GROUP:scans~K       the last scan that has completed that list
     $trilogue/takeovers/GROUP~K          the shares whose last worker did not finish their backlog
     $trilogue/workers/GROUP~K            each worker's patterns and warnings; only in partition 0
@@ -218,7 +218,7 @@ class HandlerCommit(NamedTuple):
     moved: Moved | None = None
     late: LateCalls = ()
     past_runs: PastRuns = {}  # noqa: RUF012
-    journal_end: Sequence[Any] = ()  # What earlier commits lack of the event that this one finishes (``journal_ends``).
+    journal_end: Sequence[Any] = ()  # What earlier commits lack of the event that this one finishes (``replay.recorder``).
     open_waits: OpenWaits = ()  # Those of an unfinished event without a suspension, so that no reader needs its journal.
     signals: Sequence[CallSignal] = ()
     suspension: Suspension | None = None  # Set if the unfinished event only waits.
@@ -507,7 +507,7 @@ class GroupSessionNames:
         return self._here(self.all_kept_outcomes + plain_name(session))
 
     def unreceived_signals(self, session: str) -> str:
-        """Return the name of the session that holds the ``unreceived_signals`` of `session`."""
+        """Return the name of the session that holds the ``bookkeeping.session_lists`` of `session`."""
         return self._here(f"{STATES}{self.group}:signals/{plain_name(session)}")
 
     def sessions_of(self, kind: StoredKind, session: str) -> list[str]:

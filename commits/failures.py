@@ -368,7 +368,7 @@ class ActorFailures:
         return self._by_seq.get(seq) if seq else None
 
     def is_closed(self, failure: FailureNote) -> bool:
-        """Return whether a note closes the failure (rule 5). ``management.failures.parents`` knows further reasons."""
+        """Return whether a note closes the failure (rule 5). ``management.failed_calls`` knows further reasons."""
         return (failure.seq, failure.continuation.failed_us) in self._closed
 
     def is_unattended(self, note: FailureNote) -> bool:

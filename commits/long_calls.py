@@ -2,7 +2,7 @@
 
 1. A *signal* is a named value for one call. A *stop* is a signal without a name. An amendment appends it to the commit.
 2. The commit that records a signal in the call's journal removes it. A stop stays until its call ends. Any other signal stays
-   until it is reported (``unreceived_signals``), with its seq negated if a wait has refused its value.
+   until it is reported (``bookkeeping.session_lists``), with its seq negated if a wait has refused its value.
 3. The token of a signal that a wait has got or refused joins the commit's *taken* tokens, so that a repeat adds nothing.
 4. A *suspended* call has no task. It runs again at its due time, or once it has a signal that it has not seen.
 5. A call whose suspension is not *verified* may have been woken or cancelled before it. So it runs again once.

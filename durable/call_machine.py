@@ -7,10 +7,10 @@ the machine has a second part, which decides about its slot, its permit and its 
 1. A signal goes to the earliest open wait with its name, at the moment at which that wait's branch gets its outcome. Nothing is
    reserved, so signals keep their order whichever wait is cancelled.
 2. A wait times out only while no signal with its name is left. The timeout still loses to a signal that is stored before its
-   commit (``long_calls``, rule 35).
+   commit (``rules.next_commits``, rule 35).
 3. A call is suspended only while none of its waits is *ready* to end, and no stop is due. The suspension counts the signals
    that this machine has left, so any other signal makes the commit due.
-4. A call gets its stop once. A call that ends without knowing of its stop runs again (``long_calls``, rule 36).
+4. A call gets its stop once. A call that ends without knowing of its stop runs again (``rules.next_commits``, rule 36).
 5. A claim lasts for one event. A call whose commit was not stored is over.
 """
 
@@ -85,7 +85,7 @@ CALL_TRANSITIONS: Final[Mapping[CallPhase, Mapping[CallInput, CallPhase]]] = {
 
 
 class WaitReport(NamedTuple):
-    """What a call's waits and its stop have done since its previous report (``long_calls``)."""
+    """What a call's waits and its stop have done since its previous report (``rules.next_commits``)."""
 
     taken: Taken = {}  # noqa: RUF012
     timed_out: Timeouts = {}  # noqa: RUF012

@@ -29,7 +29,7 @@ from trilogue.values.large.size_bounds import (
 from trilogue.values.value_format import BadValue, Mark, Memory, UnknownFields, join, pack_exact, split
 
 if TYPE_CHECKING:
-    from trilogue.durable.lost_attributes.state_watch import CallWatch, StateWatch
+    from trilogue.durable.lost_attributes import CallWatch, StateWatch
     from trilogue.values.codec import ValueCodec
     from trilogue.values.collections.base import Codecs, DurableCollection
     from trilogue.values.shortcuts import Shortcut
@@ -402,7 +402,7 @@ def check_state_class(kind: type, *, is_final: bool = False) -> None:
             text = "define or import its types at the top level of the module, and not under TYPE_CHECKING"
         raise UsageError(f"state={kind!r} cannot be kept ({str(error).splitlines()[0]}): {text}") from None
     if kind is not dict:
-        from trilogue.durable.lost_attributes.state_watch import check_definition
+        from trilogue.durable.lost_attributes import check_definition
 
         check_definition(kind, state, following, partial(StateCodec(kind).load, packed))
     _unchecked.discard(kind)
@@ -417,7 +417,7 @@ def _untyped() -> Codecs:
 
 @cache
 def _watch_of(kind: type) -> StateWatch:
-    from trilogue.durable.lost_attributes.state_watch import StateWatch
+    from trilogue.durable.lost_attributes import StateWatch
 
     return StateWatch(kind)
 

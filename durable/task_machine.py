@@ -94,7 +94,7 @@ class PlaceNeed(IntEnum):
     """What a call does with its slot, or with its permit."""
 
     RELEASE = auto()
-    LEND = auto()  # Others may use it meanwhile (``scheduling.pools``, rule 3).
+    LEND = auto()  # Others may use it meanwhile (``rules.parties``, rule 3).
     HOLD = auto()
 
 

@@ -15,7 +15,7 @@ from trilogue.actors.net.connection import Connection
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.loop_thread import LoopThread, run_inline
 from trilogue.durable.replay.attempt_timeouts import AttemptTimeout
-from trilogue.durable.replay.step_retries import await_next_run
+from trilogue.durable.replay.once import await_next_run
 from trilogue.testing.completion_order import CompletionOrder
 
 TIMERS_UNPRUNED_MAX: Final = 1_024

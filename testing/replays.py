@@ -17,8 +17,8 @@ from trilogue.commits.chunked_log import unread_log
 from trilogue.commits.commit import NO_LOGS, GroupSessionNames, HandlerCommit, Parked
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.management.trials import ReplayTrial, StoredWork
-from trilogue.durable.replay.inline_form import journal_of
 from trilogue.durable.replay.journal import Kind
+from trilogue.durable.replay.recorder import journal_of
 from trilogue.durable.retries import Difference
 from trilogue.durable.workers.rules.effects import HandledSession, WriteCommitEffect
 from trilogue.durable.workers.rules.pending_events import runs_up_to

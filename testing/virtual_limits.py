@@ -7,8 +7,8 @@ from typing import Final
 from trilogue import wire
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.runtime.clocks import wall_us
-from trilogue.durable.workers.limits.limit_uses import CostExpiry, LimitUses, OwnUse
-from trilogue.durable.workers.limits.permits import Permits
+from trilogue.durable.workers.limit_uses import CostExpiry, LimitUses, OwnUse
+from trilogue.durable.workers.permits import Permits
 from trilogue.wire import LimitSettings
 
 WORKER: Final = b"test"

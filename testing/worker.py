@@ -33,12 +33,12 @@ from trilogue.commits.calls.call_messages import OutgoingCall
 from trilogue.commits.commit import SPAN_US, GroupSessionNames, HandlerCommit, Parked, unpack
 from trilogue.commits.commit_codec import commit_of
 from trilogue.commits.long_calls import Suspension
-from trilogue.durable.bookkeeping.failures.failure_review import review_failures
+from trilogue.durable.bookkeeping.failure_review import review_failures
 from trilogue.durable.handlers.group import Group
-from trilogue.durable.handlers.limit_host import GrantedUse, waiting_thread
+from trilogue.durable.handlers.limit import GrantedUse, waiting_thread
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.handlers.tracebacks import stack_of
-from trilogue.durable.replay.children.host import StopOutcome
+from trilogue.durable.replay.children.issuing import StopOutcome
 from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.workers.awaiting.call_outcomes import CallOutcomes
 from trilogue.durable.workers.calls.call_table import SuspensionPolicy
@@ -56,7 +56,7 @@ from trilogue.durable.workers.rules.effects import (
     WriteEffect,
 )
 from trilogue.durable.workers.rules.pending_events import runs_up_to
-from trilogue.durable.workers.values.value_transfers import ValueRead
+from trilogue.durable.workers.value_transfers import ValueRead
 from trilogue.durable.workers.worker import HandlerWorker, _PartitionWorker
 from trilogue.testing.crashes import SUSPENSION, Crashed, CrashPlan, Moment
 from trilogue.testing.loops import WorkerLoop

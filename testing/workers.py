@@ -32,7 +32,7 @@ from trilogue.commits.failures import Shelf
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.handlers.tracebacks import stack_of
-from trilogue.durable.workers.limits.permits import Permits
+from trilogue.durable.workers.permits import Permits
 from trilogue.testing.completion_order import CompletionOrder
 from trilogue.testing.crashes import Crashed
 from trilogue.testing.failures import Failure, HandlerFailed, NotSettled

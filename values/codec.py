@@ -13,8 +13,7 @@ import msgpack
 
 from trilogue.values.decoder import Decoder
 from trilogue.values.encoder import Encoder
-from trilogue.values.large.placeholders import filled_in
-from trilogue.values.large.size_bounds import NUMBERS, VALUE_BOUND_BYTES, FarTooLarge, checked_size
+from trilogue.values.large.size_bounds import NUMBERS, VALUE_BOUND_BYTES, FarTooLarge, checked_size, filled_in
 from trilogue.values.type_hints.hints import Hint
 from trilogue.values.value_format import BadValue, Mark, Memory, join, pack_exact, split
 

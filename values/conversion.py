@@ -28,7 +28,6 @@ from trilogue.values.type_hints.annotations import (
     value_of,
     variables_of,
 )
-from trilogue.values.type_hints.for_pydantic import tuple_of
 from trilogue.values.type_hints.hints import (
     ALIAS_DEPTH_MAX,
     CLASSES_CACHED_MAX,
@@ -42,6 +41,7 @@ from trilogue.values.type_hints.hints import (
     lenient_adapter,
     members_of,
     metadata_in,
+    tuple_of,
 )
 from trilogue.values.value_format import UNEXPECTED_FIELD, Mismatch
 

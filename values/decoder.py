@@ -19,7 +19,14 @@ import pydantic
 from trilogue.values.class_changes.classes import class_named, imported_class, set_attributes
 from trilogue.values.class_changes.held_names import check_converted, check_held
 from trilogue.values.class_changes.members import member_of
-from trilogue.values.class_changes.migrations import ClassMigration, Fields, copy_of_data, supplied
+from trilogue.values.class_changes.migrations import (
+    ClassMigration,
+    Fields,
+    copy_of_data,
+    former_upgrades,
+    supplied,
+    unseen_upgrades,
+)
 from trilogue.values.class_changes.names import (
     FIELDS,
     HELD_KEY,
@@ -30,7 +37,6 @@ from trilogue.values.class_changes.names import (
     spellings_in,
 )
 from trilogue.values.class_changes.stand_ins import ROW_MODULES, class_for, shape_of
-from trilogue.values.class_changes.upgrades import former_upgrades, unseen_upgrades
 from trilogue.values.collections.references import DURABLE, DURABLE_CLASSES
 from trilogue.values.comparing.equality import are_equal
 from trilogue.values.conversion import as_numpy, converted, validated
@@ -54,8 +60,7 @@ from trilogue.values.libraries.arrays import (
     load_numpy,
     load_objects,
 )
-from trilogue.values.libraries.cells import load_cells
-from trilogue.values.libraries.library_values import as_declared
+from trilogue.values.libraries.cells import as_declared, load_cells
 from trilogue.values.libraries.pandas_scalars import load_scalar
 from trilogue.values.overlay import with_overlay
 from trilogue.values.plain_data import migrated_plain

@@ -27,8 +27,14 @@ from trilogue.values.class_changes.stand_ins import stand_in_detail
 from trilogue.values.collections.references import DURABLE, DURABLE_CLASSES
 from trilogue.values.comparing.equality import are_equal
 from trilogue.values.conversion import as_numpy, converted, validated
-from trilogue.values.large.placeholders import Placeholders, placeholder_for
-from trilogue.values.large.size_bounds import STATE_BOUND_BYTES, FarTooLarge, checked_size, pack_bounded
+from trilogue.values.large.size_bounds import (
+    STATE_BOUND_BYTES,
+    FarTooLarge,
+    Placeholders,
+    checked_size,
+    pack_bounded,
+    placeholder_for,
+)
 from trilogue.values.libraries.arrays import (
     are_equal_arrays,
     dump_array,
@@ -38,12 +44,10 @@ from trilogue.values.libraries.arrays import (
     is_numpy,
     is_numpy_scalar,
 )
-from trilogue.values.libraries.cells import dump_cells
-from trilogue.values.libraries.library_values import as_declared, plain_form, plain_table
+from trilogue.values.libraries.cells import as_declared, dump_cells, plain_form, plain_table
 from trilogue.values.libraries.pandas_scalars import is_pandas_scalar, scalar_detail, scalar_json
 from trilogue.values.overlay import overlay_of
 from trilogue.values.scalars import SCALARS
-from trilogue.values.secret_marks import is_secret_class, marks_for, places_in
 from trilogue.values.tables.kinds import LIBRARY_PREFIXES, annotated_table, kind_of
 from trilogue.values.type_hints.hints import (
     ANY,
@@ -73,6 +77,9 @@ from trilogue.values.value_format import (
     Memory,
     Mismatch,
     Raw,
+    is_secret_class,
+    marks_for,
+    places_in,
 )
 
 SECRETS: Final = (pydantic.SecretStr, pydantic.SecretBytes)
@@ -198,7 +205,7 @@ class Encoder:
         self.omits_unset = False
         """Whether custom serializers leave out unset fields. That replaces the overlay where no class encloses them."""
         self.placeholders: Placeholders | None = None
-        """If set, large buffers are collected here, and the data has ``placeholders`` for them."""
+        """If set, large buffers are collected here, and the data has ``large.size_bounds`` for them."""
 
     def encode(self, value: Any, hint: Hint) -> Encoded:
         """Return the data and the type annotation of a value that is declared with this hint."""

@@ -7,14 +7,15 @@ from types import BuiltinFunctionType
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from trilogue.values.class_changes.classes import attributes_of, class_named, imported_class, name_of, set_attributes, unlisted
-from trilogue.values.libraries.http_objects import (
+from trilogue.values.libraries.error_parts import (
     add_empty_body,
     describe_http,
+    describe_lines,
     rebuild_http,
+    with_lines,
     without_connections,
     without_credentials,
 )
-from trilogue.values.libraries.validation_errors import describe_lines, with_lines
 from trilogue.values.value_format import BadValue
 
 if TYPE_CHECKING:
@@ -89,7 +90,7 @@ def _is_mixture(name: str) -> bool:
 
 
 def bare_instance(cls: type[Exception], args: tuple[Any, ...], text: str, lines: Sequence[Any] = ()) -> Exception:
-    """Create an exception with these `args`, or `lines` (``validation_errors``). Raises `TypeError` if its bases refuse."""
+    """Create an exception with these `args`, or `lines` (``libraries.error_parts``). Raises `TypeError` if its bases refuse."""
     is_group = issubclass(cls, BaseExceptionGroup)
     error: Exception = BaseExceptionGroup.__new__(cast(Any, cls), *args) if is_group else _allocated(cls, lines or (text, []))
     BaseException.__init__(error, *args)

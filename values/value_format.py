@@ -21,12 +21,22 @@ These tags name no class. A release that does not know one of them refuses the v
     pandas      a scalar of pandas (``pandas_scalars``)
     declared    the detail is ``[class, mark]``, and the data is encoded as if a hint had declared that class
     input       an argument that only its parameter's validators can convert; the detail is its mark without a hint
+
+Records where a stored value has secrets, so that a view can mask them without the value's type hint. Pure. Rules:
+
+1. A secret is stored as its plain value. Masking keeps it off screens and out of logs, and is no encryption.
+2. In the value codec, a secret that no hint declares has one of the `TAGS`. Otherwise a serializer has written it, and the mark
+   of that output has its `Places` under `SECRETS_KEY`. They are removed with the ``names``, so no digest depends on them.
+3. In JSON text, a secret stands between two `FENCE`s of white space. To every other reader, it is the same JSON.
 """
 
+import json
+import re
 import zlib
+from collections import deque
 from collections.abc import Callable
 from io import BytesIO
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 import msgpack
 
@@ -48,7 +58,7 @@ Its detail is the field's own mark.
 OVERLAY: Final = -1
 """The key of the ``overlay`` among the marks of a class's fields."""
 FORMER: Final = ""
-"""The key of a model's former validators (``upgrades``) among its unknown fields."""
+"""The key of a model's former validators (``class_changes.migrations``) among its unknown fields."""
 UNEXPECTED_FIELD: Final = "got an unexpected field"
 VALUE_BYTES_MAX: Final = (64 << 20) + (64 << 10)
 """The encoded size of a call's arguments, a result or a state's plain fields: 64 MiB of data, and some room for its framing."""
@@ -254,3 +264,75 @@ def with_mark_packed(packed: bytes, pack: Callable[[Mark], Mark]) -> bytes:
     mark = pack_exact(pack(unpack_mark(stored)))
     view = memoryview(packed)
     return packed if mark == packed[start:end] else b"".join((view[:start], mark, view[end:]))
+
+
+MASK: Final = "**********"
+TAGS: Final = ("SecretStr", "SecretBytes")
+SECRETS_KEY: Final = -3
+PLACES: Final = "hide"
+"""The key of the `Places` in a mark's detail."""
+FENCE: Final = "\r\t\r"
+_FENCED: Final = re.compile(f"{FENCE}.*?{FENCE}", re.DOTALL)
+_SIGNS: Final = [*map(pack_exact, (PLACES, *TAGS))]
+
+type Places = Literal[True] | dict[int, Places]
+"""True for all of the data, or else the places within the items of a list or the values of a dict, by position."""
+
+
+def is_secret_class(cls: type) -> bool:
+    """Whether this is `SecretStr`, `SecretBytes`, `Secret`, or a class like them."""
+    return hasattr(cls, "get_secret_value")
+
+
+def places_in(dumped: Any) -> Places:
+    """Find the secrets in what pydantic has serialized for Python. One in a set or in a key hides its whole container."""
+    if is_secret_class(type(dumped)) or (isinstance(dumped, dict | set | frozenset) and any(map(places_in, dumped))):
+        return True
+    items = dumped.values() if isinstance(dumped, dict) else dumped if isinstance(dumped, list | tuple | deque) else ()
+    return {at: places for at, item in enumerate(items) if (places := places_in(item))}
+
+
+def marks_for(places: Places) -> dict[int, Mark]:
+    """Return the marks that keep these places."""
+    return {SECRETS_KEY: [None, {PLACES: places}, None]} if places else {}
+
+
+def is_only_secret(mark: Mark) -> bool:
+    """Whether a mark has only the places of secrets."""
+    return mark[0] is None and mark[1] is None and type(mark[2]) is dict and mark[2].keys() == {SECRETS_KEY}
+
+
+def may_have_secrets(mark: Mark) -> bool:
+    """Return False if the mark has no secret at any depth."""
+    return mark is not None and any(map(pack_exact(mark).__contains__, _SIGNS))
+
+
+def masked(data: Any, mark: Mark) -> Any:
+    """Mask the secrets that this mark itself shows. The marks of the data's items may show more."""
+    tag, _, marks = mark
+    if tag in TAGS:
+        return MASK
+    return _masked(data, marks[SECRETS_KEY][1][PLACES]) if type(marks) is dict and SECRETS_KEY in marks else data
+
+
+def _masked(data: Any, places: Places) -> Any:
+    if places is True or type(data) not in (list, dict):
+        return MASK
+    items = data.values() if type(data) is dict else data
+    shown = [_masked(item, places[at]) if at in places else item for at, item in enumerate(items)]
+    return dict(zip(data, shown, strict=True)) if type(data) is dict else shown
+
+
+def fenced(text: str) -> str:
+    """Mark a JSON value as a secret. Null is none."""
+    return text if text == "null" else f"{FENCE}{unfenced(text)}{FENCE}"
+
+
+def unfenced(text: str) -> str:
+    """Return JSON text without the marks of its secrets."""
+    return text.replace(FENCE, "")
+
+
+def masked_json(text: str) -> str:
+    """Return JSON text with its secrets masked."""
+    return _FENCED.sub(json.dumps(MASK), text)

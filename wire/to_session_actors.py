@@ -233,7 +233,7 @@ class OwnCall(Request[bytes | tuple[RunsOrFirst, int] | dict[str, Any] | None], 
 
 
 class Query(Request[bytes], tag=104):
-    """Calls a read-only method, and returns its outcome. The body may instead be a step of ``transfers``."""
+    """Calls a read-only method, and returns its outcome. The body may instead be a step of ``calls.large_calls``."""
 
     right = Right.CALL
     session: str

@@ -39,7 +39,7 @@ from trilogue.cluster.running.locate import check_system_responds, locate
 from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, write_lines
 from trilogue.commits.calls.continuations import Choice, choice_of
 from trilogue.durable.management import operator_commands
-from trilogue.durable.management.failures.resuming import Included
+from trilogue.durable.management.resuming import Included
 from trilogue.durable.management.unfinished_calls import FAILED
 
 app = Commands(help="Run an app, show its status, and manage its actors and sessions.", no_args_is_help=True)

@@ -16,9 +16,8 @@ from trilogue.cluster.health.groups import choices_in_words, limit_in_words
 from trilogue.cluster.health.kinds import HealthProblem
 from trilogue.cluster.terminal import duration, shell_command_line
 from trilogue.durable.management.backlog import BacklogStatus
-from trilogue.durable.management.failing_calls import FailingSession
 from trilogue.durable.management.group_status import GroupStatus, HungSession, ParkedSession, command_names
-from trilogue.durable.management.statuses import CallStatus
+from trilogue.durable.management.statuses import CallStatus, FailingSession
 
 _SHOWN_IN_DETAIL: Final = (
     *(kinds.NO_WORKER, kinds.APP_STOPPED, kinds.PATTERNS_DIFFER, kinds.WORKER_WARNING, kinds.CALLS_FAILED),

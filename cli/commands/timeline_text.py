@@ -9,7 +9,7 @@ from trilogue.cluster.health.groups import choices_in_words
 from trilogue.cluster.terminal import shell_command_line
 from trilogue.durable.management.statuses import UNFINISHED, CallStatus
 from trilogue.durable.management.timeline.building import ScheduleEntry, Timeline, TimelineEntry
-from trilogue.durable.management.timeline.values import Value
+from trilogue.durable.management.timeline.steps import Value
 from trilogue.durable.workers.awaiting.sleeping_calls import WaitStatus
 
 VALUE_CHARACTERS_MAX: Final = 200

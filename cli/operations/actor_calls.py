@@ -29,7 +29,7 @@ from trilogue.commits.commit import HandlerCommit, check_group
 from trilogue.commits.commit_codec import commit_of
 from trilogue.durable.catalogue.entries import CATALOGUE, Catalogue, ClassDescription, NotInCatalogue, read_catalogue
 from trilogue.durable.management import operator_commands
-from trilogue.durable.management.failures.failed_calls import listing_report
+from trilogue.durable.management.failed_calls import listing_report
 from trilogue.durable.management.timeline.building import Timeline, timeline_of
 from trilogue.durable.management.timeline.reading import read_past
 from trilogue.durable.management.unfinished_calls import CallQuery

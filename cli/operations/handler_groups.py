@@ -22,9 +22,9 @@ from trilogue.cluster.running.status import gather
 from trilogue.cluster.terminal import run, write_lines
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.management import deploy_check, group_status, listing, operator_commands, rebuilding
-from trilogue.durable.management.failures.failure_counts import status_with_failures
+from trilogue.durable.management.failure_counts import status_with_failures
 from trilogue.durable.management.rebuilding import RebuildReport
-from trilogue.durable.workers.rules.imports import IMPORTED
+from trilogue.durable.workers.rules.pending_events import IMPORTED
 
 
 def check_module(target: str) -> None:

@@ -20,13 +20,11 @@ from trilogue.cluster.running.locate import LocatedSystem, client_of
 from trilogue.commits.calls.continuations import Choice
 from trilogue.commits.commit import GroupSessionNames
 from trilogue.commits.failures import ActorFailures
-from trilogue.durable.management import group_status, operator_commands
-from trilogue.durable.management.failures import discarding
-from trilogue.durable.management.failures.failed_calls import OpenFailedCall, fair_share, open_failures
-from trilogue.durable.management.failures.failure_counts import classes_of_group
-from trilogue.durable.management.failures.parents import Parents
-from trilogue.durable.management.failures.resuming import Included, LeftOut, Omission, resume_listed
+from trilogue.durable.management import group_status, operator_commands, resuming
+from trilogue.durable.management.failed_calls import OpenFailedCall, Parents, fair_share, open_failures
+from trilogue.durable.management.failure_counts import classes_of_group
 from trilogue.durable.management.group_status import ParkedSession
+from trilogue.durable.management.resuming import Included, LeftOut, Omission, resume_listed
 from trilogue.durable.management.statuses import CallStatus
 from trilogue.durable.management.unfinished_calls import CallQuery
 
@@ -99,7 +97,7 @@ async def resume(
 async def discard(system: LocatedSystem, group: str, failures: Sequence[OpenFailedCall]) -> list[OpenFailedCall]:
     """Discard the failures, and return those that stay because they were resumed since the count."""
     async with client_of(system) as client:
-        return await discarding.discard(client, group, failures)
+        return await resuming.discard(client, group, failures)
 
 
 async def parked_sessions(system: LocatedSystem, group: str) -> list[ParkedSession]:

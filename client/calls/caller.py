@@ -6,10 +6,10 @@
 3. On a new connection, the client lists the acked calls that it still waits for (AWAIT). It also lists each call once when that
    has waited for `REMIND_S`. It repeats the whole list only if the SessionActor has dropped a wait.
 4. A timeout or a cancellation only ends the wait. The call is still stored and run.
-5. A repeat with the same key and body joins its original, so that repeats add no load (``originals``).
+5. A repeat with the same key and body joins its original, so that repeats add no load (``repeats``).
 6. After very many calls with keys have timed out together, the next such timeouts are postponed. Otherwise the repeats could
    occupy the event loop until they time out again, and leave it no time to send the calls and read their results.
-7. Large arguments and results travel in pieces (``large_calls``, and ``transfers`` for read-only calls).
+7. Large arguments and results travel in pieces (``large_calls``, and ``large_calls`` for read-only calls).
 8. A worker writes its calls itself, and declares their classes as in rule 2 (``early_results``).
 9. A wait of `call` or `outcome` ends with `CallStalled` once its call has had a stall for `stall_patience_ms`, or at its
    timeout if the stall `may_end` the call. Other waits go on.
@@ -37,13 +37,19 @@ from trilogue.client.calls import tracer
 from trilogue.client.calls.early_results import EarlyResults, Listening
 from trilogue.client.calls.events import CallProgress, EventSource
 from trilogue.client.calls.interface import MethodInterface
-from trilogue.client.calls.large_calls import DetachedBody, LargeCalls, StoredValues, whole_body
-from trilogue.client.calls.originals import CallIdentity, OriginalCall, Originals
+from trilogue.client.calls.large_calls import (
+    NOTICE,
+    NOTICE_BYTES,
+    DetachedBody,
+    LargeCalls,
+    StoredValues,
+    Transfers,
+    whole_body,
+)
 from trilogue.client.calls.own_calls import own_body
 from trilogue.client.calls.pending_schedules import PendingSchedule
-from trilogue.client.calls.repeats import original_body
+from trilogue.client.calls.repeats import CallIdentity, OriginalCall, Originals, original_body
 from trilogue.client.calls.stalls import StallWatchers, stalled_error
-from trilogue.client.calls.transfers import NOTICE, NOTICE_BYTES, Transfers
 from trilogue.client.connection.links import Links, PartitionLink
 from trilogue.client.connection.queries import History
 from trilogue.client.outbox.outbox import Outbox, check_size

@@ -205,7 +205,7 @@ class ActorInterface:
         self.methods = methods
 
     def __getstate__(self) -> dict[str, Any]:
-        from trilogue.values.type_hints.carried_hints import hints_to_carry
+        from trilogue.values.type_hints.models import hints_to_carry
 
         return {**vars(self), "carried_hints": hints_to_carry(self.cls, self.hints)}
 

@@ -152,7 +152,7 @@ async def _is_answered(
     renamed = {
         name: recorded for *_, (kind, name, recorded) in entries_of_kind(commit, logged, RENAMED_KIND) if kind == "signal"
     }
-    wait = [b"signal", renamed.get(signal.name, signal.name).encode(errors="surrogatepass")]  # See ``matching.waits``.
+    wait = [b"signal", renamed.get(signal.name, signal.name).encode(errors="surrogatepass")]  # See ``replay.matching``.
     return has_rival or any(one[1].split(b" ", 2)[::2] == wait for one in entries_of_kind(commit, logged, WOKEN_KIND))
 
 

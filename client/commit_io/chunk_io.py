@@ -177,7 +177,7 @@ def entries_of_kind(commit: HandlerCommit, logged: Sequence[bytes], kind: int) -
     """Yield ``[kind, subject, place, value]`` for the entries of one kind, from the log or the commit (``replay.journal``)."""
     yield from (unpack(one) for one in logged if one[1] == kind)  # The kind follows the array's first byte.
     match unpack(commit.steps[""]) if "" in commit.steps else ():
-        case [_, _, _, inline, *_]:  # See ``replay.inline_form``.
+        case [_, _, _, inline, *_]:  # See ``replay.recorder``.
             yield from (one for one in inline if one[0] == kind)
 
 

@@ -68,7 +68,7 @@ from trilogue.commits.failures import kept_sessions
 _NO_STATES: Final = b"", pack({})
 EVENT_WAIT_S: Final = 2.0
 EVENT_POLL_S: Final = 0.02
-# See ``replay.journal`` and ``replay.inline_form``.
+# See ``replay.journal`` and ``replay.recorder``.
 _RETURNED, _CALLED, _STORED = 2, 7, 8
 _INLINE_CALLS: Final = "\0awaited calls"
 _BYTES: Final = "application/octet-stream"

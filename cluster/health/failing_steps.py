@@ -5,8 +5,8 @@ from typing import TYPE_CHECKING, Final
 from trilogue.durable.management.statuses import CallStatus
 
 if TYPE_CHECKING:
-    from trilogue.durable.management.failing_calls import FailingSession
     from trilogue.durable.management.group_status import GroupStatus
+    from trilogue.durable.management.statuses import FailingSession
 
 PERSISTENT_S: Final = 10
 

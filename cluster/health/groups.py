@@ -18,10 +18,9 @@ from trilogue.cluster.running.status import session_actors_in
 from trilogue.cluster.status_types import StuckKind, StuckSessions, SystemStatus, UnservedGroup
 from trilogue.cluster.terminal import duration, shell_command_line, size
 from trilogue.durable.management import group_status, operator_commands
-from trilogue.durable.management.failing_calls import FailingSession
-from trilogue.durable.management.failures.failure_counts import failure_counts
+from trilogue.durable.management.failure_counts import failure_counts
 from trilogue.durable.management.group_status import FailedCounts, GroupStatus, HungSession, ParkedSession, command_names
-from trilogue.durable.management.statuses import CallStatus
+from trilogue.durable.management.statuses import CallStatus, FailingSession
 
 LOOK_S_MAX: Final = 3.0
 GROUPS_AT_ONCE: Final = 8

@@ -27,7 +27,7 @@ from trilogue.values.type_hints.annotations import (
     written_bases,
     written_hints,
 )
-from trilogue.values.type_hints.carried_hints import CarriedHints
+from trilogue.values.type_hints.models import CarriedHints
 
 SHIPPED_BYTES_MAX: Final = 90 * MIB  # Ray refuses a class of over 95 MiB.
 _ADVICE: Final = "create it in an @app.resource function, or move it to a module that each node has"

@@ -12,7 +12,7 @@ from contextvars import Context
 from queue import SimpleQueue
 from typing import Any, Final
 
-from trilogue.durable.workers.calls.step_threads import ThreadJob
+from trilogue.durable.workers.calls.step_work import ThreadJob
 
 _NAME: Final = "trilogue-lasting"
 

@@ -276,7 +276,7 @@ def _untyped(argument: bytes | str) -> bytes | str:
 
 def digest_of_arguments(arguments: Arguments) -> bytes:
     """Return a digest that is equal for equal arguments, in whichever order they were given or encoded."""
-    from trilogue.values.comparing.call_arguments import describe  # It imports pydantic, which is slow to load.
+    from trilogue.values.comparing.digests import describe  # It imports pydantic, which is slow to load.
 
     if canonical := describe(arguments)[0]:
         return canonical

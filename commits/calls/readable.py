@@ -21,10 +21,20 @@ from trilogue.commits.calls.outcomes import JSON
 from trilogue.commits.calls.schedules import NAME_CHARACTERS_MAX, UNSET, schedule_of
 from trilogue.values.class_changes.names import BITS, MEMBER, is_root_model, spellings_in
 from trilogue.values.collections.references import DURABLE_CLASSES, State, unpack_state
-from trilogue.values.libraries.arrays import OBJECTS, as_lists, is_of_objects, load_array, load_objects
-from trilogue.values.libraries.shortening import shortened
-from trilogue.values.secret_marks import MASK, masked, masked_json
-from trilogue.values.value_format import ARRAY, DECLARED, INPUT, MARKED_STARTS, TABLE, Mark, pack_exact, split
+from trilogue.values.libraries.arrays import OBJECTS, as_lists, is_of_objects, load_array, load_objects, shortened
+from trilogue.values.value_format import (
+    ARRAY,
+    DECLARED,
+    INPUT,
+    MARKED_STARTS,
+    MASK,
+    TABLE,
+    Mark,
+    masked,
+    masked_json,
+    pack_exact,
+    split,
+)
 
 WHOLE_ARRAY_BYTES_MAX: Final = 4 << 10
 _NO_MARK: Final[Mark] = (None, None, None)

@@ -1,4 +1,4 @@
-"""Tells the user what workers will do with imported calls and imported messages of handlers (``workers.rules.imports``)."""
+"""Tells the user what workers will do with imported calls and imported messages of handlers (``rules.pending_events``)."""
 
 import re
 from collections.abc import Callable

@@ -47,7 +47,7 @@ from trilogue.data_tools.importing.findings import InputFindings
 from trilogue.data_tools.importing.requests import patiently
 from trilogue.data_tools.importing.state_writing import RecordWriter, append
 from trilogue.durable.bookkeeping.checkpoints import ALWAYS_LISTED, Checkpoint
-from trilogue.durable.bookkeeping.parked_list import commits_of, noted_as_parked
+from trilogue.durable.bookkeeping.session_lists import commits_of, noted_as_parked
 
 type PageWork = Callable[[PartitionAccess, GroupSessionNames, Sequence[StateEntry]], Awaitable[None]]
 

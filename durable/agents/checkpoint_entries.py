@@ -9,19 +9,42 @@
 4. A record with references has format 2. Any other record has format 1, in which an entry has no fields after `parent`.
 5. LangGraph yields an interrupt before storing it, so the resuming graph run may start to write before the interrupt is stored.
    An interrupt changes no state, so this race does not count as a conflict.
+
+Decides which channel values (fields of the graph's state) a LangGraph checkpoint stores.
+
+A checkpoint can instead *share* a value, which means that it refers to its parent checkpoint's copy. Rules:
+
+1. Small values are always stored in the checkpoint.
+2. A large value is shared if its bytes are unchanged. Channel versions do not show this reliably: a node may return an equal
+   value, or change a value in place. So versions are compared only if the serializer is not deterministic, as with encryption.
+3. A shared value is older than the checkpoints that refer to it, and retention deletes it first. So a value is stored again
+   when its age reaches a small fraction of the retention period, and whenever it is found to be trimmed. Under a retention rule
+   that keeps only the last messages, nothing is shared.
 """
 
-from collections import defaultdict, deque
-from collections.abc import AsyncIterator, Mapping, Sequence
+import hashlib
+import math
+import secrets
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from functools import partial
+from time import monotonic, time
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from trilogue.client import ConflictingRetry
+from trilogue.actors.protocol.retention_policy import RetentionPolicy
+from trilogue.client import Client, ConflictingRetry
 from trilogue.durable.agents.threads import RecordSpan, Thread, ThreadRecord, View
 
 INTERRUPT, RESUME = "__interrupt__", "__resume__"  # These are LangGraph's names of the two channels.
 FORMAT_1_FIELDS = 6  # The fields of a `CheckpointEntry` up to `parent` (rule 4).
+INLINE_BYTES_MAX = 1024
+CACHED_CHECKPOINTS_MAX = 4096
+SHARE_S_MAX = 24 * 3600.0  # Older values are stored again even without retention, because an operator may enable it later.
+SHARE_OF_RETENTION_PERIOD = 0.1
+SHARE_UNDER_SIZE_RETENTION_S_MAX = 10.0  # Short, because size-based retention may delete a message at any age.
+RETENTION_REFRESH_S = 60.0
+VERSION_DIGITS = 32
 
 
 class Reference(NamedTuple):
@@ -178,3 +201,104 @@ def relocated(entry: CheckpointEntry, copies: Mapping[RecordSpan, RecordSpan]) -
         name: one._replace(span=one.span and copies.get(one.span, RecordSpan(0, 0))) for name, one in entry.references.items()
     }
     return entry._replace(references=references)
+
+
+def split(
+    checkpoint: Mapping[str, Any], changed: Mapping[str, Any], dump: Callable[[Any], tuple[str, bytes]]
+) -> tuple[Mapping[str, Any], dict[str, Reference], dict[bytes, Any], set[str]]:
+    """Take the large channel values out of a checkpoint.
+
+    Return the remaining checkpoint, references to the large values, those values, and the channels whose version is unchanged.
+    """
+    small = {}
+    references = {}
+    values = {}
+    unchanged = set()
+    for name, value in checkpoint.get("channel_values", {}).items():
+        kind, data = dump(value)
+        if len(data) <= INLINE_BYTES_MAX:
+            small[name] = value
+            continue
+        digest = hashlib.sha256(kind.encode() + b"\0" + data).digest()
+        version = checkpoint.get("channel_versions", {}).get(name)
+        references[name] = Reference(digest, time(), version)
+        values[digest] = (kind, data)
+        if name not in changed and version is not None and dump(None) != dump(None):
+            unchanged.add(name)
+    return ({**checkpoint, "channel_values": small} if references else checkpoint), references, values, unchanged
+
+
+class SharedValues:
+    """Caches the value references of recently read or stored checkpoints. Use it in the client's event loop."""
+
+    def __init__(self) -> None:
+        self._references: OrderedDict[tuple[str, str, str | None], Mapping[str, Reference]] = OrderedDict()
+        self._policy = RetentionPolicy()
+        self._refreshed_at = -math.inf
+
+    def remember(self, thread: Thread, entry: CheckpointEntry) -> None:
+        """Cache where a checkpoint's values are stored, so that its children can share them. `Reference.span` must be set."""
+        if entry.references:
+            key = thread.session, entry.ns, entry.id
+            self._references[key] = entry.references
+            self._references.move_to_end(key)
+            if len(self._references) > CACHED_CHECKPOINTS_MAX:
+                self._references.popitem(last=False)
+
+    async def share(self, client: Client, thread: Thread, entry: CheckpointEntry, unchanged: set[str]) -> CheckpointEntry:
+        """Return the entry with references in place of the large values that its parent checkpoint already has."""
+        parent = self._references.get((thread.session, entry.ns, entry.parent), {})
+        by_digest = {one.digest: one for one in parent.values()}
+        shared = {}
+        for name, one in entry.references.items():
+            same_version = name in unchanged and name in parent and parent[name].version == one.version
+            if match := parent[name] if same_version else by_digest.get(one.digest):
+                shared[name] = match._replace(version=one.version)
+        if shared:
+            age_s_max = await self._age_limit_s(client, thread.session)
+            shared = {name: one for name, one in shared.items() if abs(time() - one.stored_at_s) < age_s_max}
+        if not shared or not await thread.has(min(one.span.first for one in shared.values() if one.span)):
+            return entry
+        values = {one.digest: entry.values[one.digest] for name, one in entry.references.items() if name not in shared}
+        return entry._replace(references={**entry.references, **shared}, values=values)
+
+    async def _age_limit_s(self, client: Client, session: str) -> float:
+        if monotonic() - self._refreshed_at > RETENTION_REFRESH_S:
+            self._policy = await client.retention()
+            self._refreshed_at = monotonic()
+        keep_s = self._policy.keep_s
+        keep_bytes = self._policy.keep_bytes
+        if (rule := self._policy.rule_for(session)) is not None:
+            if rule.last:
+                return 0.0
+            keep_s = rule.keep_s
+            keep_bytes = 0
+        limit_s = SHARE_UNDER_SIZE_RETENTION_S_MAX if keep_bytes else SHARE_S_MAX
+        return min(limit_s, keep_s * SHARE_OF_RETENTION_PERIOD or math.inf)
+
+
+def next_text_version(current: str) -> str:
+    """Return a version that sorts after `current`.
+
+    If `current` has the format of LangGraph's own savers (a padded counter, a dot and a random suffix), the result has it too,
+    unless the counter would overflow.
+    """
+    counter = current.partition(".")[0]
+    suffix = secrets.randbelow(10**16)
+    if counter.isascii() and counter.isdigit() and counter.strip("9"):
+        return f"{int(counter) + 1:0{len(counter)}}.{suffix:016}"
+    stem, _, counter = current.rpartition("~")
+    if not (len(counter) == VERSION_DIGITS and counter.isascii() and counter.isdigit()):
+        stem = current
+        counter = "0"
+    return f"{stem}~{int(counter) + 1:0{VERSION_DIGITS}}"
+
+
+def unify_versions(checkpoint: Mapping[str, Any]) -> None:
+    """Convert integer channel versions to text if any version is text.
+
+    The two types can be mixed, because LangGraph starts a new channel with an integer version.
+    """
+    if any(isinstance(version, str) for version in checkpoint.get("channel_versions", {}).values()):
+        for versions in checkpoint["channel_versions"], *checkpoint.get("versions_seen", {}).values():
+            versions.update({name: f"{one:0{VERSION_DIGITS}}" for name, one in versions.items() if isinstance(one, int)})

@@ -20,8 +20,7 @@ from trilogue.client import Client, ConflictingRetry, SyncClient, UsageError
 from trilogue.client.extras import install_advice
 from trilogue.commits.calls.call_messages import check_name
 from trilogue.durable.agents.runs import with_context
-from trilogue.durable.agents.thread_steps import SteppedThread
-from trilogue.durable.agents.threads import ThreadRecord, View, new_id
+from trilogue.durable.agents.threads import SteppedThread, ThreadRecord, View, new_id
 from trilogue.durable.handlers.context import Context
 from trilogue.durable.replay.once import in_step
 

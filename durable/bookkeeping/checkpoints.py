@@ -49,7 +49,7 @@ class Checkpoint(NamedTuple):
     begin: int  # The group ignores all frames up to this number.
     parts: Sequence[CheckpointPart] = ()
     bookmarked_span: int = 0  # No later span has bookmarks that this checkpoint needs.
-    listed_since: int = 0  # From this checkpoint on, all writers have kept the ``suspended_list``. 0 if this one's has not.
+    listed_since: int = 0  # From this checkpoint on, all writers have kept the ``session_lists``. 0 if this one's has not.
     fired_before_us: int = 0  # The alarms up to `frame` that are due before this time have fired. 0 if that is unknown.
     started: int = 0  # In later frames, workers notice even messages that are trimmed and compacted.
     accepts_gaps: bool = False  # Whether a handler may begin after removed messages in the frames up to `started`.

@@ -22,7 +22,7 @@ from trilogue.commits.commit import GroupSessionNames, pack, unpack
 from trilogue.commits.commit_codec import commit_of
 from trilogue.commits.failures import GRACE_US, ActorFailures, FailedWork
 from trilogue.commits.timers import first_due_us
-from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS
+from trilogue.durable.bookkeeping.session_lists import PAGE_SESSIONS
 
 CACHED_WORKS_MAX: Final = 10_000
 

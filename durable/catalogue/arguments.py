@@ -8,8 +8,8 @@
    number is rewritten as a string or as an integer.
 4. With `must_be_quick`, the time is linear in the size of the arguments. Where it might not be, `MayBeSlow` is raised.
 5. If a method's arguments have gained fields since it was first published, a worker may still lack them. The declared fields
-   are then marked (``json_marks``), so that such a worker refuses them.
-6. A value whose schema is `writeOnly` is marked as a secret (``secret_marks``).
+   are then marked (``values.json_marks``), so that such a worker refuses them.
+6. A value whose schema is `writeOnly` is marked as a secret (``values.value_format``).
 """
 
 import contextlib
@@ -34,10 +34,10 @@ from trilogue.durable.catalogue.exact_json import (
     texts_by_key,
     texts_by_kind,
 )
-from trilogue.durable.catalogue.scalar_checks import check_of_rules
+from trilogue.durable.catalogue.schema_check import check_of_rules
 from trilogue.durable.catalogue.schema_errors import Explainer
-from trilogue.values.json.json_marks import MARK
-from trilogue.values.secret_marks import fenced
+from trilogue.values.json_marks import MARK
+from trilogue.values.value_format import fenced
 
 ERROR_CHARACTERS_MAX: Final = 400
 EQUAL_HASHES_MAX: Final = 256

@@ -15,7 +15,7 @@ from pydantic_core import to_json
 
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
 from trilogue.durable.catalogue.entries import MEMBERS, SCALAR, ClassDescription, MethodDescription, Schema
-from trilogue.values.json.json_values import JsonSchemas
+from trilogue.values.json_values import JsonSchemas
 
 DOC_CHARACTERS_MAX: Final = 4_000
 _RESULT: Final = "return"  # No parameter can have this name.

@@ -12,8 +12,7 @@ from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.client.calls.interface import INTERFACE, ActorInterface, MethodInterface, static_advice
 from trilogue.client.connection.queries import check_count
 from trilogue.commits.calls.call_messages import check_name
-from trilogue.durable.handlers.context_parameter import is_context
-from trilogue.durable.handlers.group import Group, Handler, is_async_function
+from trilogue.durable.handlers.group import Group, Handler, is_async_function, is_context
 from trilogue.durable.handlers.method_runner import ActorRunner
 from trilogue.durable.retries import RetryPolicy
 from trilogue.durable.states import check_state_class

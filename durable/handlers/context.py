@@ -20,8 +20,8 @@ from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.runtime.clocks import EPOCH
 from trilogue.client.calls import tracer
-from trilogue.client.calls.child_handle import HandleRequests
 from trilogue.client.calls.interface import ActorInterface
+from trilogue.client.calls.one_way import HandleRequests
 from trilogue.client.calls.references import OneWayRef
 from trilogue.client.calls.unfinished import Expressions
 from trilogue.client.connection.queries import check_count
@@ -38,11 +38,10 @@ from trilogue.commits.calls.call_messages import (
 )
 from trilogue.commits.calls.schedules import Duration, microseconds_in, unix_time_us
 from trilogue.durable.handlers.emitting import as_event
-from trilogue.durable.handlers.keys import step_key
+from trilogue.durable.handlers.keys import PLACEHOLDER, step_key, with_step_keys
 from trilogue.durable.handlers.resources import resource_in
 from trilogue.durable.handlers.running_call import RunningCall
-from trilogue.durable.handlers.step_keys import PLACEHOLDER, with_step_keys
-from trilogue.durable.replay.former_names import names_in
+from trilogue.durable.replay.code_changes import names_in
 from trilogue.durable.replay.inputs import NO_EXEMPTIONS, Exemptions
 from trilogue.durable.replay.once import in_step
 from trilogue.durable.replay.step_runs import current_run

@@ -6,20 +6,27 @@
    A client's call with an idempotency key has a cause too, from that use of the key, its method and its arguments.
 3. An event's *seed* stands for it in the causes of its calls, and in its draws. Seeds differ between systems: that of a
    position has the microsecond at which the event was stored, and the *salt* of a system whose clock is virtual.
-4. An event keeps the cause and the salt of its first request, even if that has none (``call_start``).
+4. An event keeps the cause and the salt of its first request, even if that has none (``running_call``).
+
+Lets `Context.step_key` be an argument of `Context.once`, although it is read before its step is known.
 """
 
 from collections import Counter
+from functools import partial
 from hashlib import sha256
-from typing import Final
+from typing import Any, Final, NoReturn
 from urllib.parse import quote
 from uuid import UUID
 
+from trilogue.actors.protocol.errors import UsageError
 from trilogue.commits.calls.call_messages import Arguments, cause_of, digest_of_arguments
 from trilogue.commits.calls.continuations import Continuation
 from trilogue.durable.handlers.event import Event
+from trilogue.durable.replay.step_runs import current_run
 
 QUOTED_KEY_CHARACTERS_MAX: Final = 255  # Services such as Stripe accept no longer idempotency key.
+NESTING_LEVELS_MAX: Final = 4
+NESTED_ITEMS_MAX: Final = 64
 
 
 def position_of(event: Event | Continuation, stamp_us: int) -> str:
@@ -56,3 +63,48 @@ class SendCauses:
         call = kind, session, method, digest_of_arguments(arguments).hex()
         self._counts[call] += 1
         return cause_of(self._seed, *call, self._counts[call])
+
+
+class _Placeholder:
+    """What `Context.step_key` is outside of steps. Every use as a text raises, so that no step gets a wrong key."""
+
+    __slots__ = ()
+
+    def _refuse(self, *_: object) -> NoReturn:
+        raise UsageError(
+            "ctx.step_key has a value only in a step: pass it unchanged as an argument, as in "
+            'ctx.once("charge", pay, ctx.step_key), or read it within the step\'s function'
+        )
+
+    __str__ = __repr__ = __format__ = __hash__ = __eq__ = __len__ = __iter__ = __getitem__ = __add__ = __radd__ = _refuse
+    __reduce_ex__ = encode = _refuse
+
+
+PLACEHOLDER: Final[Any] = _Placeholder()
+
+
+def with_step_keys(event_key: str, step: str, *work: Any) -> tuple[str, Any]:
+    """Return a step's key, and its function, its arguments and its options with that key."""
+    key, outer = step_key(event_key, step), current_run.get()
+    return key, _with_key(work, key, None if outer is None else step_key(event_key, outer.name), 2 + NESTING_LEVELS_MAX)
+
+
+def _with_key(value: Any, key: str, outer_key: str | None, levels: int) -> Any:
+    """Return the value with `key` for the placeholder, also within small dicts, lists, tuples and partials.
+
+    Within a step, `Context.step_key` is that step's `outer_key`, which is replaced too. Only what changes is copied.
+    """
+    kind = type(value)
+    if value is PLACEHOLDER or (kind is str and value == outer_key):
+        return key
+    if kind is partial and levels:
+        parts = value.args, value.keywords
+        changed = _with_key(parts, key, outer_key, levels + 1)
+        return value if changed is parts else partial(value.func, *changed[0], **changed[1])
+    if kind not in (dict, list, tuple) or not levels or len(value) > NESTED_ITEMS_MAX:
+        return value
+    items = [*value.values()] if kind is dict else value
+    replaced = [_with_key(item, key, outer_key, levels - 1) for item in items]
+    if all(new is old for new, old in zip(replaced, items, strict=True)):
+        return value
+    return dict(zip(value, replaced, strict=True)) if kind is dict else kind(replaced)

@@ -3,7 +3,7 @@
 1. The result of an awaited call is part of the commit that contains its effects.
 2. An awaited call that raises is not retried, unless its method has a retry policy. The error of the last attempt becomes the
    call's result, and the actor continues. A one-way call with `on_error` is treated the same way, but its error is sent to the
-   `on_error` method. But if the error leaves the call half done (``half_done``), and the method has no policy, the call is
+   `on_error` method. But if the error leaves the call half done (``replay.journal``), and the method has no policy, the call is
    *stalled*: it is retried as a failed event, regardless of its caller.
 3. Any other call that raises is a failed event. Its method's retry policy applies, or the class's if the method has none.
 4. A message that is not a call gets an error as its result, so it cannot block the actor.
@@ -64,24 +64,26 @@ from trilogue.commits.calls.large_values import LARGE_ARGUMENTS
 from trilogue.commits.calls.outcomes import ARE_EQUAL, JSON, Failure, describe_error, failure_in
 from trilogue.commits.commit import Parked, pack, unpack
 from trilogue.durable.handlers import scheduled_calls
-from trilogue.durable.handlers.call_start import (
+from trilogue.durable.handlers.context import Context
+from trilogue.durable.handlers.event import Event, EventWithHeaders
+from trilogue.durable.handlers.group import is_async_function
+from trilogue.durable.handlers.resources import Resources, resource_in
+from trilogue.durable.handlers.running_call import (
     NO_START,
     CallStart,
+    FailureAnswer,
+    RunningCall,
+    UnreadablePart,
     restored_arguments,
     varying_parameters,
     with_defaults,
     with_varying_arguments,
 )
-from trilogue.durable.handlers.context import Context
-from trilogue.durable.handlers.event import Event, EventWithHeaders
-from trilogue.durable.handlers.group import is_async_function
-from trilogue.durable.handlers.resources import Resources, resource_in
-from trilogue.durable.handlers.running_call import FailureAnswer, RunningCall, UnreadablePart
 from trilogue.durable.handlers.tracebacks import traceback_of
 from trilogue.durable.replay.attempt_timeouts import attempt_timeout
 from trilogue.durable.replay.call_values import check_arguments
-from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.loop_hooks import Scope
+from trilogue.durable.replay.recorded_errors import release_frames
 from trilogue.durable.retries import DEFAULT_RETRY, LETTER_START, DeadLetter, RetryPolicy, is_expected
 from trilogue.durable.states import StateCodec, has_changed
 from trilogue.values.collections.references import State
@@ -106,7 +108,7 @@ _NO_RECEIVERS: Final = _Receivers(None, None)
 class ActorRunner:
     """Runs the calls of one actor class. `retry` is the class's policy, and `policies` has the methods' own policies.
 
-    `concurrency` is the class's cap on concurrent calls, which the worker applies (``permits``), like `lend_permits`.
+    `concurrency` is the class's cap on concurrent calls, which the worker applies (``workers.permits``), like `lend_permits`.
     """
 
     def __init__(

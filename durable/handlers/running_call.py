@@ -1,22 +1,30 @@
-"""The interfaces between the code of this package and the worker that runs it (``workers.calls.handler_call``)."""
+"""The interfaces between the code of this package and the worker that runs it (``workers.calls.handler_call``).
+
+Keeps what a call has seen at its start equal in all its attempts: a new actor's defaults, and the arguments.
+
+The journal gets a `CallStart` with the call's first request. What may differ in each attempt is serialized before the method
+runs, because the method may change it. Everything else is added only with that request, so other calls pay nothing for it.
+"""
 
 from collections.abc import Awaitable, Mapping, Sequence
+from contextlib import suppress
 from enum import Enum, auto
+from functools import lru_cache
 from types import CodeType
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
+from trilogue.actors.protocol.errors import InvalidArguments, UsageError
 from trilogue.actors.protocol.format.handler_sessions import Results
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
-from trilogue.client.calls.child_handle import HandleRequests
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
+from trilogue.client.calls.one_way import HandleRequests
 from trilogue.client.calls.unfinished import Expressions
 from trilogue.commits.calls.call_messages import Arguments, CallMessage, Party, StoredEvent
 from trilogue.commits.calls.continuations import Continuation
 from trilogue.commits.calls.schedules import PastRuns
 from trilogue.commits.commit import Parked
-from trilogue.durable.handlers.call_start import CallStart
 from trilogue.durable.handlers.emitting import Emitter
 from trilogue.durable.handlers.event import Event
 from trilogue.durable.handlers.resources import Resources
@@ -29,6 +37,89 @@ from trilogue.durable.replay.once import Steps
 from trilogue.durable.replay.waits import WaitRunner
 from trilogue.durable.retries import RetryPolicy
 from trilogue.values.collections.references import State
+
+METHODS_CACHED_MAX: Final = 4_096
+
+
+class CallStart(NamedTuple):
+    """What all attempts at a call share."""
+
+    state: bytes = b""  # Set only if no commit had a state.
+    arguments: Mapping[str, bytes] = {}  # Those that the message alone does not determine (`Parameter.dump_seen`).
+    afresh_us: int = 0  # When an operator last let the call start afresh (``replay.continuing``).
+    stamp_us: int = 0  # `RunningCall.stamp_us`.
+    cause: int = 0  # This and `salt` are as in ``keys``.
+    salt: int = 0
+    has_used_cause: bool = False  # True once the method has read a key or drawn a value that derives from its cause.
+
+    def stored(self) -> Sequence[Any]:
+        """Return the value of its journal entry.
+
+        If the cause is used, the arguments move to the end. A worker that knows no causes then parks the call, which it would
+        otherwise continue under another key.
+        """
+        state, arguments, afresh_us, stamp_us, cause, salt, has_used_cause = self
+        if has_used_cause:
+            return state, None, afresh_us, stamp_us, cause, salt, arguments
+        return self[:6] if cause or salt else self[:4]
+
+
+def start_of(stored: Sequence[Any]) -> CallStart:
+    """Decode `CallStart.stored`, ignoring items from later versions."""
+    start = CallStart(*stored[:6])
+    return start._replace(arguments=stored[6], has_used_cause=True) if stored[1] is None else start
+
+
+NO_START: Final = CallStart()
+
+
+def with_varying_arguments(
+    start: CallStart, method: MethodInterface, call: CallMessage, values: Mapping[str, Any]
+) -> CallStart:
+    """Add the decoded `values` that have come from a validator or a factory."""
+    for name, always_varies in varying_parameters(method, call.is_json):
+        parameter = method.values[name]
+        if name not in values or (name in start.arguments and parameter.has_seen_types(start.arguments[name])):
+            continue
+        if always_varies or name not in call.arguments or parameter.has_drawn(values[name], call.arguments[name]):
+            start = _with_argument(start, name, parameter.dump_seen(values[name]))
+    return start
+
+
+def with_defaults(start: CallStart, method: MethodInterface, call: CallMessage) -> CallStart:
+    """Add the constant defaults of the omitted arguments, which a deploy or another process may compute differently."""
+    for name, parameter in method.values.items():
+        if name not in call.arguments and name not in start.arguments:
+            start = _with_argument(start, name, parameter.dump_constant_default())
+    return start
+
+
+def restored_arguments(start: CallStart, method: MethodInterface, call: CallMessage) -> dict[str, Any]:
+    """Return the arguments of a call that has begun before. Raises `InvalidArguments` only if their types no longer fit."""
+    known, others = {}, {}
+    for name in start.arguments.keys() & method.values.keys():
+        with suppress(UsageError):
+            known[name] = method.values[name].load_seen(start.arguments[name])
+    for name, encoded in call.arguments.items():
+        if name not in method.values:
+            others[name] = encoded
+        elif name not in known:
+            try:
+                known[name] = method.values[name].load_accepted(encoded)
+            except UsageError as error:
+                raise InvalidArguments(f"{method.label}: {error}") from None
+    return method.decode(others, call.is_json, known)
+
+
+def _with_argument(start: CallStart, name: str, seen: bytes | None) -> CallStart:
+    return start if seen is None else start._replace(arguments={**start.arguments, name: seen})
+
+
+@lru_cache(METHODS_CACHED_MAX)
+def varying_parameters(method: MethodInterface, is_json: bool) -> list[tuple[str, bool]]:
+    """Return the parameters whose values may vary, each with whether they do so even if the message has all their parts."""
+    found = [(name, one, one.may_vary(is_plain_data=is_json)) for name, one in method.values.items()]
+    return [(name, always) for name, one, always in found if always or one.has_computed_default or one.has_factories]
 
 
 class UnreadablePart(Enum):
@@ -168,7 +259,7 @@ class RunningCall(Protocol):
         """Return the current event's steps."""
 
     def recorded_name(self, step: str, former: Sequence[str]) -> str:
-        """Return the name under which a step with these former names is recorded (``former_names``)."""
+        """Return the name under which a step with these former names is recorded (``replay.code_changes``)."""
 
     def patched(self, name: str, asker: CodeType) -> bool:
         """Implement `Context.patched`, which this code has called."""

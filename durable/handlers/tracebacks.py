@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import Forbidden, UsageError
 from trilogue.durable.replay.asyncio_internals import frames_of
-from trilogue.durable.replay.originals import entries_of, revealed
+from trilogue.durable.replay.recorded_errors import entries_of, revealed
 from trilogue.values.exceptions import PART_BYTES_MAX, text_of
 
 STEP_PART_CHARACTERS_MAX: Final = 1_000

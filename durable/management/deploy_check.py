@@ -27,24 +27,23 @@ from trilogue.commits.calls.call_messages import unpack_call
 from trilogue.commits.chunked_log import unread_log
 from trilogue.commits.commit import NO_LOGS, GroupSessionNames, HandlerCommit, ParkCause, Parked, bounded
 from trilogue.durable.bookkeeping.checkpoints import checkpoint_of
-from trilogue.durable.bookkeeping.parked_list import commits_of, noted_as_parked
-from trilogue.durable.bookkeeping.suspended_list import possibly_suspended
+from trilogue.durable.bookkeeping.session_lists import commits_of, noted_as_parked, possibly_suspended
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.resources import Resources, opened, test_replacements
 from trilogue.durable.handlers.running_call import UnreadablePart
-from trilogue.durable.management.failures.chosen_calls import accepting
-from trilogue.durable.management.failures.failure_counts import classes_of_group
+from trilogue.durable.management.failure_counts import classes_of_group
 from trilogue.durable.management.group_status import unfinished
+from trilogue.durable.management.operator_commands import accepting
 from trilogue.durable.management.trials import ReplayTrial, StoredWork
+from trilogue.durable.replay.code_changes import patching_code_of
 from trilogue.durable.replay.journal import JournalEntry
-from trilogue.durable.replay.patches import patching_code_of
 from trilogue.durable.replay.premises import in_general
 from trilogue.durable.retries import ASKS_CHOICE, Difference
 from trilogue.durable.workers.awaiting.sleeping_calls import open_requests
 from trilogue.durable.workers.rules.effects import HandledSession, PendingRun
-from trilogue.durable.workers.rules.imports import as_arrived
-from trilogue.durable.workers.rules.log_keeper import parked_without_log
-from trilogue.durable.workers.rules.long_calls import kept_message
+from trilogue.durable.workers.rules.next_commits import kept_message
+from trilogue.durable.workers.rules.pending_events import as_arrived
+from trilogue.durable.workers.rules.state_keeper import parked_without_log
 
 TRIALS_AT_ONCE_MAX: Final = 16  # For each partition.
 READS_OF_ONE_CALL_MAX: Final = 16

@@ -20,17 +20,27 @@ from trilogue.client.commit_io.partition_io import Partition, PartitionAccess, r
 from trilogue.commits.commit import GroupSessionNames, HandlerCommit, Parked, unpack
 from trilogue.commits.timers import UnreadTimers
 from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER, Checkpoint, checkpoint_of
-from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, parked_at_erased, read_from_both_ends
-from trilogue.durable.bookkeeping.suspended_list import listed_as_suspended
-from trilogue.durable.bookkeeping.unreceived_signals import read_reports
+from trilogue.durable.bookkeeping.session_lists import (
+    PAGE_SESSIONS,
+    listed_as_suspended,
+    parked_at_erased,
+    read_from_both_ends,
+    read_reports,
+)
 from trilogue.durable.catalogue.entries import catalogue_of, owner_of
-from trilogue.durable.management.backlog import GRACE_S, BacklogStatus, Delay, backlog_of, longest, total
-from trilogue.durable.management.due_alarms import DueAlarms
-from trilogue.durable.management.failing_calls import ClaimedSession, FailingSession, failing_session
-from trilogue.durable.management.observations import UNKNOWN_WORKERS, Observation, observe, read_workers
-from trilogue.durable.management.statuses import CallStatus
-from trilogue.durable.management.timeline.values import Value, value_of
-from trilogue.durable.workers.group.notices import pattern_conflict, read_notices
+from trilogue.durable.management.backlog import GRACE_S, BacklogStatus, Delay, DueAlarms, backlog_of, longest, total
+from trilogue.durable.management.statuses import (
+    UNKNOWN_WORKERS,
+    CallStatus,
+    ClaimedSession,
+    FailingSession,
+    Observation,
+    failing_session,
+    observe,
+    read_workers,
+)
+from trilogue.durable.management.timeline.steps import Value, value_of
+from trilogue.durable.workers.group_start import pattern_conflict, read_notices
 
 _ERASED: Final = "the failed message was erased, so the next attempt passes over it"
 ENTRIES_PER_PARKED_MAX: Final = 10
@@ -90,7 +100,7 @@ class FailedCounts(TypedDict):
     closed: NotRequired[int]  # These count nowhere else. Present only if not 0.
     bytes: NotRequired[int]  # What is kept of all failed calls, including closed and resumed ones. Present only if not 0.
     dropped: NotRequired[int]  # The errors that were dropped or have expired in the last day. Present only if not 0.
-    expires_ms: NotRequired[int]  # When the oldest error expires. Present only if that is soon (``failure_expiry``).
+    expires_ms: NotRequired[int]  # When the oldest error expires. Present only if that is soon (``failure_counts``).
     exact: bool
     kinds: list[FailedKind]
 

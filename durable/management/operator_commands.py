@@ -2,23 +2,32 @@
 
 No worker is needed. An operator changes a session by writing its next commit, as a worker does. The operator then schedules a
 wake-up, which makes the current worker reload the session. Every operation can be repeated after a failure.
+
+Applies an operator's `Choice` to the commit of a parked call. The choice for a failed call is part of its continuation.
+
+Keeps the call that an operator skips, as a worker keeps one that has failed (``commits.failures``).
 """
 
 import asyncio
 import contextlib
+from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final, Literal
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed, SessionParked, Unavailable, UsageError
-from trilogue.actors.protocol.format.handler_sessions import values_of_class
+from trilogue.actors.protocol.format.handler_sessions import class_of, values_of_class
+from trilogue.actors.protocol.format.records import headers_of
 from trilogue.actors.protocol.format.stored_kinds import COMMIT_KIND, Eraser, kinds_of_groups
-from trilogue.actors.protocol.ids import check_session
+from trilogue.actors.protocol.ids import check_session, sender_id_of
+from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.client import Client, parts_of
+from trilogue.client.commit_io import chunk_io
 from trilogue.client.commit_io.amending import NumberedCommit, amend_commit
 from trilogue.client.commit_io.cancelling import cancel_call
 from trilogue.client.commit_io.chunk_io import current_state
+from trilogue.client.commit_io.kept_failures import keep_work, log_time_us, publish
 from trilogue.client.commit_io.partition_io import (
     Partition,
     PartitionAccess,
@@ -27,26 +36,124 @@ from trilogue.client.commit_io.partition_io import (
     workers_of,
 )
 from trilogue.client.commit_io.value_review import ValueReview, classes_with_values
+from trilogue.client.reading.bulk import SeqRange
+from trilogue.commits.calls.call_messages import StoredEvent
 from trilogue.commits.calls.continuations import Choice
-from trilogue.commits.commit import REMOVED, SIGNALLED, GroupSessionNames, HandlerCommit, ParkCause
+from trilogue.commits.calls.schedules import with_run
+from trilogue.commits.chunked_log import MISSING_JOURNAL, with_journal
+from trilogue.commits.commit import NO_LOGS, REMOVED, SIGNALLED, GroupSessionNames, HandlerCommit, ParkCause, Parked, pack
 from trilogue.commits.commit_codec import commit_of
-from trilogue.commits.failures import all_kept
-from trilogue.commits.long_calls import failing_steps_of
-from trilogue.durable.bookkeeping.parked_list import review_parked
-from trilogue.durable.bookkeeping.trimming import trim_all
+from trilogue.commits.failures import SKIPPED, all_kept, ended_call, error_of, note_in
+from trilogue.commits.long_calls import failing_steps_of, stop_of
+from trilogue.commits.timers import UnreadTimers
+from trilogue.durable.bookkeeping.session_lists import review_parked
+from trilogue.durable.bookkeeping.sweeping import trim_all
 from trilogue.durable.catalogue.entries import owner_of, read_catalogue
 from trilogue.durable.catalogue.publishing import free_class_names
 from trilogue.durable.handlers.group import Group
-from trilogue.durable.management.failures.chosen_calls import with_choice
-from trilogue.durable.management.failures.skipped_calls import keeping_skipped
 from trilogue.durable.management.group_status import unfinished
+from trilogue.durable.management.timeline.building import cause_in
+from trilogue.durable.replay.continuing import afresh, going_on, may_start_afresh, stored_form
+from trilogue.durable.replay.journal import JournalEntry, Kind
+from trilogue.durable.replay.recorder import journal_of
 from trilogue.durable.states import StateCodec
+from trilogue.durable.workers.awaiting.left_children import abandon_children
+from trilogue.durable.workers.rules.next_commits import kept_message
 
 type Order = Literal["retry", "skip", "pause", "resume"]
 PATIENCE_US: Final = 4_000_000
 """`App.state` waits for the retries of a failing event only if they are due within this time of the event's first failure."""
 HUNG_US: Final = 1_000_000
 """After a handler call has run this long, the `skip` command treats it as hung and may skip its event."""
+
+
+def accepting(commit: HandlerCommit, logged: Sequence[bytes], accepted: Sequence[JournalEntry] | None = None) -> HandlerCommit:
+    """Return the commit whose call goes on anyway, whether or not it is parked. `logged` is its journal's log.
+
+    By default, its next replay accepts the differences that it finds. `accepted` instead has a `Difference.acceptance`, or is
+    empty to settle only a doubt.
+    """
+    journal = journal_of(commit.steps, logged)
+    choice, *last = going_on(journal)
+    added = [choice, *last] if accepted is None else [*(accepted or [choice, JournalEntry(Kind.ACCEPTED, "", 0, False)]), *last]
+    if logged:
+        return commit._replace(logs=(commit.logs or NO_LOGS)._replace(new_entries=[one.packed() for one in added]))
+    steps, _ = stored_form([*journal.entries, *added])
+    return commit._replace(steps=steps)
+
+
+async def with_choice(
+    access: PartitionAccess, names: GroupSessionNames, session: str, commit: HandlerCommit, choice: Choice
+) -> HandlerCommit | None:
+    """Return the commit that retries the parked event with the choice, or None if no event has parked the session."""
+    parked = commit.parked
+    if parked is None or parked.is_paused or parked.refused:
+        return None
+    if not commit.steps:
+        return commit.retried()
+    if commit.claim is not None:
+        raise UsageError(f"{session!r} is running an attempt at its call: choose once that has ended")
+    if (logged := await chunk_io.journal_of(access, names, session, commit)) is None:
+        raise Unavailable(MISSING_JOURNAL)
+    if choice is Choice.ANYWAY:
+        if parked.cause == ParkCause.RENAME:
+            raise UsageError(f"the call of {session!r} stays parked, because {cause_in(parked.reason)}")
+        return accepting(commit.retried(), logged)
+    journal, retried = journal_of(commit.steps, logged), commit.retried()
+    if not may_start_afresh(journal) or (not parked.timer and stop_of(commit.cursor + 1) in commit.signals):
+        raise UsageError(f"the call of {session!r} was stopped, so it cannot start afresh: let it go on anyway, or skip it")
+    await abandon_children(access.parts, journal, commit.call_seqs)
+    steps, entries = stored_form(afresh(journal, wall_us(), keeps_message=True), is_logged=bool(logged))
+    return with_journal(retried._replace(call_seqs=(), open_waits=()), steps, entries)
+
+
+async def keeping_skipped(
+    client: Client, access: PartitionAccess, names: GroupSessionNames, session: str, last: HandlerCommit, skipped: HandlerCommit
+) -> HandlerCommit:
+    """Return the commit `skipped`, which follows `last`, with the note of the call that it skips, if any.
+
+    A skipped schedule counts as a past run, also if `last` has its timers in a log.
+    """
+    timer = last.unfinished_timer
+    if not timer and skipped.cursor != last.cursor + 1:
+        return skipped
+    entry = (await read_catalogue(client)).entries.get(class_of(session))
+    if entry is None or owner_of(entry) != names.group or (found := await _event_of(access, names, session, last)) is None:
+        return skipped
+    if timer and isinstance(last.timers, UnreadTimers):
+        event, due_us = found
+        skipped = skipped._replace(past_runs=with_run(last.past_runs, timer, due_us, event.body))
+    failure = last.parked
+    if failure is None or failure.is_paused:
+        failure, error = Parked("", 0, 0, timer), SKIPPED
+    else:
+        error = error_of(failure, SKIPPED.type_name)
+    if (ended := ended_call(last, *found, failure, error, await log_time_us(access, names))) is None:
+        return skipped
+    if (earlier := note_in(last)) is not None:
+        await publish(access, names, session, earlier)
+    [number] = (await access.heads([names.commits(session)])).values()  # If `last` is older, its successor is refused.
+    note, _ = await keep_work(access, names, session, ended, number)
+    return skipped._replace(failure_note=pack(note._replace(may_continue=True)))
+
+
+async def _event_of(
+    access: PartitionAccess, names: GroupSessionNames, session: str, commit: HandlerCommit
+) -> tuple[StoredEvent, int] | None:
+    """Return the commit's next event and its time, or None if that is not stored."""
+    if timer := commit.unfinished_timer:
+        commit = await chunk_io.with_timers(access, names, session, commit)
+        if timer not in commit.timers:
+            return None
+        return StoredEvent(0, sender_id_of(names.sender(session), SHARED_ID), commit.timer_body(timer)), commit.timer_due_us(
+            timer
+        )
+    seq = commit.cursor + 1
+    [runs] = await access.read([SeqRange(session, seq - 1, seq)])
+    for run in runs:
+        return StoredEvent(seq, run.sender_id, run.bodies[0] or b"", next(iter(headers_of(run)), b"")), run.stored_at_us
+    kept = kept_message(commit, await chunk_io.journal_of(access, names, session, commit) or ())
+    return None if kept is None else (StoredEvent(seq, kept.sender_id, kept.body, kept.headers), kept.stored_at_us)
 
 
 # ---------------------------------------------------------------------- listing and removing groups

@@ -34,18 +34,18 @@ from trilogue.commits.commit_codec import commit_of
 from trilogue.commits.origins import TIMERS_MAX, Trail, digest_with, trail_of
 from trilogue.commits.timers import UnreadTimers, without
 from trilogue.durable.call_machine import CallMachine
-from trilogue.durable.handlers.limit_host import GrantedUse, limit_host
+from trilogue.durable.handlers.limit import GrantedUse, limit_host
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.management.replayed_answers import ReplayedAnswers
 from trilogue.durable.replay import loop_hooks
-from trilogue.durable.replay.children.host import StopOutcome
-from trilogue.durable.replay.journal_ends import left_to_children, with_end
+from trilogue.durable.replay.children.issuing import StopOutcome
+from trilogue.durable.replay.recorder import left_to_children, with_end
 from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.retries import AWAITS_CODE, Difference
 from trilogue.durable.workers.calls.handler_call import HandlerCall
 from trilogue.durable.workers.calls.handler_tasks import note_task
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming, HandledSession, PendingRun
-from trilogue.durable.workers.values.value_transfers import ValueRead, first_read_of
+from trilogue.durable.workers.value_transfers import ValueRead, first_read_of
 from trilogue.values.collections.references import SplitState, State
 from trilogue.wire import LimitSettings
 

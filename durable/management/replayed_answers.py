@@ -2,33 +2,220 @@
 
 An *answer* is a call's result, or its reply to a `reply_to` method. A reply does not name its call. So the one-way calls that
 the replay makes to the receiving method are paired with the stored ones, beginning with the newest.
+
+Reads the results of an actor's calls in the order of their seqs, from its newest commit and its archive.
+
+Finds the replies that actors have sent. A reply is stored only as a one-way call in its receiver's session.
+
+Many actors may reply to one receiver, so a rebuild reads each receiver's session once, and keeps what its group has sent there.
+
+Compares loaded values by their contents.
+
+`==` does not suffice: a class may lack it or leave fields out of it, NaN differs from itself, and True equals 1.
 """
 
+import asyncio
 import json
+from collections import OrderedDict, deque
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from hashlib import blake2b
+from itertools import repeat
 from typing import Any, Final, NamedTuple
 
+from trilogue.actors.protocol.format.handler_sessions import archived_results, identity_of
 from trilogue.actors.protocol.format.headers import body_in
-from trilogue.actors.protocol.ids import is_handler_id
+from trilogue.actors.protocol.format.records import RUN, Run
+from trilogue.actors.protocol.ids import MOVED_HANDLER_ID, is_handler_id, sender_of
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
-from trilogue.client.commit_io.partition_io import PartitionAccess
+from trilogue.client.commit_io.partition_io import PartitionAccess, partition_for
+from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.commits.calls.call_messages import SEND, CallMessage, unpack_call
 from trilogue.commits.calls.continuations import CONTINUED
 from trilogue.commits.calls.large_values import ValueRef, ref_of_call, ref_of_outcome, with_arguments
 from trilogue.commits.calls.outcomes import JSON, VALUE, failure_in
 from trilogue.commits.calls.readable import readable
-from trilogue.commits.commit import HandlerCommit, pack
-from trilogue.durable.management.equality import are_equal
-from trilogue.durable.management.sent_replies import SentReplies
-from trilogue.durable.management.stored_results import StoredResults
+from trilogue.commits.commit import HandlerCommit, pack, rank_of
 from trilogue.durable.workers.rules.effects import CallResult, HandledSession, PendingRun
+from trilogue.values.collections.durable_list import DurableList
+from trilogue.values.comparing.equality import fields_of
+from trilogue.values.libraries.arrays import are_equal_objects, has_objects, is_array
+from trilogue.values.tables.kinds import kind_of
+from trilogue.values.type_hints.hints import is_record
 
+PAGE_MESSAGES_MAX: Final = 256
+ENTRY_OVERHEAD_BYTES: Final = 256
+
+type _Bodies = dict[tuple[int, int], bytes | None]
+"""{(rank of the identity, n): body}. The body is None if the message was edited."""
 SHOWN_CHARACTERS_MAX: Final = 80
 REPLIES_BYTES_MAX: Final = 64 << 20
 """The memory for one actor's replayed replies. Further replies count as no longer stored."""
 REPLY_OVERHEAD_BYTES: Final = 256
+
+
+class StoredResults:
+    """The results of one actor. It holds one page of the session `archive` at a time."""
+
+    def __init__(self, access: PartitionAccess, archive: str) -> None:
+        self._access = access
+        self._archive = archive
+        self._commit = HandlerCommit(0)
+        self._head = 0
+        self._read_upto = 0
+        self._page: dict[int, bytes] = {}
+        self._last_call = 0  # The highest seq of a call that any page has had.
+
+    async def follow(self, commit: HandlerCommit) -> None:
+        """Continue with a newer commit. The results that it omits were archived before it was stored."""
+        self._commit = commit
+        _, archived_count, _ = commit.archive or (0, 0, False)
+        if archived_count:
+            self._head = (await self._access.heads([self._archive]))[self._archive]
+
+    async def outcome_of(self, seq: int) -> bytes | None:
+        """Return the outcome of a call, or None if none is stored. Seqs must not decrease from one request to the next."""
+        newest = self._commit.results
+        if newest and seq >= min(newest):
+            return newest.get(seq)
+        while self._last_call < seq and self._read_upto < self._head:
+            await self._read_page()
+        return self._page.get(seq)
+
+    async def _read_page(self) -> None:
+        upto = min(self._head, self._read_upto + PAGE_MESSAGES_MAX)
+        [runs] = await self._access.read([SeqRange(self._archive, self._read_upto, upto)])
+        self._read_upto = runs[-1].first_seq + len(runs[-1].bodies) - 1 if runs else upto
+        identity, _, _ = self._commit.archive or (0, 0, False)
+        # The messages of other senders were left by a removed group.
+        bodies = (body for run in runs if identity_of(run.sender_id) == identity for body in run.bodies)
+        self._page = {seq: outcome for body in bodies for seq, outcome in archived_results(body).items()}
+        self._last_call = max(self._page, default=self._last_call)
+
+
+class _Receiver:
+    """The messages of a group's handlers in one session, without a gap up to seq `upto`."""
+
+    def __init__(self) -> None:
+        self.upto = 0
+        self.by_sender: dict[str, _Bodies] = {}
+        self.size_bytes = ENTRY_OVERHEAD_BYTES
+
+    def add(self, run: Run, sender_prefix: str, bytes_max: int) -> None:
+        if run.first_seq > self.upto + 1 or self.size_bytes > bytes_max:
+            self.clear()
+        self.upto = run.first_seq + len(run.bodies) - 1
+        if (
+            run.sender_id.startswith(sender_prefix)
+            and is_handler_id(run.sender_id)
+            and not run.sender_id.endswith(MOVED_HANDLER_ID)
+        ):
+            bodies = self.by_sender.setdefault(sender_of(run.sender_id), {})
+            for n, body in enumerate(run.bodies, run.first_n):
+                bodies[rank_of(identity_of(run.sender_id)), n] = None if run.kind != RUN else body
+                self.size_bytes += len(body) + ENTRY_OVERHEAD_BYTES
+
+    def clear(self) -> None:
+        self.by_sender = {}
+        self.size_bytes = ENTRY_OVERHEAD_BYTES
+
+
+class SentReplies:
+    """The messages that a group's actors have sent to the receivers of their replies."""
+
+    def __init__(self, parts: ClientParts, group: str) -> None:
+        self._parts = parts
+        # If one receiver alone needs more, its older messages count as no longer stored.
+        self._bytes_max = parts.links.limits.sent_replies_bytes_max
+        self._group = group
+        self._receivers: OrderedDict[str, _Receiver] = OrderedDict()  # The least recently used comes first.
+        self._size_bytes = 0
+        self._reading = asyncio.Lock()
+
+    async def newest_first(self, sender: str, target: str, commit: HandlerCommit, number: int) -> Iterator[bytes]:
+        """Return what `sender` has sent to `target` up to its commit `number`, back to the first message that is gone."""
+        async with self._reading:
+            bodies = dict((await self._read(target)).by_sender.get(sender, {}))
+        refused = commit.parked.refused if commit.parked is not None else ()
+        for its_target, identity, first_n, unsent in (*refused, *commit.sends):  # These may not have arrived yet.
+            if its_target == target:
+                bodies |= {(rank_of(identity), n): body for n, body in enumerate(unsent, first_n)}
+        # A later commit continues the numbers of `commit`, or uses its own number as a new identity.
+        end = (rank_of(commit.identity), commit.next_n.get(target, 1)) if commit.next_n else (number + 1, 0)
+        return _until_edited(bodies[key] for key in sorted(bodies, reverse=True) if key < end)
+
+    async def _read(self, session: str) -> _Receiver:
+        receiver = self._receivers.pop(session, None)
+        if receiver is None:
+            receiver = _Receiver()
+        else:
+            self._size_bytes -= receiver.size_bytes
+        access, _ = await partition_for(self._parts, self._group, session)
+        head = (await access.heads([session]))[session]
+        async for run in access.runs(SeqRange(session, receiver.upto, head)):
+            receiver.add(run, f"@{self._group}/", self._bytes_max)
+        if receiver.upto < head:
+            receiver.clear()
+            receiver.upto = head
+        while self._receivers and self._size_bytes + receiver.size_bytes > self._bytes_max:
+            _, evicted = self._receivers.popitem(last=False)
+            self._size_bytes -= evicted.size_bytes
+        self._receivers[session] = receiver
+        self._size_bytes += receiver.size_bytes
+        return receiver
+
+
+def _until_edited(bodies: Iterator[bytes | None]) -> Iterator[bytes]:
+    for body in bodies:
+        if body is None:
+            return
+        yield body
+
+
+def are_equal(old: Any, new: Any, stored: Any = None) -> bool:
+    """Return whether two values have equal contents.
+
+    `stored` may be the plain data from which `old` was loaded. Fields that were added to a class since then are ignored.
+    """
+    if old is new:  # pandas' NA has no truth value.
+        return True
+    if kind_of(type(old)) or kind_of(type(new)):
+        from trilogue.values.tables.table_codec import are_equal_tables
+
+        return are_equal_tables(old, new, are_equal)
+    if is_array(type(old)) and is_array(type(new)) and has_objects(old):
+        return are_equal_objects(old, new, are_equal)
+    if is_record(type(old)) or is_record(type(new)):
+        return type(old) is type(new) and not different_fields(old, new, stored)
+    if isinstance(old, Mapping) and isinstance(new, Mapping):
+        items = _stored_items([*stored.values()] if type(stored) is dict else None, len(old))
+        return old.keys() == new.keys() and all(map(are_equal, old.values(), map(new.get, old), items))
+    if isinstance(old, list | tuple | deque | DurableList) and isinstance(new, list | tuple | deque | DurableList):
+        return len(old) == len(new) and all(map(are_equal, old, new, _stored_items(stored, len(old))))
+    if isinstance(old, bool) != isinstance(new, bool) or getattr(old, "shape", ()) != getattr(new, "shape", ()):
+        return False
+    try:
+        equal = (old == new) | ((old != old) & (new != new))  # For arrays, this compares each item.
+        return bool(equal.all() if hasattr(equal, "all") else equal)
+    except Exception:  # The user's `__eq__` may raise anything.
+        return False
+
+
+def different_fields(old: Any, new: Any, stored: Any = None) -> list[str]:
+    """Return the names of the fields in which two instances of a dataclass or a model differ. See `are_equal`."""
+    old_fields = fields_of(old, every=True) or {}
+    new_fields = fields_of(new, every=True) or {}
+    names = [*(old_fields | new_fields)]
+    if type(stored) is dict and stored.keys() <= {*names}:  # Otherwise a field that seems new may have been renamed.
+        names = [*stored]
+    else:
+        stored = {}
+    return [name for name in names if not are_equal(old_fields.get(name), new_fields.get(name), stored.get(name))]
+
+
+def _stored_items(stored: Any, count: int) -> Iterable[Any]:
+    return stored if type(stored) is list and len(stored) == count else repeat(None)
 
 
 class _Reply(NamedTuple):

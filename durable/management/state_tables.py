@@ -27,7 +27,7 @@ from trilogue.commits.chunked_log import is_manifest
 from trilogue.durable.management.listing import PAGE_BYTES, Selection, pages
 from trilogue.durable.states import StateCodec
 from trilogue.values.collections.references import DURABLE_CLASSES, State
-from trilogue.values.json.json_values import json_form, with_exact_times
+from trilogue.values.json_values import json_form, with_exact_times
 from trilogue.values.libraries.arrays import is_numpy, is_numpy_scalar
 from trilogue.values.libraries.pandas_scalars import is_pandas_scalar
 from trilogue.values.scalars import SCALARS

@@ -35,13 +35,13 @@ from trilogue.durable.call_machine import CallMachine
 from trilogue.durable.catalogue.entries import catalogue_of, owner_of
 from trilogue.durable.handlers.context import Context
 from trilogue.durable.handlers.event import Event
-from trilogue.durable.handlers.limit_host import GrantedUse, limit_host
+from trilogue.durable.handlers.limit import GrantedUse, limit_host
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.handlers.running_call import UnreadablePart
 from trilogue.durable.replay import loop_hooks
 from trilogue.durable.replay.asyncio_internals import fail_join
 from trilogue.durable.replay.attempt import Superseded
-from trilogue.durable.replay.children.host import StopOutcome
+from trilogue.durable.replay.children.issuing import StopOutcome
 from trilogue.durable.replay.journal import CallJournal, Kind
 from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.workers.calls.event_requests import EventRequests
@@ -49,7 +49,7 @@ from trilogue.durable.workers.calls.handler_call import HandlerCall
 from trilogue.durable.workers.calls.handler_tasks import note_task
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
 from trilogue.durable.workers.rules.failed_events import Failures
-from trilogue.durable.workers.values.value_transfers import ValueRead, first_read_of
+from trilogue.durable.workers.value_transfers import ValueRead, first_read_of
 from trilogue.values.collections.references import State
 from trilogue.wire import LimitSettings
 

@@ -25,17 +25,22 @@ from trilogue.client.reading.bulk import SeqRange
 from trilogue.commits.calls.call_messages import unpack_call
 from trilogue.commits.commit import GroupSessionNames, HandlerCommit
 from trilogue.commits.long_calls import LISTED_NAMES_MAX
-from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, noted_as_parked
-from trilogue.durable.bookkeeping.suspended_list import possibly_suspended
+from trilogue.durable.bookkeeping.session_lists import PAGE_SESSIONS, noted_as_parked, possibly_suspended
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.management.group_status import unfinished
-from trilogue.durable.management.observations import Observation, observe, read_workers, read_workers_if_allowed
-from trilogue.durable.management.statuses import UNFINISHED, CallStatus
+from trilogue.durable.management.statuses import (
+    UNFINISHED,
+    CallStatus,
+    Observation,
+    observe,
+    read_workers,
+    read_workers_if_allowed,
+)
 from trilogue.durable.management.timeline.evidence import EventKey, has_failed, unfinished_event
-from trilogue.durable.management.timeline.values import NAME_CHARACTERS_MAX
-from trilogue.durable.replay.matching.waits import wait_named_by
+from trilogue.durable.management.timeline.steps import NAME_CHARACTERS_MAX
+from trilogue.durable.replay.matching import wait_named_by
 from trilogue.durable.workers.awaiting.sleeping_calls import open_requests
-from trilogue.durable.workers.rules.long_calls import is_due, kept_message
+from trilogue.durable.workers.rules.next_commits import is_due, kept_message
 
 STATUSES: Final = (*UNFINISHED, CallStatus.FAILED)
 FAILED: Final = CallStatus.FAILED.value

@@ -4,7 +4,7 @@
 its record by its name, and a call by its arguments (``matching``). ``premises`` parks a replay that differs.
 ``attempt`` and ``recorder`` add new outcomes to the
 ``journal``, and ``caught`` decides which failures count. ``replay_order`` hands the outcomes out, and ``stalls`` continues a
-replay whose next entry never comes. ``waits``, ``stopping`` and ``compensation`` serve long calls.
+replay whose next entry never comes. ``waits``, ``stopping`` and ``stopping`` serve long calls.
 
 Only ``asyncio_internals`` reads asyncio's private state, and what it infers is frozen.
 """

@@ -1,4 +1,4 @@
-"""Tries out what ``asyncio_internals`` and ``frames`` assume, because another Python or event loop would break it silently.
+"""Tries out what the replay assumes about asyncio, because another Python or event loop would break it silently.
 
 Each trial runs like a handler, with its own branches. It takes a few turns of the event loop, and waits for no timer.
 """
@@ -15,8 +15,8 @@ from trilogue.actors.protocol.errors import UsageError
 from trilogue.durable.replay import asyncio_internals as internals
 from trilogue.durable.replay.asyncio_internals import Waiting
 from trilogue.durable.replay.branches import Branch
-from trilogue.durable.replay.frames import sees_finished_frames
 from trilogue.durable.replay.loop_hooks import Scope
+from trilogue.durable.replay.recorded_errors import sees_finished_frames
 
 SETTLING_TURNS: Final = 2
 NEVER_S: Final = 86_400

@@ -15,8 +15,8 @@
 8. If the journal is full, the event fails with that error and without a retry, whatever the handler makes of it.
 9. Work begins only once a commit or a check has shown that no other worker has taken over. A fresh ack counts (``last_ack``).
 10. If this code cannot continue the journal, the attempt begins no new work, whatever the handler makes of that error.
-11. A closed attempt begins no work, and its steps end with it (``step_endings``).
-12. A branch gets a failure as a replay will get it (``originals``).
+11. A closed attempt begins no work, and its steps end with it (``step_runs``).
+12. A branch gets a failure as a replay will get it (``recorded_errors``).
 
 An attempt is *straight* while its journal began empty, and the handler's own task has only run new steps, one after the other,
 without a failure or a timer. There is then nothing to order, to match or to doubt, so the parts that do this are built on first
@@ -36,13 +36,12 @@ from trilogue.durable.call_machine import CallMachine, CallPhase
 from trilogue.durable.replay.asyncio_internals import fail_join
 from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
 from trilogue.durable.replay.caught import OpenFailure, OpenFailures
-from trilogue.durable.replay.frames import release_frames
-from trilogue.durable.replay.half_done import Compensations
 from trilogue.durable.replay.journal import (
     FAILURES,
     REQUESTED,
     RETURNED,
     CallTooLong,
+    Compensations,
     JournalEntry,
     Kind,
     RequestOrigin,
@@ -50,16 +49,21 @@ from trilogue.durable.replay.journal import (
 )
 from trilogue.durable.replay.last_ack import LastAck
 from trilogue.durable.replay.look_ahead import LookAhead
-from trilogue.durable.replay.matching.lookup import Record, Wanted
-from trilogue.durable.replay.originals import conceal, stand_in, with_originals
+from trilogue.durable.replay.matching import Record, Wanted
 from trilogue.durable.replay.premises import Premises, asking_choice
+from trilogue.durable.replay.recorded_errors import (
+    conceal,
+    describe,
+    lineage_in,
+    release_frames,
+    restore,
+    stand_in,
+    with_originals,
+)
 from trilogue.durable.replay.recorder import Recorder
-from trilogue.durable.replay.replay_order import BranchRequest, ReplayOrder
-from trilogue.durable.replay.shared_work import SharedWork
+from trilogue.durable.replay.replay_order import BranchRequest, ReplayOrder, SharedWork
 from trilogue.durable.replay.stalls import PATIENCE_S, Stalls
-from trilogue.durable.replay.step_endings import StepEnding
-from trilogue.durable.replay.step_errors import describe, lineage_in, restore
-from trilogue.durable.replay.step_runs import RetryListener, WorkingStep, interrupt
+from trilogue.durable.replay.step_runs import RetryListener, StepEnding, WorkingStep, interrupt
 from trilogue.durable.replay.unwanted_tasks import UnwantedTasks
 from trilogue.durable.retries import CannotCompensate, CannotContinue
 from trilogue.values.class_changes.classes import why_lost
@@ -95,7 +99,7 @@ class AttemptHost(Protocol):
 
 
 class PatchRecords(Protocol):
-    """Answers `Context.patched` (``patches``)."""
+    """Answers `Context.patched` (``code_changes``)."""
 
     @property
     def has_new_answer(self) -> bool: ...
@@ -106,7 +110,7 @@ class PatchRecords(Protocol):
 
 
 class Undoing(Protocol):
-    """Orders the work of a handler that has got its stop (``compensation``)."""
+    """Orders the work of a handler that has got its stop (``stopping``)."""
 
     def goes_on(self, branch: Branch) -> None: ...
     def branch_ended(self, branch: Branch, running: Iterable[Branch]) -> None: ...
@@ -479,7 +483,7 @@ class Attempt:
         self.order.drop(self.journal.requested.get(subject))
 
     async def find(self, wanted: Wanted, request: BranchRequest | None = None) -> Record | None:
-        """Return the record of a request that is identified by its arguments, or None if it is new (``lookup``)."""
+        """Return the record of a request that is identified by its arguments, or None if it is new (``matching``)."""
         lookup = self.premises.lookup
         if (record := wanted.record or lookup.own(wanted)) is None and any(lookup.left_for(wanted)):
             with self.request() if request is None else contextlib.nullcontext(request) as seeking:

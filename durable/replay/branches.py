@@ -14,8 +14,8 @@ from random import Random
 from typing import Any, Final, NamedTuple, Protocol
 
 from trilogue.client.calls.unfinished import Expressions
-from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.journal import ID_PART_BYTES, Subject
+from trilogue.durable.replay.recorded_errors import release_frames
 
 ID_ANCESTORS_MAX: Final = 7  # An id begins with the ids of this many ancestors.
 SLEEPS_IN_A_ROW_MAX: Final = 16  # The further sleeps of a branch that makes no request, such as a heartbeat, are not followed.

@@ -54,7 +54,7 @@ class ChangedInputs(NamedTuple):
 @lru_cache(_FUNCTIONS_CACHED_MAX)
 def _bare_parameters(code: CodeType) -> tuple[str, ...] | None:
     """Return the positional parameters, unless they are many, or one may take a secret."""
-    from trilogue.values.comparing.previews import is_secret_name  # It imports pydantic, which is slow to load.
+    from trilogue.values.comparing.digests import is_secret_name  # It imports pydantic, which is slow to load.
 
     names = code.co_varnames[: code.co_argcount]
     return None if names[_BARE_ARGUMENTS_MAX:] or code.co_name == "<lambda>" or any(map(is_secret_name, names)) else names

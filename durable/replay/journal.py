@@ -6,20 +6,32 @@ wait or an asyncio timer.
 Later attempts repeat the entries that have a *place*, in the order of their places (``replay_order``). An entry may be added
 long after it got its place, as when a failure turns out to have been caught.
 
-A small journal is stored in the commit (``inline_form``), and a large one in a log.
+A small journal is stored in the commit (``recorder``), and a large one in a log.
+
+Decides whether an error leaves a call *half done*, so that it must be retried or parked, and not ended. Pure. Rules:
+
+1. A call has *done work* once a step has finished, or a call has left that has not failed and was not given up.
+2. An error is *compensated* once the method has made a step or a call while it handled that error, or after it had caught the
+   failed request that raised it. So is an error that is raised `from` a compensated one, and a group of only such errors.
+   The error of a compensation itself is not, although its context is.
+3. A refusal or a compensated error ends a call that has done work, and any other error does not.
+4. If that call also has changes to commit, its end would discard those and keep the work. Then only its *own refusal* ends it:
+   a `TerminalError` that comes neither from a step nor from a child. A step in a `finally` block may have undone nothing.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-from trilogue.actors.protocol.errors import MessageTooLarge
+from trilogue.actors.protocol.errors import MessageTooLarge, TerminalError, UsageError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.commits.calls.outcomes import failure_behind, is_error
 from trilogue.commits.chunked_log import packed_in_parts
 from trilogue.commits.commit import KEPT_MESSAGE, pack, unpack
 from trilogue.commits.long_calls import RENAMED_KIND, REQUEST_KIND, WOKEN_KIND
+from trilogue.durable.retries import is_marked_as_own
 
 LARGE_RESULT_BYTES: Final = 1 << 20  # A larger result fits into no commit, and is costly to copy.
 ENTRIES_MAX: Final = 900_000
@@ -28,6 +40,11 @@ ANY_NAME: Final = ""  # It stands for all arguments where a record cannot tell w
 _ADVICE_ON_LENGTH: Final = "continue the work in another call"
 
 type Subject = str | int | bytes
+CAUSES_MAX: Final = 32  # A chain of causes may be a cycle.
+ASKS_OWN_REFUSAL: Final = (
+    "The call has done work, and has changes that its end would discard. "
+    "To end it, catch this error in the method, undo the work, and `raise TerminalError(…) from error`"
+)
 
 
 class CallTooLong(MessageTooLarge):
@@ -39,7 +56,7 @@ class Kind(IntEnum):
 
     REQUESTED = REQUEST_KIND  # A `RequestOrigin`.
     RETURNED = 2  # A `StepResult`, or a call's outcome. None if only the called actor has that outcome.
-    FAILED = 3  # A step's exception (``step_errors``).
+    FAILED = 3  # A step's exception (``recorded_errors``).
     TIMED_OUT = 4  # The seconds after which a timeout cancelled the request.
     CANCELLED = 5  # The seconds after which anything else cancelled it.
     RETRIED = 6  # The step has failed, or the call is void, so the work is due again. For a call: None, or its continuation.
@@ -63,7 +80,7 @@ class Kind(IntEnum):
     RUN = 24  # The digests of the agent's name and of the prompt. Its subject is an agent run's id.
     HANDED = 25  # The call's seq. Its start has returned its handle.
     JOINED = 26  # None, or the session and the seq if another event has made the call. A handle's result is awaited.
-    USED = 27  # A `CallRecord` that describes a use of a handle (``handle_uses``). Its subject is that use's step.
+    USED = 27  # A `CallRecord` that describes a use of a handle (``children.handles``). Its subject is that use's step.
     CONTINUES = 28  # The index of the void call that this call continues.
     INTERRUPTED = 29  # {class: group} of the called actors. An attempt has failed while calls were outstanding.
     CHANGED = 30  # None. The actor's state has changed since the entries before this one (``premises``).
@@ -75,8 +92,8 @@ class Kind(IntEnum):
     ALTERED = 50  # What the step has changed (``step_changes``). None stands for the state.
     DIGESTS = 51  # A step's name, a label and a `RoughDigest` for each value that was in doubt at a suspension.
     ADDED = 60  # The general names of new operations that may run within the past, until the next choice or its end.
-    PATCHED = 70  # A patch's answer, or None if that is forgotten. For "": the stamp of the code (``patches``).
-    RENAMED = RENAMED_KIND  # The kind of an operation, a later name, and its recorded name (``former_names``).
+    PATCHED = 70  # A patch's answer, or None if that is forgotten. For "": the stamp of the code (``code_changes``).
+    RENAMED = RENAMED_KIND  # The kind of an operation, a later name, and its recorded name (``code_changes``).
 
 
 FAILURES: Final = (Kind.FAILED, Kind.TIMED_OUT, Kind.CANCELLED)
@@ -297,3 +314,58 @@ class CallJournal:
         failures = self.failures.get(entry.subject)
         was_too_late = entry.kind == Kind.RETURNED and failures is not None and failures[-1].place > entry.place
         return not was_too_late
+
+
+def has_done_work(journal: CallJournal, ignored_steps: Container[str] = ()) -> bool:
+    """Return whether a step has finished, or a call has left that has neither failed nor been given up."""
+    returned = (one.subject for one in journal.entries if one.kind == RETURNED)
+    has_step = any(isinstance(name, str) and name not in ignored_steps for name in returned)
+    return has_step or bool(journal.left) or any(_may_have_effect(journal, index) for index in range(len(journal.calls)))
+
+
+def _may_have_effect(journal: CallJournal, index: int) -> bool:
+    if (returned := journal.get(RETURNED, index)) is not None:
+        return not is_error(returned.value or b"")
+    return not (journal.is_void(index) or journal.has_given_up(index))
+
+
+def is_own_refusal(error: BaseException, of_steps: Container[int]) -> bool:
+    """Return whether the method itself has refused its call. `of_steps` has the ids of the refusals that steps have raised."""
+    if id(error) in of_steps or failure_behind(error) is not None:
+        return False
+    members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+    return isinstance(error, TerminalError) or is_marked_as_own(error) or any(is_own_refusal(one, of_steps) for one in members)
+
+
+class Compensations:
+    """The errors that one attempt has compensated."""
+
+    def __init__(self) -> None:
+        self.caught: list[BaseException] = []  # The errors of requests after which the method has gone on.
+        self._compensated: dict[int, BaseException] = {}  # By their ids, because an exception need not be hashable.
+
+    def work_requested(self, handled: BaseException | None) -> None:
+        """Note a step or a call. `handled` is the error that its task is handling."""
+        if handled is not None:
+            self.caught.append(handled)
+        while self.caught:
+            if id(error := self.caught.pop()) not in self._compensated:
+                self._compensated[id(error)] = error
+                self.caught += error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+
+    def replaced(self, error: BaseException, copy: BaseException) -> BaseException:
+        """Note that the method gets this copy of a step's error, which an inner step may have compensated. Return it."""
+        if self.covers(error):
+            self._compensated[id(copy)] = copy
+        return copy
+
+    def covers(self, error: BaseException | None, depth: int = 0) -> bool:
+        """Return whether the error is compensated."""
+        if error is None or depth > CAUSES_MAX:
+            return False
+        if id(error) in self._compensated:
+            return True
+        if isinstance(error, BaseExceptionGroup) and all(self.covers(one, depth + 1) for one in error.exceptions):
+            return True
+        # The worker reports a mistake in a compensation with the error that was being handled as its cause.
+        return not isinstance(error, UsageError) and self.covers(error.__cause__, depth + 1)

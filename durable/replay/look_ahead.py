@@ -25,8 +25,7 @@ from typing import Any, Final
 
 from trilogue.durable.replay.branches import Branch
 from trilogue.durable.replay.journal import RETURNED, CallJournal, JournalEntry, Kind, Subject
-from trilogue.durable.replay.matching.call_records import arguments_in
-from trilogue.durable.replay.matching.waits import name_of, wait_named_by
+from trilogue.durable.replay.matching import arguments_in, name_of, wait_named_by
 from trilogue.durable.replay.premises import Premises
 from trilogue.durable.replay.replay_order import BranchRequest, wake_future
 from trilogue.durable.retries import CannotContinue, Difference

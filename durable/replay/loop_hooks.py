@@ -19,6 +19,7 @@ from trilogue.durable.replay.asyncio_internals import (
     arguments_of,
     error_of,
     has_returned,
+    in_one_order,
     intercept_cancel,
     intercept_sets,
     intercept_task_factory,
@@ -26,13 +27,13 @@ from trilogue.durable.replay.asyncio_internals import (
     intercept_timers,
     intercept_uncancel,
     module_of,
+    ranked_task,
     release_error,
     repair_task_groups,
     task_creator,
 )
 from trilogue.durable.replay.branches import SLEEPS_IN_A_ROW_MAX, Branch, Branches, BranchTimer, current_task
 from trilogue.durable.replay.step_runs import current_run, follow_thread
-from trilogue.durable.replay.task_sets import in_one_order, ranked_task
 
 _scope: Final = cast("ContextVar[Scope | None]", running_handler)
 

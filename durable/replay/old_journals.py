@@ -1,6 +1,6 @@
 """What only earlier releases wrote into journals and call events. Pure. Rules:
 
-1. The first releases store a small journal without entries, or let its entries become outdated (``inline_form``). The
+1. The first releases store a small journal without entries, or let its entries become outdated (``recorder``). The
    entries are then derived from the results, which keeps only the order of the steps.
 2. Releases up to 0.8.0 identify a point in the code by its line within the function (``code_positions``). Such a digest cannot
    be converted, so it is compared with the one that those releases would compute now.

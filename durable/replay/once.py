@@ -6,17 +6,20 @@
 3. A step within another step's work is recorded like any other, but has no place in the order.
 4. A replay skips a step, so what the step does to its context variables does not reach the handler.
 5. A recorded outcome stands only for the inputs that it was recorded with (``premises``).
-6. A step ends with its attempt (``step_endings``). If it is cancelled for that reason, what it returns is not recorded.
+6. A step ends with its attempt (``step_runs``). If it is cancelled for that reason, what it returns is not recorded.
 7. A step ends only with its threads and its Ray work. A result that its thread returns after a cancellation is *late*.
    It is recorded, and the branch gets it, and is cancelled at its next `await` instead. But a stop is raised in its place.
+
+Repeats a step under its own retry policy, within one attempt at its event.
 """
 
 import asyncio
 import decimal
 import inspect
+import random
 from collections.abc import Awaitable, Callable, Container, Hashable, Mapping
 from contextlib import suppress
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from functools import cache, cached_property, partial
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final
@@ -25,8 +28,9 @@ from trilogue.actors.protocol.errors import MessageTooLarge, TerminalError
 from trilogue.client.calls.unfinished import UNAWAITED_STEP, OpenExpression
 from trilogue.commits.commit import unpack
 from trilogue.durable.replay.asyncio_internals import intercept_cancel
-from trilogue.durable.replay.attempt import Attempt, Superseded
-from trilogue.durable.replay.former_names import FormerNames
+from trilogue.durable.replay.attempt import Attempt, AttemptHost, Superseded
+from trilogue.durable.replay.attempt_timeouts import attempt_timeout
+from trilogue.durable.replay.code_changes import FormerNames
 from trilogue.durable.replay.inputs import NO_EXEMPTIONS, Exemptions, Inputs, StoredInputs
 from trilogue.durable.replay.journal import (
     LARGE_RESULT_BYTES,
@@ -37,11 +41,18 @@ from trilogue.durable.replay.journal import (
     Kind,
     StepResult,
 )
+from trilogue.durable.replay.recorded_errors import release_frames, thawed
 from trilogue.durable.replay.replay_order import BranchRequest
-from trilogue.durable.replay.step_errors import thawed
-from trilogue.durable.replay.step_retries import run_with_retries
-from trilogue.durable.replay.step_runs import RunListener, StepRun, WithOwnVariables, WorkingStep, cancel_again, current_run
-from trilogue.durable.retries import RETURN_A_VALUE, RetryPolicy
+from trilogue.durable.replay.step_runs import (
+    FailedRun,
+    RunListener,
+    StepRun,
+    WithOwnVariables,
+    WorkingStep,
+    cancel_again,
+    current_run,
+)
+from trilogue.durable.retries import RETURN_A_VALUE, RetryPolicy, attempts_allowed_by
 from trilogue.values.comparing.surroundings import Surroundings
 from trilogue.values.large.size_bounds import FarTooLarge, pack_primitive
 from trilogue.values.value_format import PRIMITIVES, SEALED, VALUE_BYTES_MAX, BadValue, Memory, over_limit_text, unpack_mark
@@ -57,6 +68,47 @@ _REASON_CHARS_MAX: Final = 400
 _NOT_LOADED: Final = object()
 _NO_INPUTS: Final = StoredInputs(), None
 _new = tuple.__new__  # Much faster than a `NamedTuple`'s constructor, but it needs all fields.
+
+
+async def run_with_retries(
+    run: Callable[[], Awaitable[Any]], policy: RetryPolicy, name: str, step: WorkingStep, host: AttemptHost
+) -> Any:
+    """Return the step's result, or raise the error of its last run, or of one that was cancelled."""
+    failures, listener = 0, None
+    try:
+        while True:
+            began_us = host.now_us()
+            try:
+                async with attempt_timeout(policy.timeout_s, within=step.outer) as limit:
+                    try:
+                        return await run()
+                    finally:
+                        if step.cancellations and limit.expired():
+                            step.cancellations -= 1
+            except Exception as error:
+                failures += 1
+                if step.is_closed or step.is_being_cancelled:
+                    raise
+                if any(most is not None and failures >= most for most in (policy.attempts, attempts_allowed_by(error))):
+                    raise
+                failed = FailedRun(name, failures, began_us, policy.delay_s(failures, random.random()), asyncio.Event())
+                listener = listener or host.retry_listener()
+                delay = listener.run_failed(failed, error)
+                release_frames(error)
+            async with delay:
+                await await_next_run(failed)
+    finally:
+        if listener is not None:
+            listener.step_ended(name)
+
+
+async def await_next_run(failed: FailedRun) -> None:
+    """Wait until the delay is over, or an operator has ended it. `trilogue.testing` recognises this timer."""
+    timer = asyncio.get_running_loop().call_later(failed.delay_s, failed.is_due.set, context=Context())
+    try:
+        await failed.is_due.wait()
+    finally:
+        timer.cancel()
 
 
 class OwnWork:
@@ -104,7 +156,7 @@ class Steps:
         self.listener: RunListener | None = None
         self.former_names: FormerNames | None = None  # Set once a step may have been renamed.
         self.runs: set[StepRun] = set()  # Those that have not ended.
-        self.refusals: dict[int, BaseException] = {}  # Those that steps have raised, by their ids (``half_done``).
+        self.refusals: dict[int, BaseException] = {}  # Those that steps have raised, by their ids (``journal``).
         self.without_effect: set[str] = set()  # The steps that only ask an agent's model or guardrail, or keep its history.
         self.attempt = attempt
         self._call = call

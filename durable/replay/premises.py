@@ -21,10 +21,8 @@ from typing import Final
 from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.durable.replay.branches import Branch
 from trilogue.durable.replay.journal import ANY_NAME, REQUESTED, RETURNED, CallJournal, CallRecord, JournalEntry, Kind, Subject
-from trilogue.durable.replay.matching.call_records import arguments_in, label_of
-from trilogue.durable.replay.matching.lookup import Lookup, Record, Wanted
-from trilogue.durable.replay.matching.waits import wait_named_by
-from trilogue.durable.replay.originals import errors_behind
+from trilogue.durable.replay.matching import Lookup, Record, Wanted, arguments_in, label_of, wait_named_by
+from trilogue.durable.replay.recorded_errors import errors_behind
 from trilogue.durable.replay.recorder import Recorder
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.retries import ASKS_CHOICE, CannotContinue, Difference

@@ -7,10 +7,12 @@
    So a timeout cannot take an outcome that had arrived in time, however long that outcome waits for other branches.
 4. If the first entry cannot pass, the replay has *stalled* (``stalls``), and something must proceed out of turn. Deferred work
    that proceeds is *inserted*: its outcome goes to the front of the line, in this attempt and in later ones.
+
+Lets the branches of a call share work that only one of them may do at a time, such as writing a commit.
 """
 
 import asyncio
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
 from contextvars import Context
 from dataclasses import dataclass
@@ -19,8 +21,7 @@ from typing import Final, NamedTuple
 from trilogue.durable.replay.asyncio_internals import ended_joins
 from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
 from trilogue.durable.replay.journal import CallJournal, JournalEntry, Kind, Subject
-from trilogue.durable.replay.matching.lookup import Wanted
-from trilogue.durable.replay.matching.waits import WaitName
+from trilogue.durable.replay.matching import WaitName, Wanted
 
 QUIET_ITERATIONS: Final = 4
 """The branches have reacted once none has begun, ended or made a request for this many iterations of the event loop."""
@@ -28,6 +29,7 @@ RESTLESS_ITERATIONS_MAX: Final = 256
 AWAITED_SLEEPS_S_MAX: Final = 10
 """A replay waits for a branch's recorded timers only while these add up to no more than this since its last request."""
 UNINTERRUPTED_OUTCOMES_MAX: Final = 256
+WOKEN_BRANCHES_MAX: Final = 48  # In one iteration of the event loop.
 
 
 @dataclass(slots=True, eq=False)
@@ -314,3 +316,38 @@ def wake_future(future: asyncio.Future[None] | None) -> None:
     """End the wait for a future, if there is one."""
     if future is not None and not future.done() and not future.get_loop().is_closed():
         future.set_result(None)
+
+
+class SharedWork:
+    """A branch either does the work between `begin` and `end`, or waits with `join` and then looks again what is needed.
+
+    Unlike a lock, it costs almost nothing while there is only one branch, and it wakes many branches at once.
+    """
+
+    is_running = False
+    _joined: deque[asyncio.Future[None]] | None = None
+
+    def begin(self) -> None:
+        """Note that the running branch does the work. No other branch may be doing it."""
+        self.is_running = True
+
+    def join(self) -> asyncio.Future[None]:
+        """Return a future for the end of the running work, whether that succeeds or not."""
+        self._joined = self._joined or deque()
+        self._joined.append(woken := asyncio.get_running_loop().create_future())
+        return woken
+
+    def end(self) -> None:
+        """Wake the branches that have joined, in their order."""
+        self.is_running = False
+        if self._joined is not None:
+            _wake(self._joined)
+            self._joined = None
+
+
+def _wake(waiting: deque[asyncio.Future[None]]) -> None:
+    if waiting and not (loop := waiting[0].get_loop()).is_closed():
+        for _ in range(min(len(waiting), WOKEN_BRANCHES_MAX)):
+            if not (woken := waiting.popleft()).done():
+                woken.set_result(None)
+        loop.call_soon(_wake, waiting)

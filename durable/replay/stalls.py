@@ -3,7 +3,7 @@
 A branch that is busy outside of requests may still bring the entry, so the replay first waits for it, within bounds. It then
 does the first of these that applies:
 
-1. It lets requests take records of other branches, or replace the records at which it is stalled (``lookup``).
+1. It lets requests take records of other branches, or replace the records at which it is stalled (``matching``).
 2. It inserts the work on which the owner may depend although the journal lacks its outcome: a request that has failed and is
    retried, or one that now holds a lock. The branches' *order is lost* from then on, so any work may be what the owner needs.
    The work nearest to a retried request goes first, because other work may win a race that cancels the owner.
@@ -24,8 +24,7 @@ from typing import Final, cast
 from trilogue.durable.replay.asyncio_internals import Waiting, waiting_of
 from trilogue.durable.replay.branches import Branch, Branches
 from trilogue.durable.replay.journal import REQUESTED, CallJournal, JournalEntry, Kind, Subject
-from trilogue.durable.replay.matching.lookup import Record
-from trilogue.durable.replay.matching.waits import name_of
+from trilogue.durable.replay.matching import Record, name_of
 from trilogue.durable.replay.premises import Premises
 from trilogue.durable.replay.replay_order import BranchRequest, Gate, ReplayOrder
 

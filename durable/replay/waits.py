@@ -1,6 +1,6 @@
 """The sleeps and signals of one attempt (`Context.sleep` and `Context.receive`), which are its *waits*. Rules:
 
-1. A wait is a request. Loops and branches may repeat the name of a sleep or of a queue (``matching.waits``), but not that of a
+1. A wait is a request. Loops and branches may repeat the name of a sleep or of a queue (``matching``), but not that of a
    question (``commits.long_calls``), however its first wait has ended: a late answer to that one would count for the next.
 2. Its due time is recorded when it is first made.
 3. The ``call_machine`` decides its outcome when its turn in the line has come, and that is recorded. So a wait that is
@@ -26,9 +26,9 @@ from trilogue.durable.call_machine import OpenWait
 from trilogue.durable.replay.asyncio_internals import Waiting, fail_join, is_blocked, waiting_of
 from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.branches import Branch
-from trilogue.durable.replay.former_names import FormerNames
+from trilogue.durable.replay.code_changes import FormerNames
 from trilogue.durable.replay.journal import CallTooLong, JournalEntry, Kind
-from trilogue.durable.replay.matching.waits import SIGNAL, SLEEP, WaitMatcher, wait_name
+from trilogue.durable.replay.matching import SIGNAL, SLEEP, WaitMatcher, wait_name
 from trilogue.durable.replay.replay_order import BranchRequest, wake_future
 
 if TYPE_CHECKING:

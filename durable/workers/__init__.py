@@ -4,6 +4,6 @@
 executes the effects. The other folders serve that shell.
 """
 
-from trilogue.durable.workers.failures.failure_log import bound_failure_logs
+from trilogue.durable.workers.failure_reports import bound_failure_logs
 
 bound_failure_logs()

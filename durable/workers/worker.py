@@ -2,7 +2,8 @@
 Rules:
 
 1. Handlers run in the worker's event loop: plain functions inline, async functions as tasks.
-   The calls of prompt sessions (``scheduling``) run at once. Under load, others wait for their partition's turn (``turns``).
+   The calls of prompt sessions (``scheduling``) run at once. Under load, others wait for their partition's turn
+   (``partition.pacing``).
 2. Reads are retried until the system responds. Reads of the same kind are batched across sessions. Prompt sessions have
    batches of their own.
 3. A stopping worker starts no new call or step. It waits up to `worker_end_ms` for running calls and their commits and sends,
@@ -59,42 +60,33 @@ from trilogue.commits.calls.call_messages import OutgoingCall
 from trilogue.commits.commit import WRITER, Claim, GroupSessionNames
 from trilogue.commits.failures import NAME_CHARACTERS_MAX
 from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER
-from trilogue.durable.bookkeeping.parked_list import retry_parked
+from trilogue.durable.bookkeeping.session_lists import retry_parked
 from trilogue.durable.catalogue.publishing import check_class_names, publish_classes
 from trilogue.durable.handlers.group import Group
-from trilogue.durable.handlers.limit_blocks import warn_if_held
-from trilogue.durable.handlers.limit_host import GrantedUse, limit_host
+from trilogue.durable.handlers.limit import GrantedUse, limit_host, warn_if_held
 from trilogue.durable.handlers.resources import Resources, opened
 from trilogue.durable.replay import loop_hooks
 from trilogue.durable.replay.assumptions import check_assumptions
-from trilogue.durable.replay.frames import release_frames
+from trilogue.durable.replay.recorded_errors import release_frames
 from trilogue.durable.replay.step_runs import StepWrapper
 from trilogue.durable.retries import is_expected
 from trilogue.durable.workers.awaiting.call_outcomes import CallOutcomes
-from trilogue.durable.workers.awaiting.stop_holds import StopHolds, first_chain_of
+from trilogue.durable.workers.awaiting.left_children import StopHolds, first_chain_of
 from trilogue.durable.workers.calls.call_table import SuspensionPolicy
-from trilogue.durable.workers.calls.call_tasks import RunningCalls
+from trilogue.durable.workers.calls.call_tasks import Isolation, RunningCalls
 from trilogue.durable.workers.calls.event_writers import EventWriters
 from trilogue.durable.workers.calls.handler_call import HandlerCall, may_wait
 from trilogue.durable.workers.calls.handler_tasks import PlainScope
-from trilogue.durable.workers.calls.isolation import Isolation
 from trilogue.durable.workers.calls.read_only_calls import ReadOnlyServer
 from trilogue.durable.workers.calls.simple_calls import run_if_simple
-from trilogue.durable.workers.calls.step_threads import StepThreads
-from trilogue.durable.workers.calls.step_work import StepWork
-from trilogue.durable.workers.calls.unended_runs import UnendedRuns
-from trilogue.durable.workers.failures.failure_keeper import FailureKeeper
-from trilogue.durable.workers.failures.failure_log import HOW_TO_RESUME, or_briefly
-from trilogue.durable.workers.group.contested import Contested
-from trilogue.durable.workers.group.group_start import begin_group, retention_warnings
-from trilogue.durable.workers.group.notices import Notices
-from trilogue.durable.workers.group.renames import check_renames
-from trilogue.durable.workers.limits.permits import Permits
-from trilogue.durable.workers.limits.places import AwaitedPool
-from trilogue.durable.workers.partition.recovery import recover
-from trilogue.durable.workers.partition.sends import OnWritten, Sends
-from trilogue.durable.workers.partition.turns import BRIEF_COMMIT_BYTES_MAX, SHARED_TURN_MS, PartitionTurns
+from trilogue.durable.workers.calls.step_work import StepThreads, StepWork, UnendedRuns
+from trilogue.durable.workers.failure_keeper import FailureKeeper
+from trilogue.durable.workers.failure_reports import HOW_TO_RESUME, or_briefly
+from trilogue.durable.workers.group_start import Notices, begin_group, check_renames, retention_warnings
+from trilogue.durable.workers.partition.pacing import BRIEF_COMMIT_BYTES_MAX, SHARED_TURN_MS, OnWritten, PartitionTurns, Sends
+from trilogue.durable.workers.partition.recovery import Contested, recover
 from trilogue.durable.workers.partition.upkeep import PartitionUpkeep, UpkeepJob
+from trilogue.durable.workers.permits import AwaitedPool, Permits
 from trilogue.durable.workers.rules.dispatcher import Dispatcher
 from trilogue.durable.workers.rules.effects import (
     CallHandlerEffect,
@@ -133,8 +125,7 @@ from trilogue.durable.workers.rules.effects import (
     WriteValuesEffect,
 )
 from trilogue.durable.workers.rules.partition_progress import NEVER
-from trilogue.durable.workers.values.state_loader import StateLoader
-from trilogue.durable.workers.values.value_transfers import ValueRead, ValueTransfers, first_read_of
+from trilogue.durable.workers.value_transfers import StateLoader, ValueRead, ValueTransfers, first_read_of
 from trilogue.values.class_changes.classes import note_handler_in
 from trilogue.wire import LimitSettings
 

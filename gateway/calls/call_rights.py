@@ -27,7 +27,7 @@ from trilogue.commits.calls.continuations import party_of
 from trilogue.commits.commit import GroupSessionNames
 from trilogue.commits.long_calls import STOP
 from trilogue.durable.catalogue.entries import ClassDescription
-from trilogue.durable.workers.rules.long_calls import kept_message
+from trilogue.durable.workers.rules.next_commits import kept_message
 from trilogue.gateway.auth.access import MemberRights
 from trilogue.gateway.responses import BadRequest, ProblemType
 

@@ -8,7 +8,7 @@ from trilogue.client.commit_io.event_reader import last_before, pages
 from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.commits.commit import GroupSessionNames
 from trilogue.commits.event_log import events_of, record_of
-from trilogue.durable.management.timeline.values import value_of
+from trilogue.durable.management.timeline.steps import value_of
 from trilogue.gateway.console.views import VALUE_BYTES_MAX
 from trilogue.gateway.console.whole_values import link_values
 

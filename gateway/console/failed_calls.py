@@ -13,8 +13,8 @@ from trilogue.actors.runtime.clocks import time_of
 from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.commits.calls.call_messages import session_of
 from trilogue.commits.calls.continuations import Choice
-from trilogue.durable.management.failures.failed_calls import OpenFailedCall, fair_share
-from trilogue.durable.management.failures.resuming import Included, LeftOut, Result
+from trilogue.durable.management.failed_calls import OpenFailedCall, fair_share
+from trilogue.durable.management.resuming import Included, LeftOut, Result
 from trilogue.durable.management.unfinished_calls import FAILED, UnfinishedCall
 from trilogue.gateway.console.actions import choice_in, json_body
 from trilogue.gateway.responses import BadRequest, Request

@@ -18,8 +18,8 @@ from trilogue.commits.calls.call_messages import session_of
 from trilogue.commits.chunked_log import manifest_of
 from trilogue.commits.commit import GroupSessionNames
 from trilogue.durable.catalogue.entries import Catalogue
-from trilogue.durable.management.failures.failed_calls import listing_report, open_failures
-from trilogue.durable.management.failures.resuming import resume_listed
+from trilogue.durable.management.failed_calls import listing_report, open_failures
+from trilogue.durable.management.resuming import resume_listed
 from trilogue.durable.management.statuses import HELD_UP
 from trilogue.durable.management.timeline.reading import read_page, read_past
 from trilogue.durable.management.unfinished_calls import FAILED, CallQuery, statuses_of

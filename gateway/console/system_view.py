@@ -26,10 +26,10 @@ from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.running.status import gather, record_in
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.durable.management import group_status, operator_commands
-from trilogue.durable.management.failures.failure_counts import failure_counts
+from trilogue.durable.management.failure_counts import failure_counts
 from trilogue.durable.management.group_status import FailedCounts, GroupStatus
 from trilogue.durable.management.statuses import HELD_UP
-from trilogue.durable.management.timeline.parking import cause_in
+from trilogue.durable.management.timeline.building import cause_in
 from trilogue.gateway.console.visibility import Viewer
 
 FRESH_S: Final = 1.0

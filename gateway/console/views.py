@@ -20,7 +20,7 @@ from trilogue.commits.commit import pack
 from trilogue.durable.catalogue.entries import Catalogue
 from trilogue.durable.management.timeline.building import timeline_of
 from trilogue.durable.management.timeline.reading import ActorPast, Page
-from trilogue.durable.management.timeline.values import ShownValue, summary_of, value_of
+from trilogue.durable.management.timeline.steps import ShownValue, summary_of, value_of
 from trilogue.gateway.auth.access import MemberRights
 from trilogue.gateway.calls.call_rights import shown_to
 from trilogue.gateway.console.visibility import ActorRights

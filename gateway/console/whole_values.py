@@ -16,10 +16,10 @@ import msgpack
 
 from trilogue.actors.protocol.provenance import no_constant
 from trilogue.commits.calls.readable import readable
-from trilogue.durable.management.timeline.values import Detached, ShownValue, returned_in
+from trilogue.durable.management.timeline.steps import Detached, ShownValue, returned_in
 from trilogue.gateway.responses import JSON, NO_STORE, BadRequest, HttpResponse, json_of, json_response
 from trilogue.values.collections.references import SplitState
-from trilogue.values.secret_marks import masked_json
+from trilogue.values.value_format import masked_json
 
 WHOLE: Final = "whole"
 

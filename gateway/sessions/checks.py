@@ -22,7 +22,7 @@ from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.format.headers import unpack_headers
 from trilogue.actors.protocol.provenance import values_of
 from trilogue.actors.protocol.sequencing.mutations import REPLACE, Mutation
-from trilogue.durable.workers.calls.step_threads import ThreadJob
+from trilogue.durable.workers.calls.step_work import ThreadJob
 from trilogue.gateway.responses import JSON, RETRY_SOON, BadRequest, ProblemType, value_of
 from trilogue.gateway.sessions.streams import text_of
 from trilogue.values.type_hints.annotations import signature_of

@@ -28,8 +28,8 @@ from trilogue.commits.failures import note_in, unpack_listed, unpack_note
 from trilogue.commits.long_calls import failing_steps_of, stop_of, token_of
 from trilogue.durable.bookkeeping.checkpoints import checkpoint_of
 from trilogue.durable.bookkeeping.kept_outcomes import KeptOutcome
-from trilogue.durable.replay.inline_form import journal_of
 from trilogue.durable.replay.journal import Kind, entry_of
+from trilogue.durable.replay.recorder import journal_of
 from trilogue.values.value_format import split
 
 pytestmark = [pytest.mark.part("gate"), pytest.mark.quick]

@@ -177,8 +177,8 @@ def test_the_users_own_stream_options_stay(ask, settings):
 def test_the_sdk_still_has_the_private_names_that_only_some_objects_carry(sdk):
     from openai.types.responses import ResponseCompletedEvent
 
-    from trilogue.durable.agents.openai_descriptions import setup_of
-    from trilogue.durable.agents.openai_streams import _control_of
+    from trilogue.durable.agents.openai_models import _control_of
+    from trilogue.durable.agents.openai_runner import setup_of
 
     event = sdk.Model.with_turn_decision(ResponseCompletedEvent.model_construct(type="response.completed"), end_turn=False)
     assert _control_of(event).end_turn is False

@@ -435,7 +435,7 @@ def state_after_the_first_turn_is_trimmed(client, thread, saver):
     counter_on(saver).invoke({"image": IMAGE, "count": 0}, thread)
     head = client.heads([session])[session]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("trilogue.durable.agents.channels.time", lambda: time.time() + 2 * 3600)
+        patch.setattr("trilogue.durable.agents.checkpoint_entries.time", lambda: time.time() + 2 * 3600)
         counter_on(saver).invoke({"count": 3}, thread)
     client.trim(session, before=head + 1)
     return counter_on(saver).get_state(thread).values

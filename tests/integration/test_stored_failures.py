@@ -24,7 +24,7 @@ from trilogue.client.client import parts_of
 from trilogue.client.commit_io.partition_io import all_partitions
 from trilogue.client.sync import with_client
 from trilogue.commits.failures import Shelf
-from trilogue.durable.bookkeeping.failures import failure_review
+from trilogue.durable.bookkeeping import failure_review
 
 trilogue, back_up = in_process.trilogue, in_process.back_up
 MIB = 1 << 20

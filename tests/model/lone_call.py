@@ -17,7 +17,7 @@ from trilogue.commits.calls.outcomes import VALUE
 from trilogue.commits.commit import HandlerCommit
 from trilogue.durable.call_machine import CallMachine
 from trilogue.durable.replay import loop_hooks
-from trilogue.durable.replay.children.host import StopOutcome
+from trilogue.durable.replay.children.issuing import StopOutcome
 from trilogue.durable.workers.calls.handler_call import HandlerCall
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, HandledSession, PendingRun
 

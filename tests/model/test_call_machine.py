@@ -14,7 +14,7 @@ from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.commits.commit import HandlerCommit
 from trilogue.commits.long_calls import CallSignal, stop_of
 from trilogue.durable.call_machine import CALL_TRANSITIONS, CallInput, CallMachine, CallPhase, OpenWait
-from trilogue.durable.workers.rules import long_calls
+from trilogue.durable.workers.rules import next_commits
 from trilogue.durable.workers.rules.effects import CallResult
 
 pytestmark = pytest.mark.part("gate")
@@ -138,7 +138,7 @@ class World:
         machine = self.machine
         cursor = int(machine.phase is CallPhase.ENDED)
         result = CallResult(cursor, b"", {}, {}, "", (), {}, waits=machine.report())
-        self.is_final = long_calls.is_late(self.commit.signals, result)
+        self.is_final = next_commits.is_late(self.commit.signals, result)
         if self.is_final:
             return
         jobs = [one for one in self.stored if one != STOP]
@@ -146,10 +146,10 @@ class World:
             raise Violation("timeout: it has won against a signal that was stored first")
         if cursor and STOP in self.stored[self.told :]:
             raise Violation("stop: the call has ended without knowing of it")
-        self.commit = long_calls.with_signals(HandlerCommit(cursor), self.commit, result.waits)
+        self.commit = next_commits.with_signals(HandlerCommit(cursor), self.commit, result.waits)
         if self.commit.suspension is not None:
             has_work = len(jobs) > len(self.received) or (STOP in self.stored and not self.has_got_stop)
-            if long_calls.is_due(self.commit, 0) != has_work:
+            if next_commits.is_due(self.commit, 0) != has_work:
                 raise Violation("asleep: a suspended call is due exactly if it has a signal or a stop to get")
         self.received_before_timeout = None
         self.is_final = machine.is_over
@@ -198,8 +198,8 @@ REMOVED = {
     "a rival takes a signal out of turn": ("overtaken", CallMachine, "offer", "if is_earliest else", "if True else"),
     "the newest signal goes first": ("order", CallMachine, "_next_signal", "in signals if", "in signals[::-1] if"),
     "a timeout is forgotten behind a rival": ("stuck", CallMachine, "timer_due", "if not self.is_ready(wait):", "if False:"),
-    "a timeout beats a stored signal": ("timeout", long_calls, "is_late", "precede(signals, report.timed_out) or ", ""),
-    "a call ends before its stored stop": ("stop", long_calls, "is_late", ") or overtakes", ") or False and overtakes"),
+    "a timeout beats a stored signal": ("timeout", next_commits, "is_late", "precede(signals, report.timed_out) or ", ""),
+    "a call ends before its stored stop": ("stop", next_commits, "is_late", ") or overtakes", ") or False and overtakes"),
 }  # fmt: skip
 
 

@@ -17,7 +17,7 @@ import pytest
 from sizes import full_size
 from trilogue import App, CallFailed, Context, RetryPolicy, retried, signal_queue
 from trilogue.durable.workers.calls.call_tasks import RunningCalls
-from trilogue.durable.workers.calls.suspensions import Suspensions
+from trilogue.durable.workers.calls.call_waits import Suspensions
 from trilogue.testing import TestSystem
 
 CI_SEEDS = (*range(9), 62)  # The last one replays a deeply nested join.

@@ -9,17 +9,13 @@ from real_shells.jobs import KINDS, MIXES, SEEDS_PER_MIX
 from simulations import SIMULATIONS
 from soak import failures_of, play_seeds, play_until_covered
 
-from trilogue.durable.handlers.limit_blocks import LimitBlock
+from trilogue.durable.handlers.limit import LimitBlock
 from trilogue.durable.replay.attempt_timeouts import TimeoutHold
-from trilogue.durable.workers.awaiting.stop_holds import StopHolds
-from trilogue.durable.workers.calls.call_places import CallPlaces
-from trilogue.durable.workers.calls.call_table import SupervisedCall
+from trilogue.durable.workers.awaiting.left_children import StopHolds
+from trilogue.durable.workers.calls.call_table import CallPlaces, SupervisedCall
 from trilogue.durable.workers.calls.call_tasks import RunningCalls
-from trilogue.durable.workers.calls.hand_overs import HandOvers
+from trilogue.durable.workers.calls.call_waits import HandOvers, Lending, LimitWaits, Suspensions
 from trilogue.durable.workers.calls.handler_call import HandlerCall
-from trilogue.durable.workers.calls.lending import Lending
-from trilogue.durable.workers.calls.limit_waits import LimitWaits
-from trilogue.durable.workers.calls.suspensions import Suspensions
 
 SEEDS, SEEDS_MAX = 6, 60
 EXPECTED_COVERAGE = [

@@ -9,7 +9,7 @@ from real_shells.long_calls import LongCallsRun
 from real_shells.seeded_run import play
 from soak import failures_of, play_until_covered
 
-from trilogue.durable.workers.rules import dispatcher, long_calls
+from trilogue.durable.workers.rules import dispatcher, next_commits
 
 pytestmark = pytest.mark.part("programs")
 
@@ -17,7 +17,7 @@ SEEDS, SEEDS_MAX = 2, 60
 EXPECTED_COVERAGE = ("approved", "timed out", "stopped", "children stopped", "signals stored", "signals too late")
 BUGS = {
     "a rewritten commit drops a new signal": Bug(0, dispatcher.Dispatcher, "rebase", "*remaining(added, lost.cursor, {})", ""),
-    "a received signal stays in the commit": Bug(0, long_calls, "remaining", "one.token not in taken", "True"),
+    "a received signal stays in the commit": Bug(0, next_commits, "remaining", "one.token not in taken", "True"),
 }
 
 

@@ -28,7 +28,7 @@ from local_system.working import working
 from trilogue import App, Client, Context, RetryPolicy, retried
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits, tuned
 from trilogue.commits.failures import Shelf
-from trilogue.durable.bookkeeping.failures import failure_review
+from trilogue.durable.bookkeeping import failure_review
 
 app = App("shop")
 FAILED = 100

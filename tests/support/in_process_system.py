@@ -23,12 +23,11 @@ from trilogue.client import Client
 from trilogue.client.commit_io import amending
 from trilogue.cluster import App
 from trilogue.cluster.running.locate import LocatedSystem, ask, connection_to
-from trilogue.durable.bookkeeping import parked_list
+from trilogue.durable.bookkeeping import session_lists
 from trilogue.durable.management import group_status, operator_commands, unfinished_calls
 from trilogue.durable.management.timeline import reading as timeline_reading
-from trilogue.durable.workers import worker
+from trilogue.durable.workers import group_start, worker
 from trilogue.durable.workers.awaiting import call_outcomes
-from trilogue.durable.workers.group import group_start
 from trilogue.testing.in_process import InProcessActors
 from virtual_time import monotonic_ns
 
@@ -146,7 +145,7 @@ def in_system(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
             monkeypatch.setattr(module, "settle_process", lambda: None)
         ahead_ns = time.time_ns() - monotonic_ns()
         management = group_status, operator_commands, timeline_reading, unfinished_calls
-        for module in (worker, call_outcomes, group_start, amending, parked_list, *management):
+        for module in (worker, call_outcomes, group_start, amending, session_lists, *management):
             monkeypatch.setattr(module, "wall_us", lambda: (monotonic_ns() + ahead_ns) // 1000)
 
         system = System(bounds)

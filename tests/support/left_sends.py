@@ -2,7 +2,7 @@
 
 from trilogue.commits.calls.call_messages import unpack_call
 from trilogue.durable.replay.journal import JournalEntry, Kind
-from trilogue.durable.replay.matching.call_records import call_record
+from trilogue.durable.replay.matching import call_record
 
 
 def leave_early(ctx):

@@ -53,8 +53,7 @@ ALLOWED = {
     "gateway/heavy_work.py": {GC},
     # Type hints, and the classes of values and states
     "values/type_hints/annotations.py": {CODE},
-    "values/type_hints/carried_hints.py": {FRAMES},
-    "values/collections/for_libraries.py": {FRAMES, PRIVATE},
+    "values/collections/base.py": {FRAMES, PRIVATE},
     "values/decoder.py": {CODE},
     "values/tables/pandas_layout.py": {PRIVATE},  # Without pandas' blocks, it reads column by column.
     "cluster/app.py": {FRAMES},
@@ -63,11 +62,11 @@ ALLOWED = {
     "durable/replay/inputs.py": {CODE},
     "durable/replay/once.py": {CODE},
     "durable/replay/step_changes.py": {CODE},
-    "durable/replay/patches.py": {CODE, BYTECODE},
+    "durable/replay/code_changes.py": {CODE, BYTECODE},
     "values/comparing/functions.py": {CODE, BYTECODE},
-    "values/comparing/record_shapes.py": {CODE},
+    "values/comparing/step_inputs.py": {CODE},
     "values/comparing/surroundings.py": {CODE, GC},
-    "values/type_hints/models.py": {CODE, BYTECODE},
+    "values/type_hints/models.py": {FRAMES, CODE, BYTECODE},
     "cluster/reloading/local_workers.py": {CODE},
     "cluster/reloading/notebooks.py": {FRAMES, CODE, PRIVATE},
     "cluster/on_ray/shipping.py": {CODE},
@@ -77,11 +76,10 @@ ALLOWED = {
     "cli/operations/source_watch.py": {PATHS},
     "cli/operations/user_code.py": {FRAMES, CODE, PATHS},
     "durable/handlers/tracebacks.py": {FRAMES, BYTECODE},
-    "durable/replay/originals.py": {FRAMES, BYTECODE},
     "testing/system.py": {FRAMES},
     # The replay, and its virtual time in tests
     "durable/replay/asyncio_internals.py": {FRAMES, CODE, GC, PRIVATE},
-    "durable/replay/frames.py": {FRAMES, GC},
+    "durable/replay/recorded_errors.py": {FRAMES, BYTECODE, GC},
     "testing/loops.py": {FRAMES, CODE},
     # The places of events, whose digests journals hold
     "durable/handlers/context.py": {FRAMES, CODE},
@@ -89,11 +87,8 @@ ALLOWED = {
     "durable/replay/old_journals.py": {FRAMES, CODE},
     # OpenAI's packages, whose minor versions are pinned
     "durable/agents/openai.py": {PRIVATE},
-    "durable/agents/openai_descriptions.py": {PRIVATE},
     "durable/agents/openai_models.py": {PRIVATE},
     "durable/agents/openai_runner.py": {PRIVATE},
-    "durable/agents/openai_streams.py": {PRIVATE},
-    "durable/agents/openai_tools.py": {PRIVATE},
     # Ray, where a missing name costs one feature and a warning
     "data_tools/export/datasource.py": {PRIVATE},
     "cluster/machines.py": {PRIVATE},

@@ -8,7 +8,7 @@ the detail of their mark has one of these keys:
     FIELDS   the fields of a named tuple
     HELD     a list of `Held`, for data that has no marks of its own, such as a custom serializer's output (``held_names``)
 
-The keys `STAND_IN` (``stand_ins``) and `PLACES` (``secret_marks``) are no names, but are removed with the names.
+The keys `STAND_IN` (``stand_ins``) and `PLACES` (``values.value_format``) are no names, but are removed with the names.
 """
 
 import contextlib
@@ -17,11 +17,11 @@ from enum import Enum, Flag
 from functools import lru_cache
 from typing import Any, Final
 
-from trilogue.values.secret_marks import PLACES
 from trilogue.values.value_format import (
     DECLARED,
     INPUT,
     MARKED_STARTS,
+    PLACES,
     SEALED,
     VALIDATED,
     Mark,

@@ -2,24 +2,87 @@
 
 A collection is a *view* of a stored collection (``stored``). It decodes an item when the handler reads it, and remembers the
 decoded value. When the event ends, it encodes the remembered values again, and each one that differs becomes an edit.
+
+Makes pandas, Polars, Arrow and numpy treat a durable collection as the `list` or `dict` that it replaces, or raise.
+
+Each function implements an attribute that these libraries look up. Their Python code only asks `isinstance`, and takes any
+other mapping for a sequence of its keys, or for nothing. The remedies that would not need the asker's frame do harm:
+
+- As a real subclass, a collection would look empty to code in C.
+- A `__class__` that is `list` for everyone would break programs that convert whatever is no `list` before they serialize it.
+- An `__array__` that raises would break pandas' `rename`.
+
+Polars' Rust code has no hook for a list within a cell. It keeps that list whole, in a column of the type `Object`.
 """
 
 import contextlib
 import copy
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol, Self, get_args
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Protocol, Self, get_args
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.values.collections.backfill import BackfillBudget, BackfillProgress, Drawn
-from trilogue.values.collections.for_libraries import apparent_class
-from trilogue.values.collections.stored import Edit, Stored
+from trilogue.values.collections.stored import BackfillBudget, BackfillProgress, Drawn, Edit, Stored
 from trilogue.values.large.size_bounds import STATE_BOUND_BYTES, CollectionsTooLarge, FarTooLarge
 from trilogue.values.value_format import BadValue, Mark, Memory, UnknownFields, split
 
 if TYPE_CHECKING:
     from pydantic_core import CoreSchema
+
+# Polars' other modules accept or refuse a durable collection as it is. Some would misread it if they took it for a plain one.
+_LIBRARY_PREFIXES: Final = ("pandas.", "numpy.", "polars.convert.normalize", "polars._utils.construction.series")
+JSON_REFUSAL: Final = "refusal for pandas"
+"""The name of the attribute that `json_refusal` implements. pandas skips names with a leading underscore."""
+
+
+def apparent_class(collection: Any) -> Any:
+    """Implement `__class__`, which `isinstance` consults. All code but the libraries' own gets the real class."""
+    asker = sys._getframe().f_back
+    is_library = asker is not None and str(asker.f_globals.get("__name__")).startswith(_LIBRARY_PREFIXES)
+    return collection._plain if is_library else type(collection)
+
+
+def array_struct(mapping: Any) -> Any:
+    """Implement `__array_struct__`, so that a mapping is one object to numpy."""
+    return _as_cell(mapping).__array_struct__
+
+
+def arrow_array(mapping: Any, type: Any = None) -> Any:
+    """Implement `__arrow_array__`. Otherwise Arrow would read a mapping as a sequence, by the keys 0, 1, 2 and so on."""
+    return sys.modules["pyarrow"].array(mapping._plain_copy(), type)
+
+
+def json_dict(self: Any) -> Any:
+    """Implement `toDict`, which pandas' JSON writer calls. It would write `null` in the place of an exception."""
+    try:
+        return self._plain_copy()
+    except Exception as error:
+        return {"": _as_cell(error)}
+
+
+def attribute_names(collection: Any) -> list[str]:
+    """Implement `__dir__`. The default would list the attributes of the `apparent_class`."""
+    return dir(type(collection))
+
+
+def json_refusal(_: Any) -> Any:
+    """Implement the only public data attribute of a list, so that pandas' JSON writer raises `TypeError`.
+
+    That writer has no hook for sequences. Without a `default_handler`, it writes an object's public attributes and ignores
+    their exceptions. But it refuses an array without dimensions, and quotes it.
+    """
+    return _as_cell("a DurableList in a cell: convert it with list(...), or pass default_handler=list to to_json")
+
+
+def _as_cell(value: Any) -> Any:
+    """Return an array without dimensions that holds the value."""
+    if (np := sys.modules.get("numpy")) is None:
+        raise AttributeError("this attribute exists only while numpy is loaded")
+    cell = np.empty((), object)
+    cell[()] = value
+    return cell
 
 
 class ItemCodec(Protocol):
@@ -130,7 +193,7 @@ class _Collection(ABC):
         return stored.backfill
 
     def _backfilled(self, stored: Stored, budget: BackfillBudget) -> Flushed | None:
-        """Continue the ``backfill`` of `stored`, which has this view's contents. Return None if no item has changed."""
+        """Continue the ``stored`` of `stored`, which has this view's contents. Return None if no item has changed."""
         codec = self._codec(-1)
         if not (codec.has_varying_defaults and stored.end and (backfill := self._backfill_of(stored)).unchecked):
             return None

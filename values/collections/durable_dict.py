@@ -2,25 +2,86 @@
 
 Keys are compared as Python compares them, not by their bytes. So the first lookup decodes all keys into an *index* of their
 serials. Later versions of the stored dict inherit that index.
+
+The keys, values and items of a `DurableDict`. They add what the views of a `dict` have beyond the abstract classes.
 """
 
 import contextlib
 import copy
-from collections.abc import Iterable, Iterator, Mapping, MutableMapping
+from collections.abc import ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
 from itertools import chain
 from reprlib import recursive_repr
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, final, overload
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Self, final, overload
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.values.collections.base import DurableCollection, Flushed, ItemCodec, split_all
-from trilogue.values.collections.dict_views import Items, Keys, Values
-from trilogue.values.collections.for_libraries import array_struct, arrow_array, json_dict
-from trilogue.values.collections.paged import Pages, TableEditor
-from trilogue.values.collections.stored import EMPTY_DICT, PUT, REMOVE, Edit, StoredDict, page_of_serial
+from trilogue.values.collections.base import (
+    DurableCollection,
+    Flushed,
+    ItemCodec,
+    array_struct,
+    arrow_array,
+    json_dict,
+    split_all,
+)
+from trilogue.values.collections.stored import EMPTY_DICT, PUT, REMOVE, Edit, Pages, StoredDict, TableEditor, page_of_serial
 from trilogue.values.value_format import PRIMITIVES, join
 
 INDEX_PAGES: Final = 1021  # A prime number, because the hashes of round numbers are round too.
 _NO_PAGE: Final[dict[Any, int]] = {}
+
+
+class _View:
+    _mapping: dict[Any, Any]  # A `DurableDict`, which has the same methods.
+    _name: ClassVar[str]
+
+    @property
+    def mapping(self) -> MappingProxyType[Any, Any]:
+        """A read-only proxy of the dict."""
+        return MappingProxyType(self._mapping)
+
+    @recursive_repr()
+    def __repr__(self: Any) -> str:
+        return f"{self._name}({[*self]!r})"
+
+
+class Keys[K](_View, KeysView[K]):
+    """The result of `DurableDict.keys`."""
+
+    _name = "dict_keys"
+
+    def __iter__(self) -> Iterator[K]:
+        return iter(self._mapping)
+
+    def __reversed__(self) -> Iterator[K]:
+        return self._mapping.__reversed__()
+
+
+class Values[V](_View, ValuesView[V]):
+    """The result of `DurableDict.values`."""
+
+    _name = "dict_values"
+
+    def __iter__(self) -> Iterator[V]:
+        return map(self._mapping.__getitem__, self._mapping)
+
+    def __reversed__(self) -> Iterator[V]:
+        return map(self._mapping.__getitem__, reversed(self._mapping))
+
+
+class Items[K, V](_View, ItemsView[K, V]):
+    """The result of `DurableDict.items`."""
+
+    _name = "dict_items"
+
+    def __contains__(self, item: object) -> bool:
+        return isinstance(item, tuple) and len(item) == 2 and super().__contains__(item)
+
+    def __iter__(self) -> Iterator[tuple[K, V]]:
+        return ((key, self._mapping[key]) for key in self._mapping)
+
+    def __reversed__(self) -> Iterator[tuple[K, V]]:
+        return ((key, self._mapping[key]) for key in reversed(self._mapping))
 
 
 class _Index(NamedTuple):

@@ -12,10 +12,8 @@ from reprlib import recursive_repr
 from typing import Any, Self, SupportsIndex, final, overload
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.values.collections.base import DurableCollection, Flushed, split_all
-from trilogue.values.collections.for_libraries import JSON_REFUSAL, attribute_names, json_refusal
-from trilogue.values.collections.paged import Rope
-from trilogue.values.collections.stored import EMPTY_LIST, SPLICE, Edit, StoredList
+from trilogue.values.collections.base import JSON_REFUSAL, DurableCollection, Flushed, attribute_names, json_refusal, split_all
+from trilogue.values.collections.stored import EMPTY_LIST, SPLICE, Edit, Rope, StoredList
 from trilogue.values.value_format import PRIMITIVES, join
 
 _NO_ITEMS: Any = ()  # From a plain `()`, pyright would infer `DurableList[Never]` for `default_factory=DurableList`.

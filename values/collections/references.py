@@ -9,11 +9,10 @@ from typing import Any, Final, NamedTuple, final
 
 import msgpack
 
-from trilogue.values.collections.backfill import BackfillBudget
 from trilogue.values.collections.base import Codecs, DurableCollection, Flushed
 from trilogue.values.collections.durable_dict import DurableDict
 from trilogue.values.collections.durable_list import DurableList
-from trilogue.values.collections.stored import Stored, StoredList
+from trilogue.values.collections.stored import BackfillBudget, Stored, StoredList
 from trilogue.values.large.size_bounds import STATE_BOUND_BYTES, CollectionsTooLarge
 from trilogue.values.value_format import BadValue, Mark, UnknownFields, split
 
@@ -93,7 +92,7 @@ class Separator:
     def state(self, root: bytes, bytes_max: int) -> State:
         """Return the state with this root, whose data `pack` has packed last. If nothing has changed, that is `base`.
 
-        Otherwise the ``backfill`` continues, unless that would make the state larger than `bytes_max`.
+        Otherwise the ``stored`` continues, unless that would make the state larger than `bytes_max`.
         """
         base = self._base
         if not self._collections:

@@ -3,17 +3,24 @@
 1. What storage may change does not count: the order of a set or a dict, the class of a sequence or a number, a table's chunks.
 2. A record counts by its class's name and the fields that it compares. A field that is None counts as absent.
 3. A value that cannot be stored has no contents, and neither has a record with such a field: it is a client of some kind.
+
+Shows the beginning of a value in an error. A preview is stored, so it is short, and leaves out what looks like a secret.
+
+Describes the encoded arguments of a call. Equal dicts or tables may be encoded differently, so those need their contents.
 """
 
 import math
 import re
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from fractions import Fraction
 from functools import lru_cache
+from hashlib import blake2b
+from itertools import islice
 from operator import itemgetter
 from typing import Any, Final
 
@@ -21,6 +28,7 @@ import msgpack
 import pydantic
 from zlib_ng.zlib_ng import crc32
 
+from trilogue.values.codec import ValueCodec
 from trilogue.values.collections.references import DURABLE_CLASSES
 from trilogue.values.comparing.equality import fields_of
 from trilogue.values.libraries.arrays import has_objects, is_array, is_numpy, is_numpy_scalar
@@ -28,6 +36,7 @@ from trilogue.values.libraries.pandas_scalars import is_pandas_scalar
 from trilogue.values.scalars import SCALARS
 from trilogue.values.tables.kinds import kind_of
 from trilogue.values.type_hints.hints import CLASSES_CACHED_MAX
+from trilogue.values.value_format import PRIMITIVES, TABLE, BadValue, Mark, Memory, may_have_secrets, pack_exact, split
 
 UNSTORABLE: Final = msgpack.ExtType(0, b"")
 """Stands for the contents of a value that has none."""
@@ -37,6 +46,21 @@ _DECODED_ITEMS: Final = 16  # Reading an item of a durable collection takes abou
 _OWN_CONTENTS: Final = frozenset({type(None), bool, int, str, bytes})
 _SECRETS: Final = (pydantic.SecretStr, pydantic.SecretBytes)
 _BY_TEXT: Final = (*SCALARS, pydantic.AnyUrl)
+PREVIEW_CHARACTERS_MAX: Final = 100
+TEXT_CHARACTERS_MAX: Final = 40
+ITEMS_MAX: Final = 6
+DEPTH_MAX: Final = 3
+_HIDDEN: Final = "<hidden>"
+_SECRET_NAME: Final = re.compile(
+    r"passw|pwd|secret|token|credential|auth(?!or(?!i))|cookie|(api|access|private).?key|card", re.I
+)
+# A URL may have a password or a signed query. The other patterns are the beginnings of common keys and tokens.
+_SECRET_TEXT: Final = re.compile(
+    r"(?<=://).*|(?<=\b[Bb]earer ).*|(?<=\bBasic ).*|\b(?:[srp]k[-_]|gh[a-z]_|xox|eyJ|AKIA).*", re.S
+)
+_UNTYPED: Final = ValueCodec(Any)
+_TABLE: Final = pack_exact(TABLE)
+_PAIRS: Final = pack_exact("pairs")
 
 
 class _GivenUp(Exception):
@@ -245,3 +269,125 @@ def _one_form_of(numbers: Any) -> Any:
 def _adapter_of(cls: type) -> Any:
     """Return what serializes a class that tells pydantic how to, or None."""
     return pydantic.TypeAdapter(cls) if hasattr(cls, "__get_pydantic_core_schema__") else None
+
+
+def preview_of(named: Iterable[tuple[str, Any]]) -> str:
+    """Show these values, with their names if they have any."""
+    return joined((name, _shown(value, name, 0)) for name, value in named)
+
+
+def shown_value(value: Any, name: str) -> str:
+    """Show one value. Its name only tells whether it is a secret."""
+    return _cut(_shown(value, name, 0))
+
+
+def joined(named: Iterable[tuple[str, str]]) -> str:
+    """Join values that are shown already."""
+    text = ""
+    for name, shown in named:
+        text += f"{', ' if text else ''}{name}{'=' if name else ''}{shown}"
+        if len(text) > PREVIEW_CHARACTERS_MAX:
+            return _cut(text)
+    return text
+
+
+def _cut(text: str) -> str:
+    return text if len(text) <= PREVIEW_CHARACTERS_MAX else f"{text[: PREVIEW_CHARACTERS_MAX - 1]}…"
+
+
+def visible_fields(record: Any) -> dict[str, Any]:
+    """Return the fields of a record that its `repr` shows."""
+    cls = type(record)
+    declared = getattr(cls, "__dataclass_fields__", None) or getattr(cls, "model_fields", {})
+    return {name: one for name, one in (record_fields(record) or {}).items() if getattr(declared.get(name), "repr", True)}
+
+
+def is_secret_name(name: str) -> bool:
+    """Return whether a preview hides the value of a parameter or a field with this name."""
+    return _SECRET_NAME.search(name) is not None
+
+
+def _shown(value: Any, name: str, depth: int) -> str:
+    cls: Any = type(value)
+    if value is ...:
+        return "…"
+    if value is None or cls is bool:
+        return repr(value)
+    if is_secret_name(name):
+        return _HIDDEN
+    if cls is int:
+        return str(value) if value.bit_length() <= 3 * TEXT_CHARACTERS_MAX else "<int>"
+    if cls is float:
+        return repr(value)
+    if issubclass(cls, Enum):
+        return f"{cls.__name__}.{value.name}"
+    if issubclass(cls, str):
+        return repr(_shortened(value))
+    if issubclass(cls, bytes | bytearray):
+        return f"<{len(value):,} bytes>"
+    if cls in SCALARS or (cls.__module__ == "numpy" and getattr(value, "shape", None) == ()):
+        return _shortened(str(value))
+    return _shown_parts(value, cls, depth + 1) if depth < DEPTH_MAX else "…"
+
+
+def _shown_parts(value: Any, cls: type, depth: int) -> str:
+    if cls in DURABLE_CLASSES or issubclass(cls, set | frozenset):  # Reading the one has a cost, and the other has no order.
+        return f"<{cls.__name__} of {len(value):,}>"
+    if issubclass(cls, dict):
+        pairs = [*islice(value.items(), ITEMS_MAX)]
+        items = [f"{_shown(key, '', depth)}: {_shown(one, key if type(key) is str else '', depth)}" for key, one in pairs]
+        return f"{{{_joined(items, len(value))}}}"
+    fields = dict(zip(value._fields, value, strict=True)) if issubclass(cls, tuple) and hasattr(cls, "_fields") else None
+    if named := [*(fields or visible_fields(value)).items()]:
+        return (
+            f"{cls.__name__}({_joined([f'{name}={_shown(one, name, depth)}' for name, one in named[:ITEMS_MAX]], len(named))})"
+        )
+    if issubclass(cls, list | tuple | deque):
+        return f"[{_joined([_shown(one, '', depth) for one in [*islice(value, ITEMS_MAX)]], len(value))}]"
+    return f"<{cls.__name__}>"
+
+
+def _joined(items: list[str], count: int) -> str:
+    return ", ".join(items if len(items) == count else [*items, f"… {count:,} in all"])
+
+
+def _shortened(text: str) -> str:
+    start = _SECRET_TEXT.sub("…", text[:TEXT_CHARACTERS_MAX])
+    return start if len(text) <= TEXT_CHARACTERS_MAX or start.endswith("…") else f"{start}…"
+
+
+def describe(arguments: Mapping[str, bytes | str]) -> tuple[bytes, str]:
+    """Return a digest of the arguments' contents, or b"" if they have only one encoding, and a preview."""
+    stored = {name: _split(value) for name, value in arguments.items()}
+    preview = preview_of((name, ... if may_have_secrets(mark) else data) for name, (data, mark) in stored.items())
+    if not any(_has_order(data) or (mark is not None and _has_layout(mark)) for data, mark in stored.values()):
+        return b"", preview
+    contents = [(name, _contents_of(*stored[name])) for name in sorted(stored)]
+    return blake2b(packed(contents), digest_size=8).digest(), preview
+
+
+def _split(value: bytes | str) -> tuple[Any, Mark]:
+    with suppress(Exception):  # JSON text and the reference to large arguments stand for themselves.
+        if type(value) is bytes:
+            return split(value)
+    return value, None
+
+
+def _has_order(data: Any) -> bool:
+    if type(data) is dict:
+        return len(data) > 1 or _has_order([*data.values()])
+    return type(data) is list and not PRIMITIVES.issuperset(map(type, data)) and any(map(_has_order, data))
+
+
+def _has_layout(mark: Mark) -> bool:
+    return _TABLE in (flat := pack_exact(mark)) or _PAIRS in flat
+
+
+def _contents_of(data: Any, mark: Mark) -> Any:
+    if mark is not None:
+        with suppress(BadValue):  # Only its parameter's hint may be able to load it.
+            reader = ContentsReader()
+            contents = reader.read(_UNTYPED.decode(data, mark, Memory()))
+            if not reader.has_gaps:
+                return contents
+    return ContentsReader().read(data)

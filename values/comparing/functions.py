@@ -12,9 +12,8 @@ from functools import lru_cache, partial
 from types import BuiltinMethodType, CellType, CodeType, FunctionType, MethodType
 from typing import Any, Final, NamedTuple
 
-from trilogue.values.comparing.digests import ContentsReader, record_fields
+from trilogue.values.comparing.digests import ContentsReader, is_secret_name, record_fields
 from trilogue.values.comparing.input_parts import Role
-from trilogue.values.comparing.previews import is_secret_name
 from trilogue.values.comparing.surroundings import Surroundings
 from trilogue.values.value_format import PRIMITIVES
 

@@ -16,8 +16,7 @@ from zlib_ng.zlib_ng import crc32
 from trilogue.values.comparing.digests import UNSTORABLE, ContentsReader, checksum_of, record_fields, shortened
 from trilogue.values.comparing.functions import FIELD_ITEMS_MAX, PARTS_MAX, StepInput, parameters_of
 from trilogue.values.comparing.input_parts import Role
-from trilogue.values.comparing.record_shapes import ShapedReader
-from trilogue.values.comparing.step_inputs import InputReader
+from trilogue.values.comparing.step_inputs import InputReader, ShapedReader
 from trilogue.values.value_format import PRIMITIVES
 
 _CRC_BYTES: Final = 4

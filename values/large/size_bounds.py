@@ -2,18 +2,24 @@
 
 A small value in memory may be huge when encoded, because it may hold one object many times. All sizes here are lower bounds,
 and the bounds are twice the limits. So the exact checks of the encoded bytes still decide about every value near a limit.
+
+Keeps the bytes of large arrays and tables out of msgpack, which would copy them twice.
+
+The encoder puts a random *placeholder* into the data. After packing, the real bytes replace it in a single copy.
 """
 
 from collections.abc import Sequence
 from itertools import chain
 from operator import countOf
 from typing import Any, Final
+from uuid import uuid4
 
 from msgpack import ExtType
 
 from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.actors.protocol.limits import FixedLimits
-from trilogue.values.value_format import VALUE_BYTES_MAX, BadValue, over_limit_text, pack_exact, pack_small
+from trilogue.actors.runtime.huge_pages import joined
+from trilogue.values.value_format import BIN32, VALUE_BYTES_MAX, BadValue, over_limit_text, pack_exact, pack_small
 
 STATE_BYTES_MAX: Final = FixedLimits.state_bytes_max
 VALUE_BOUND_BYTES: Final = 2 * VALUE_BYTES_MAX
@@ -28,6 +34,7 @@ NUMBERS: Final = frozenset({type(None), bool, int, float})
 _SINGLE_BYTES: Final = frozenset({type(None), bool})
 _CONTAINERS: Final = frozenset({list, dict, tuple, ExtType})
 _STRINGS: Final = frozenset({str, bytes, bytearray, memoryview})
+type Placeholders = dict[bytes, Sequence[memoryview]]
 
 
 class FarTooLarge(BadValue):
@@ -140,3 +147,21 @@ def _size_of_rows(rows: Sequence[dict[Any, Any]], bound_bytes: int, known: dict[
         return _size_of([*chain.from_iterable(rows)], bound_bytes, known) + _size_of(values, bound_bytes, known)
     columns = (values[at :: len(names)] for at in range(len(names)))
     return len(rows) * _size_of(names, bound_bytes, known) + sum(_size_of(one, bound_bytes, known) for one in columns)
+
+
+def placeholder_for(buffers: Sequence[memoryview], placeholders: Placeholders) -> bytes:
+    """Return a new placeholder for buffers that together have at least `LARGE_BYTES_MIN`."""
+    placeholders[placeholder := uuid4().bytes] = buffers
+    return placeholder
+
+
+def filled_in(packed: bytes, placeholders: Placeholders) -> bytes:
+    """Return what msgpack would have made of the real bytes. The encoder may have discarded some of the placeholders."""
+    positions = sorted((at, one) for one in placeholders if (at := packed.find(pack_small(one))) >= 0)
+    parts: list[bytes | memoryview] = []
+    start = 0
+    for at, placeholder in positions:
+        buffers = placeholders[placeholder]
+        parts += memoryview(packed)[start:at], BIN32, sum(map(len, buffers)).to_bytes(4), *buffers
+        start = at + len(pack_small(placeholder))
+    return joined((*parts, memoryview(packed)[start:]))

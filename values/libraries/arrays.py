@@ -5,6 +5,8 @@ that fits no built-in type is stored in the same way, with nil as its shape.
 
 The data of an array of objects is the list of its items in C order, which have marks of their own. The same holds for numpy's
 `StringDType`. Its detail has `coerce` as a third item, and its `na_object`, if it has one, follows the items.
+
+Shortens arrays and the cells of tables for a person. A last item says how much is left out.
 """
 
 import math
@@ -12,6 +14,7 @@ import sys
 import warnings
 from collections.abc import Callable, Sequence
 from datetime import date, timedelta
+from itertools import islice
 from typing import Any, Final
 
 from trilogue.values.value_format import LARGE_BYTES_MIN, VALUE_BYTES_MAX, BadValue, Mismatch, over_limit_text
@@ -22,6 +25,8 @@ OBJECTS: Final = "|O"
 _STRINGS: Final = "T"
 _DIMENSIONS_MAX: Final = 32
 _BUILT_IN_CODES: Final = "?bBhHiIlLqQefdUS"
+ITEMS_SHOWN_MAX: Final = 20
+CHARACTERS_SHOWN_MAX: Final = 200
 
 
 def is_numpy(cls: type) -> bool:
@@ -237,3 +242,21 @@ def _plain(item: Any) -> Any:
     if is_numpy(type(item)):
         return as_lists(item)
     return str(item).strip("()") if isinstance(item, complex | date | timedelta) else item
+
+
+def more(count: int, noun: str) -> list[Any]:
+    """Return the last item of a shortened list, or nothing if `count` is 0."""
+    return [f"… {count:,} more {noun}{'s' * (count > 1)}"] if count else []
+
+
+def shortened(value: Any, items_max: int = ITEMS_SHOWN_MAX) -> Any:
+    """Return the start of a numpy array or of parsed JSON. Each level shows half as many items as the one above."""
+    if type(value) is list or (is_array(type(value)) and value.ndim):
+        items = [shortened(one, items_max // 2) for one in value[:items_max]]
+        return items + more(len(value) - len(items), "item")
+    if type(value) is dict:
+        first = {key: shortened(one, items_max // 2) for key, one in islice(value.items(), items_max)}
+        return first | dict.fromkeys(more(len(value) - len(first), "item"))
+    if type(value) is str and len(value) > CHARACTERS_SHOWN_MAX:
+        return f"{value[:CHARACTERS_SHOWN_MAX]}…"
+    return shortened(as_lists(value)) if is_numpy(type(value)) else value

@@ -15,12 +15,12 @@ from pydantic_core import from_json, to_json
 from trilogue.values.class_changes.unknown_fields import records_in
 from trilogue.values.codec import ValueCodec
 from trilogue.values.conversion import mismatch_of
-from trilogue.values.json.json_hints import json_hint
-from trilogue.values.json.json_values import (
+from trilogue.values.json_values import (
     JsonDecoder,
     has_conversions,
     has_foreign_types,
     json_form,
+    json_hint,
     with_exact_times,
     with_foreign_types,
 )

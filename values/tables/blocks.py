@@ -15,8 +15,16 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from trilogue.values.tables.caching import SizedCache
-from trilogue.values.tables.ipc import check_stream_size, header_of, is_flat, read_ipc, schema_of, table_of, write_ipc
+from trilogue.values.tables.ipc import (
+    SizedCache,
+    check_stream_size,
+    header_of,
+    is_flat,
+    read_ipc,
+    schema_of,
+    table_of,
+    write_ipc,
+)
 
 LONG_COLUMN_ROWS_MIN: Final = 1 << 10
 """A longer column is a part of its own. That costs more than copying a short one."""

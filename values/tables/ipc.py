@@ -5,20 +5,26 @@
 3. Arrow runs the code of a registered extension type while it reads a schema, and some such types unpickle. So only Arrow's own
    extension types are accepted, and that is checked before Arrow sees them.
 4. A few bytes must not stand for a huge table. Compression is refused, and cells that take no space are limited.
+
+Remembers results that depend only on a table's schema, labels or header. Those of a state rarely change.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from trilogue.values.tables.caching import SizedCache
 from trilogue.values.tables.flatbuffers import field_at, number_at, target_of
 from trilogue.values.tables.kinds import refused_column
 from trilogue.values.value_format import VALUE_BYTES_MAX, BadValue, over_limit_text
 
+SMALL_KEY_BYTES_MAX: Final = 4 << 10
+SMALL_KEYS_MAX: Final = 512
+LARGE_KEY_BYTES_MAX: Final = 1 << 20
+LARGE_KEYS_MAX: Final = 8
 EMPTY_CELLS_MAX: Final = 1 << 24
 """How many more cells than bits a stream may have. The cells of a null column or of a run take no space."""
 _TAKEN_ROWS_MAX: Final = 1 << 18
@@ -35,6 +41,21 @@ _BATCH_NODES: Final = 1
 _BATCH_BUFFERS: Final = 2
 _BATCH_COMPRESSION: Final = 3
 _TEXT_IDS: Final = frozenset(one.id for one in (pa.string(), pa.large_string(), pa.binary(), pa.large_binary()))
+
+
+class SizedCache[T]:
+    """Caches a pure function for many small arguments and a few large ones. Callers must not change its results."""
+
+    def __init__(self, function: Callable[..., T]) -> None:
+        self._small = lru_cache(SMALL_KEYS_MAX)(function)
+        self._large = lru_cache(LARGE_KEYS_MAX)(function)
+        self._function = function
+
+    def __call__(self, size_bytes: int, *arguments: Any) -> T:
+        """Return the function's result. `size_bytes` is about the size of the arguments, and of the result."""
+        if size_bytes <= SMALL_KEY_BYTES_MAX:
+            return self._small(*arguments)
+        return self._large(*arguments) if size_bytes <= LARGE_KEY_BYTES_MAX else self._function(*arguments)
 
 
 class BatchHeader(NamedTuple):

@@ -26,8 +26,7 @@ import pyarrow as pa
 from trilogue.values.large.size_bounds import FarTooLarge
 from trilogue.values.libraries.pandas_scalars import dump_zone, load_zone
 from trilogue.values.tables.blocks import Block, BlockTable, fits_block, read_columns
-from trilogue.values.tables.caching import SizedCache
-from trilogue.values.tables.ipc import EMPTY_CELLS_MAX, read_ipc, single, table_of, write_ipc
+from trilogue.values.tables.ipc import EMPTY_CELLS_MAX, SizedCache, read_ipc, single, table_of, write_ipc
 from trilogue.values.tables.kinds import PANDAS_ARRAY, library, refused_column
 from trilogue.values.value_format import BadValue, over_limit_text
 

@@ -13,8 +13,8 @@ import numpy as np
 import pyarrow as pa
 
 from trilogue.actors.printable import text_or_base64
+from trilogue.values.libraries.arrays import ITEMS_SHOWN_MAX, more, shortened
 from trilogue.values.libraries.pandas_scalars import duration_json
-from trilogue.values.libraries.shortening import ITEMS_SHOWN_MAX, more, shortened
 from trilogue.values.tables.ipc import read_ipc, table_of
 from trilogue.values.tables.kinds import COLUMN_KINDS, PANDAS_ARRAY, kind_of, library
 from trilogue.values.tables.table_codec import Convert, as_arrow, from_arrow, unchanged

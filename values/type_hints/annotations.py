@@ -139,7 +139,7 @@ def _refuse_if_lost(cls: type, name: str) -> None:
 
 
 def adopt_hints(carried: Mapping[type, dict[str, Any]]) -> None:
-    """Use these ``carried_hints`` for the classes that have arrived by value."""
+    """Use these ``models`` for the classes that have arrived by value."""
     _carried.update({cls: hints for cls, hints in carried.items() if not is_importable(cls)})
 
 

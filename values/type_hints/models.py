@@ -1,10 +1,19 @@
-"""Dataclasses and pydantic models: their fields, and how to build an instance without running its validators."""
+"""Dataclasses and pydantic models: their fields, and how to build an instance without running its validators.
+
+Lets the resolved hints of classes travel with a pickle.
+
+Ray pickles a script's classes by value. Their hints may be text, which names things that only the script has. Without its hint,
+a stored `Decimal` is only text. So an actor class carries the hints of all classes that it declares.
+"""
 
 import dataclasses
-from collections.abc import Callable, Iterator
+import sys
+import traceback
+import typing
+from collections.abc import Callable, Iterable, Iterator
 from enum import Enum
 from functools import cached_property, lru_cache
-from typing import Annotated, Any
+from typing import Annotated, Any, get_args, get_origin
 from zlib import crc32
 
 import pydantic
@@ -12,8 +21,20 @@ from pydantic.fields import FieldInfo
 
 from trilogue.values.class_changes.classes import attributes_of, set_attributes, slots_of
 from trilogue.values.collections.references import DURABLE_CLASSES
-from trilogue.values.type_hints.annotations import annotations_of, globals_of, refuse_members, unresolved_in, variables_of
+from trilogue.values.type_hints.annotations import (
+    annotations_of,
+    globals_of,
+    is_alias,
+    is_importable,
+    refuse_members,
+    substituted,
+    unresolved_in,
+    variables_of,
+    with_arguments,
+    written_hints,
+)
 from trilogue.values.type_hints.hints import (
+    ALIAS_DEPTH_MAX,
     ANY,
     CLASSES_CACHED_MAX,
     COLLECTIONS,
@@ -66,7 +87,7 @@ class RecordSchema:
         self.initializers = self._initializers(validators) if is_declared else []
         """Functions that compute the attributes that are not fields. Such attributes are not stored."""
         self.stamp = crc32(repr([_code_of(one) for one in self.upgrades.values()]).encode())
-        """Stored data that has this checksum needs none of the "before" validators (``upgrades``)."""
+        """Stored data that has this checksum needs none of the "before" validators (``class_changes.migrations``)."""
         self.is_simple = is_declared and not (
             self.is_root
             or self.allows_extra
@@ -249,3 +270,51 @@ def hints_within(hint: Hint, *, enters_records: bool) -> Iterator[Hint]:
                     waiting += members_of(option.source).values() if not option.parts else ()
                 elif enters_records:
                     waiting += record_of(option.cls, option.source, True).hints.values()
+
+
+class CarriedHints(dict[type, dict[str, Any]]):
+    """The hints that each class itself declares. It is unpickled as a plain dict."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return dict, ([*self.items()],)
+
+
+def declared_classes(hints: Iterable[Any]) -> list[type]:
+    """Return the classes that these hints name at any depth, and their bases, except those of the standard library."""
+    options = (option for hint in hints for one in hints_within(Hint(hint), enters_records=True) for option in one.options)
+    named = (cls for one in options for cls in (one.cls, get_origin(one.source) or one.source) if isinstance(cls, type))
+    bases = dict.fromkeys(base for cls in named for base in cls.__mro__)
+    return [cls for cls in bases if _package_of(cls) not in sys.stdlib_module_names or cls.__module__ == "__main__"]
+
+
+def hints_to_carry(owner: type, hints: Iterable[Any]) -> CarriedHints:
+    """Return the hints of `owner`, and of the classes that it and these hints name, as far as they may be pickled by value."""
+    carried, waiting = CarriedHints(), declared_classes([owner, *hints]) if _is_in_cloudpickle() else []
+    while waiting:
+        cls = waiting.pop()
+        may_travel = _package_of(cls) in ("__main__", _package_of(owner)) or not is_importable(cls)
+        if may_travel and cls not in carried and (own := written_hints(cls)):
+            resolved = annotations_of(cls)
+            carried[cls] = {name: _portable(resolved[name], 0) for name in own}
+            waiting += declared_classes(resolved.values())  # The class's codec may be older than a class that it names.
+    return carried
+
+
+def _is_in_cloudpickle() -> bool:
+    """Python's own pickler sends all classes by name, and would refuse a hint that has a lambda."""
+    return any("cloudpickle" in frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(sys._getframe()))
+
+
+def _package_of(cls: type) -> str:
+    return cls.__module__.partition(".")[0]
+
+
+def _portable(hint: Any, depth: int) -> Any:
+    """Return an equivalent hint without a `NewType` or an alias, which are pickled only by their names."""
+    origin: Any = get_origin(hint)
+    if isinstance(hint, typing.NewType):
+        return _portable(hint.__supertype__, depth)
+    if is_alias(alias := origin or hint):
+        value = substituted(alias.__value__, variables_of(hint))
+        return _portable(value, depth + 1) if depth < ALIAS_DEPTH_MAX else Any
+    return with_arguments(hint, tuple(_portable(one, depth) for one in get_args(hint)))

@@ -27,7 +27,7 @@ def for_restricted(outcome: bytes) -> bytes:
         return outcome
     items: list[Any] = msgpack.unpackb(outcome[1:])
     type_name, _, traceback, classes = items[:4]
-    if len(items) > _NOTICE_FIELD and type_name == "VersionMismatch":  # A notice of ``calls.transfers``, and no error.
+    if len(items) > _NOTICE_FIELD and type_name == "VersionMismatch":  # A notice of ``calls.large_calls``, and no error.
         return outcome
     group = items[_GROUP_FIELD] if len(items) > _GROUP_FIELD else None
     if not traceback and not classes:  # No exception is behind it, as after a cancellation.

@@ -13,7 +13,7 @@ from trilogue.cli.operations import resuming
 from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import reporting_interruption, run, size
-from trilogue.durable.management.failures.failure_counts import kinds_among
+from trilogue.durable.management.failure_counts import kinds_among
 from trilogue.durable.management.unfinished_calls import FAILED, CallQuery
 
 HELP: Final = (

@@ -15,8 +15,8 @@ from trilogue.cluster.terminal import shell_command_line, size
 from trilogue.commits.calls.continuations import Choice
 
 if TYPE_CHECKING:
-    from trilogue.durable.management.failures.resuming import LeftOutCounts
     from trilogue.durable.management.group_status import FailedCounts, FailedKind, ParkedSession
+    from trilogue.durable.management.resuming import LeftOutCounts
 
 MESSAGE_CHARACTERS_SHOWN_MAX: Final = 80
 _CONSEQUENCES: Final = {
@@ -79,7 +79,7 @@ def need_failed_status(options: Sequence[str], status: str | None) -> None:
 
 def print_failed_calls(report: dict[str, Any], selection: CallOptions, named: Sequence[object], actor: str | None) -> None:
     """Print the report of `calls --status failed`, and the commands that resume what it selects, of `actor` or of all."""
-    from trilogue.durable.management.failures.resuming import Included, left_out_counts
+    from trilogue.durable.management.resuming import Included, left_out_counts
 
     def row(one: dict[str, Any]) -> tuple[bool, list[object]]:
         marks = ", ".join(word for word in ("closed", "refusal") if one[f"is_{word}"])
@@ -105,7 +105,7 @@ def print_failed_calls(report: dict[str, Any], selection: CallOptions, named: Se
 
 def left_out_text(counts: LeftOutCounts) -> str:
     """Say which failed calls are left out, and how to select them. Return "" if none is."""
-    from trilogue.durable.management.failures.resuming import left_out_in_words
+    from trilogue.durable.management.resuming import left_out_in_words
 
     return left_out_in_words(counts, "--include-closed", "--include-refusals")
 
@@ -191,7 +191,7 @@ def resumed_in_words(
 
 def _doubt_in(reason: str) -> str:
     """Return why a call asks for a choice, without the traceback and the advice."""
-    from trilogue.durable.management.timeline.parking import cause_in
+    from trilogue.durable.management.timeline.building import cause_in
 
     return cause_in(reason).partition("\n")[0]
 

@@ -11,10 +11,10 @@ from trilogue.cli.operations.resuming import ParkedSeqs
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.terminal import reporting_interruption, run
 from trilogue.commits.calls.continuations import Choice
-from trilogue.durable.management.failures.failed_calls import OpenFailedCall
-from trilogue.durable.management.failures.failure_counts import kinds_among
-from trilogue.durable.management.failures.resuming import Included, LeftOutCounts, left_out_counts
+from trilogue.durable.management.failed_calls import OpenFailedCall
+from trilogue.durable.management.failure_counts import kinds_among
 from trilogue.durable.management.group_status import FailedKind
+from trilogue.durable.management.resuming import Included, LeftOutCounts, left_out_counts
 from trilogue.durable.management.unfinished_calls import FAILED, CallQuery
 
 _PARTLY_RESUMED: Final = "some calls may be resumed: repeat the command for the others"

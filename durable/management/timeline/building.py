@@ -1,15 +1,18 @@
 """Builds a page of an actor's timeline: the object that `trilogue timeline --json` prints, whose keys are stable. Pure.
 
 The command and the console only lay it out. Whatever needs a sentence, such as what was left out, is in an entry's `notes`.
+
+Says why a call waits for an operator, and what can continue it. Pure.
 """
 
 import heapq
+import re
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import starmap
-from typing import Final, TypedDict
+from typing import Final, Literal, TypedDict
 
 from trilogue.actors.protocol.format.handler_sessions import STOPPED_OUTCOME
 from trilogue.actors.protocol.ids import sender_of
@@ -18,10 +21,9 @@ from trilogue.client.calls.pending_schedules import PendingSchedule, by_due_time
 from trilogue.commits.calls.call_messages import unpack_call
 from trilogue.commits.calls.outcomes import cancelled_outcome, failure_in, is_cancellation
 from trilogue.commits.calls.readable import continuation_in, duration_text
-from trilogue.commits.commit import NO_LOGS
+from trilogue.commits.commit import NO_LOGS, ParkCause, Parked
 from trilogue.commits.failures import SKIPPED, FailedWork
 from trilogue.commits.long_calls import STOP, stop_of
-from trilogue.durable.management.failures.timeline_failures import KeptFailure, firing_of
 from trilogue.durable.management.statuses import CallStatus
 from trilogue.durable.management.timeline.evidence import (
     EventEvidence,
@@ -31,32 +33,81 @@ from trilogue.durable.management.timeline.evidence import (
     has_failed,
     unfinished_event,
 )
-from trilogue.durable.management.timeline.parking import Error, Obstacle, error_in, obstacle_of
-from trilogue.durable.management.timeline.reading import ActorPast
+from trilogue.durable.management.timeline.reading import ActorPast, KeptFailure, firing_of
 from trilogue.durable.management.timeline.steps import (
-    StoredJournal,
-    TimelineSteps,
-    afresh_us_of,
-    has_compensated,
-    signal_value,
-    steps_of,
-    with_failing,
-)
-from trilogue.durable.management.timeline.values import (
     ARGUMENTS_MAX,
     CallSummary,
+    StoredJournal,
+    TimelineSteps,
     Value,
+    afresh_us_of,
     arguments_of,
+    has_compensated,
     result_of,
+    signal_value,
+    steps_of,
     summary_of,
+    with_failing,
 )
 from trilogue.durable.replay.journal import CallJournal
+from trilogue.durable.retries import ASKS_CHOICE, AWAITS_CODE
 from trilogue.durable.workers.awaiting.sleeping_calls import WaitStatus
-from trilogue.durable.workers.rules.long_calls import kept_message
+from trilogue.durable.workers.rules.next_commits import kept_message
 
+_EXCEPTION_LINE: Final = re.compile(r"^([A-Za-z_][\w.<>]*)(?:: |$)", re.MULTILINE)
+_COMMAND_ADVICE: Final = re.compile(
+    rf"\. {re.escape(ASKS_CHOICE)}|\. {re.escape(AWAITS_CODE)}|, and let it go on with `trilogue "
+)
 SCHEDULES_MAX: Final = 100
 TEXT_CHARACTERS_MAX: Final = 1_000
 _STEPS_UNKNOWN: Final = "any steps that it had are no longer available"
+
+
+class Error(TypedDict):
+    """The error of a call's last failed attempt."""
+
+    type: str
+    message: str
+    traceback: str
+
+
+class Obstacle(TypedDict):
+    """Why a plain retry would park a call again. `reason` names no command."""
+
+    reason: str
+    awaits_code: bool  # Whether a fix or a rollback continues the call.
+    choices: list[Literal["anyway", "afresh"]]
+
+
+def error_in(reason: str) -> Error | None:
+    """Split a traceback for display, at the first unindented line after its last frame."""
+    if not reason:
+        return None
+    if found := _EXCEPTION_LINE.search(reason, max(0, reason.rfind('\n  File "'))):
+        return Error(type=found[1].rpartition(".")[2], message=reason[found.end() :], traceback=reason)
+    return Error(type="CallFailed", message=reason.rpartition("\n")[2], traceback=reason)
+
+
+def cause_in(reason: str) -> str:
+    """Return the error in a parked session's reason, without its traceback and its advice. Only a user's error has its type."""
+    if (error := error_in(reason)) is None:
+        return ""
+    message = _COMMAND_ADVICE.split(error["message"], maxsplit=1)[0]
+    is_own = error["type"] in ("CallFailed", "CannotContinue", "CannotCompensate", "Difference")
+    return message if is_own else f"{error['type']}: {message}".removesuffix(": ")
+
+
+def obstacle_of(parked: Parked, *, is_stopping: bool) -> Obstacle | None:
+    """Describe what the parked call needs, or return None if a retry may be enough."""
+    if not (parked.awaits_code or parked.needs_choice):
+        return None
+    reason = cause_in(parked.reason)
+    if parked.cause == ParkCause.RECURS:
+        reason = f"a recorded failure has ended the call again, and only a choice repeats its step: {reason}"
+    choices: list[Literal["anyway", "afresh"]] = ["anyway"] if is_stopping else ["anyway", "afresh"]
+    if not parked.needs_choice:
+        choices = choices[1:] if parked.cause == ParkCause.RENAME else []
+    return Obstacle(reason=reason, awaits_code=parked.awaits_code, choices=choices)
 
 
 class WaitingSignal(TypedDict):

@@ -20,7 +20,7 @@ from trilogue.commits.long_calls import STOP
 from trilogue.commits.origins import trail_of
 from trilogue.durable.management.statuses import CallStatus
 from trilogue.durable.management.timeline.steps import StoredJournal
-from trilogue.durable.replay.journal_ends import with_end
+from trilogue.durable.replay.recorder import with_end
 from trilogue.durable.retries import LETTER_START, DeadLetter
 
 

@@ -1,27 +1,277 @@
-"""Reads one page of an actor's past. The cost depends on the page, the timers and the steps, not on the number of calls."""
+"""Reads one page of an actor's past. The cost depends on the page, the timers and the steps, not on the number of calls.
+
+Reads the timers and the steps that an actor's commits keep in record logs (``commits.chunked_log``).
+
+Reads what is kept of the failed calls on one page of a timeline (``commits.failures``). Rules:
+
+1. The notes are read from the newest backwards, until they have passed the page. So a failure is never seen without the call
+   that continues it, and the newest page costs little.
+2. A failed call whose message was removed precedes the first message, and takes the room that the messages leave.
+3. A note does not say which message a scheduled call has followed, so its due time selects its page.
+4. The number of notes and the size of the work are bounded. The page says what it lacks for that reason.
+"""
 
 import asyncio
 import contextlib
 import math
+from bisect import bisect_right
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from itertools import accumulate, groupby
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import Forbidden, HistoryTrimmed, NoResult
+from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.actors.protocol.format.records import messages_of
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.runtime.clocks import EPOCH, wall_us
+from trilogue.client.commit_io.chunk_io import journal_of, read_log
+from trilogue.client.commit_io.kept_failures import log_time_us, read_work
 from trilogue.client.commit_io.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.connection.queries import History
 from trilogue.client.parts import ClientParts
-from trilogue.commits.commit import GroupSessionNames, HandlerCommit
+from trilogue.client.reading.bulk import SeqRange
+from trilogue.commits.calls.continuations import Continuation
+from trilogue.commits.calls.readable import continuation_in
+from trilogue.commits.chunked_log import ChunkManifest, RecordReader, index_of, manifest_of, with_index, with_records
+from trilogue.commits.commit import NO_LOGS, GroupSessionNames, HandlerCommit
 from trilogue.commits.commit_codec import commit_of
-from trilogue.durable.management.failures.timeline_failures import PageBounds, PageFailures, read_page_failures
-from trilogue.durable.management.observations import Observation, read_workers_if_allowed
-from trilogue.durable.management.timeline.logged import with_logs
+from trilogue.commits.failures import (
+    ActorFailures,
+    FailedWork,
+    FailureNote,
+    NoteKind,
+    Shelf,
+    note_in,
+    notes_of,
+    unpack_note,
+)
+from trilogue.durable.management.failed_calls import Parents
+from trilogue.durable.management.statuses import Observation, read_workers_if_allowed
+from trilogue.durable.management.timeline.evidence import Firing
 from trilogue.durable.workers.awaiting.sleeping_calls import sleeps_of
 
+NOTES_BYTES_MAX: Final = 16 << 20  # This and the next apply to each shelf.
+EARLIER_NOTES_MAX: Final = 2_000
+"""This many notes before the page are searched for the failures that its calls continue."""
+SINGLE_WORK_BYTES_MAX: Final = 32 << 20  # For a page with one call.
+WORKS_AT_ONCE_MAX: Final = 16
 PAGE_BYTES: Final = 1 << 20
 """A page's messages, outcomes and earlier commits each take about this much. A page has at least one message."""
 OUTCOMES_AT_ONCE_MAX: Final = 16
+
+
+async def with_logs(
+    access: PartitionAccess, names: GroupSessionNames, session: str, commits: Sequence[HandlerCommit]
+) -> list[HandlerCommit]:
+    """Return the last of these consecutive commits, as far back as their timers are still stored.
+
+    An event's last commit with steps gets the entries of its journal, unless they have been trimmed.
+    """
+    found: list[HandlerCommit] = []
+    for first_seq, group in groupby(commits, lambda commit: _timer_log_of(commit).first_seq):
+        some = [*group]
+        if not first_seq:
+            found += some
+        elif reader := await read_log(access, names, session, LogKind.TIMERS, (some[-1].logs or NO_LOGS).timers):
+            found += _with_timers(some, reader)
+        else:
+            found = []
+    for at, commit in enumerate(found):
+        is_last = at + 1 == len(found) or _event_of(found[at + 1]) != _event_of(commit)
+        if is_last and (entries := await journal_of(access, names, session, commit)):
+            found[at] = with_records(commit, LogKind.JOURNAL, entries)
+    return found
+
+
+def _event_of(commit: HandlerCommit) -> tuple[bool, int, str]:
+    return bool(commit.steps), commit.cursor, commit.steps_timer
+
+
+def _timer_log_of(commit: HandlerCommit) -> ChunkManifest:
+    return manifest_of((commit.logs or NO_LOGS).timers)
+
+
+def _with_timers(commits: Sequence[HandlerCommit], reader: RecordReader) -> list[HandlerCommit]:
+    """Each of these commits has a prefix of the log that `reader` has read."""
+    found, index, applied = [], None, 0
+    for commit in commits:
+        count = bisect_right(reader.ends, _timer_log_of(commit).cost_bytes)
+        index, applied = index_of(reader.records[applied:count], index), count
+        found.append(with_index(commit, index))
+    return found
+
+
+class KeptFailure(NamedTuple):
+    """A failure that has not expired. `work` is None if it is gone, or if it `is_too_large` for this page."""
+
+    note: FailureNote
+    resumed_as: int | None
+    work: FailedWork | None = None
+    is_too_large: bool = False
+    is_closed: bool = False
+
+
+class PageFailures(NamedTuple):
+    """The failures of one page. The mappings are by the seqs of its messages, and the sequences are oldest first."""
+
+    of_messages: Mapping[int, KeptFailure] = {}
+    of_deleted: Sequence[KeptFailure] = ()
+    of_timers: Sequence[KeptFailure] = ()
+    inherited: Mapping[int, KeptFailure] = {}  # The failure that a continuation names.
+    settled_by: Mapping[int, FailureNote] = {}  # For a continuation whose chain an earlier call has settled.
+    firings: Collection[Firing] = ()  # Of all failed scheduled calls that were seen, whatever their pages.
+    older: int | None = None  # The seq before which further failures of rule 2 follow.
+    has_more: bool = False  # Whether a bound may have left some out.
+
+
+class PageBounds(NamedTuple):
+    """What a page covers. `next_us` is the time of the message that follows it."""
+
+    messages: Sequence[Message]
+    first_seq: int  # That of the session.
+    before: int | None
+    limit: int
+    next_us: float
+
+    @property
+    def has_start(self) -> bool:
+        """Whether no stored message precedes the page."""
+        return not self.messages or self.messages[0].seq == self.first_seq
+
+    @property
+    def room(self) -> int:
+        """How many failures of rule 2 fit."""
+        return self.limit - len(self.messages)
+
+    def is_deleted(self, note: FailureNote) -> bool:
+        """Return whether this is a failure of rule 2 that belongs to this page or an older one."""
+        return self.has_start and note.kind == NoteKind.FAILED and 0 < note.seq < min(self.first_seq, self.before or math.inf)
+
+
+def firing_of(failure: FailureNote) -> Firing:
+    """Return the event of a failed scheduled call."""
+    return Firing(failure.continuation.timer, failure.continuation.at_us)
+
+
+async def read_page_failures(
+    access: PartitionAccess, names: GroupSessionNames, session: str, newest: HandlerCommit, page: PageBounds
+) -> PageFailures:
+    """Return the failures of a page, as of the commit `newest`."""
+    heads = await access.heads([notes_of(names, session, shelf) for shelf in Shelf])
+    notes = [*filter(None, [note_in(newest)])]
+    if not notes and not any(heads.values()):
+        return PageFailures()
+    now_us, has_more = await log_time_us(access, names), False
+    continuations = {one.seq: found for one in page.messages if (found := continuation_in(one)) is not None}
+    origin_us = min((one.failed_us for one in continuations.values()), default=math.inf)
+    for name, head in heads.items():
+        some, is_cut = await _read_back(access, SeqRange(name, 0, head), page, origin_us, now_us)
+        notes, has_more = notes + some, has_more or is_cut
+    actor = ActorFailures(session)
+    actor.add(one for one in notes if one.kind != NoteKind.FAILED or (one.is_kept(now_us) and one.seq <= newest.cursor))
+    failures = _selected(actor, page, continuations, newest.cursor)
+    failures = failures._replace(settled_by=_settled_by(notes, continuations), has_more=has_more or failures.has_more)
+    bytes_max = SINGLE_WORK_BYTES_MAX if page.limit == 1 else access.limits.timeline_work_bytes_max
+    return await _completed(access, names, actor, failures, bytes_max)
+
+
+async def _read_back(
+    access: PartitionAccess, span: SeqRange, page: PageBounds, origin_us: float, now_us: int
+) -> tuple[list[FailureNote], bool]:
+    """Apply rule 1 to one shelf. Also return whether a bound has ended the search before the page was passed."""
+    notes: list[FailureNote] = []
+    upto, size_bytes, deleted, earlier, has_passed = span.upto, 0, set[int](), 0, False
+    while upto > 0:
+        if len(notes) >= access.limits.timeline_notes_max or size_bytes >= NOTES_BYTES_MAX:
+            return notes, not has_passed
+        part = span._replace(after=max(0, upto - access.limits.timeline_page_notes_max), upto=upto)
+        bodies = [body async for run in access.runs(part) for body in run.bodies]
+        some = [unpack_note(body) for body in bodies if body]
+        notes += some
+        upto, size_bytes = part.after, size_bytes + sum(len(body) for body in bodies if body)
+        failed = [one for one in some if one.kind == NoteKind.FAILED]
+        deleted |= {one.seq for one in failed if page.is_deleted(one)}
+        earlier += has_passed * len(some)
+        has_passed = has_passed or len(deleted) > page.room or any(_precedes(one, page) for one in some)
+        has_origins = origin_us == math.inf or any(one.continuation.failed_us <= origin_us for one in failed)
+        is_at_end = not bodies or any(not one.is_kept(now_us) for one in failed)
+        if is_at_end or (has_passed and (has_origins or earlier >= EARLIER_NOTES_MAX)):
+            break
+    return notes, False
+
+
+def _precedes(note: FailureNote, page: PageBounds) -> bool:
+    """Return whether the note is about a call that has ended before the page's first call."""
+    if page.has_start or note.kind not in (NoteKind.FAILED, NoteKind.SETTLED, NoteKind.CANCELLED):  # Others may come late.
+        return False
+    first = page.messages[0]
+    return note.seq < first.seq if note.seq else note.continuation.failed_us < first.stored_at_us
+
+
+def _selected(actor: ActorFailures, page: PageBounds, continuations: Mapping[int, Continuation], cursor: int) -> PageFailures:
+    """Return the page's failures without their work."""
+
+    def kept(note: FailureNote) -> KeptFailure:
+        return KeptFailure(note, actor.next_seq(note))
+
+    notes = [actor.by_time[key] for key in sorted(actor.by_time)]
+    deleted = [*filter(page.is_deleted, notes)]
+    shown = deleted[max(0, len(deleted) - page.room) :]
+    older = None if len(shown) == len(deleted) else shown[0].seq if shown else min(page.first_seq, cursor + 1)
+    first_us = page.messages[0].stored_at_us if page.messages else page.next_us
+    since_us = 0 if page.has_start and older is None else min([first_us, *(one.continuation.failed_us for one in shown)])
+    newer = [one for one in notes if (page.before or math.inf) <= one.seq < page.first_seq]
+    until_us = min([page.next_us, *(one.continuation.failed_us for one in newer)])
+    timers = [one for one in notes if not one.seq and since_us <= one.continuation.at_us < until_us]
+    origins = {seq: actor.by_time.get((one.failed_seq, one.failed_us)) for seq, one in continuations.items()}
+    return PageFailures(
+        of_messages={one.seq: kept(note) for one in page.messages if (note := actor.failure_of(one.seq)) is not None},
+        of_deleted=[*map(kept, shown)],
+        of_timers=[*map(kept, timers[-page.limit :])],
+        inherited={seq: kept(note) for seq, note in origins.items() if note is not None},
+        firings={firing_of(one) for one in notes if not one.seq},
+        older=older,
+        has_more=len(timers) > page.limit,
+    )
+
+
+def _settled_by(notes: Iterable[FailureNote], continuations: Mapping[int, Continuation]) -> dict[int, FailureNote]:
+    settled = sorted((one for one in notes if one.kind == NoteKind.SETTLED), key=lambda one: -one.seq)
+    first = {one.continuation.origin: one for one in settled}
+    return {seq: note for seq, one in continuations.items() if (note := first.get(one.origin)) is not None and note.seq < seq}
+
+
+def _work_bytes(note: FailureNote) -> int:
+    return manifest_of(note.work).cost_bytes
+
+
+async def _completed(
+    access: PartitionAccess, names: GroupSessionNames, actor: ActorFailures, failures: PageFailures, bytes_max: int
+) -> PageFailures:
+    """Add which failures are closed, and as much work as fits, the smallest first. A manifest identifies the work."""
+    every = *failures.of_messages.values(), *failures.of_deleted, *failures.of_timers, *failures.inherited.values()
+    notes = {(one.note.shelf, one.note.work): one.note for one in every}
+    by_size = sorted(notes.values(), key=_work_bytes)
+    wanted = by_size[: bisect_right([*accumulate(map(_work_bytes, by_size))], bytes_max)]
+    works: dict[tuple[Shelf, bytes], FailedWork | None] = {}
+    for at in range(0, len(wanted), WORKS_AT_ONCE_MAX):
+        some = wanted[at : at + WORKS_AT_ONCE_MAX]
+        found = await asyncio.gather(*(read_work(access, names, actor.session, note) for note in some))
+        works |= {(note.shelf, note.work): work for note, work in zip(some, found, strict=True)}
+    parents, unresumed = Parents(access.parts), [one.note for one in every if one.resumed_as is None]
+    await parents.read(unresumed)
+    closed = {note.continuation for note in unresumed if await parents.is_closed(actor, note)}
+
+    def whole(one: KeptFailure) -> KeptFailure:
+        key = one.note.shelf, one.note.work
+        return one._replace(work=works.get(key), is_too_large=key not in works, is_closed=one.note.continuation in closed)
+
+    return failures._replace(
+        of_messages={seq: whole(one) for seq, one in failures.of_messages.items()},
+        of_deleted=[*map(whole, failures.of_deleted)],
+        of_timers=[*map(whole, failures.of_timers)],
+        inherited={seq: whole(one) for seq, one in failures.inherited.items()},
+    )
 
 
 class Page(NamedTuple):

@@ -3,8 +3,9 @@
 1. A result never changes, and the called actor keeps it. So the handler may see it before it is committed. Of a large result,
    the journal has only the reference, and each attempt reads the value.
 2. If this code cannot read a result, it cannot continue the event.
-3. If a call fails, and the attempt then fails without having acted on that, the next attempt continues it (``continuing``).
-   That does not apply if it was cancelled or stopped. A failure on which the handler has acted is closed.
+3. If a call fails, and the attempt then fails without having acted on that, the next attempt continues it
+   (``replay.continuing``). That does not apply if it was cancelled or stopped. A failure on which the handler has acted is
+   closed.
 4. A started call has the same record as an awaited one, so a deploy may turn one into the other. Its chain is empty, because
    nothing need wait for it.
 5. The handler never gets the error of a lost call (``calls.continuations``). Only the operator lets it make that call again.
@@ -18,7 +19,7 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import CallTimeout, NoResult, UsageError
 from trilogue.actors.protocol.format.handler_sessions import STOPPED_OUTCOME
-from trilogue.client.calls.child_handle import StoredCall
+from trilogue.client.calls.one_way import StoredCall
 from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.commits.calls.call_messages import OutgoingCall
 from trilogue.commits.calls.continuations import FailedChild, continuation_in, is_lost, unpack_continuation
@@ -36,14 +37,11 @@ from trilogue.commits.calls.outcomes import (
 )
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.caught import OpenFailure
-from trilogue.durable.replay.children.continuing import as_recorded, note_interruption, voiding
-from trilogue.durable.replay.children.giving_up import GivenUpCalls
-from trilogue.durable.replay.children.host import AwaitingHost
-from trilogue.durable.replay.children.issuing import AssumedCall, CallIssuer, check_chain
-from trilogue.durable.replay.children.stops import ChildStops
-from trilogue.durable.replay.children.turns import CallTurns
+from trilogue.durable.replay.children.giving_up import ChildStops, GivenUpCalls
+from trilogue.durable.replay.children.issuing import AssumedCall, AwaitingHost, CallIssuer, CallTurns, check_chain
+from trilogue.durable.replay.continuing import as_recorded, note_interruption, voiding
 from trilogue.durable.replay.journal import JournalEntry, Kind, Subject
-from trilogue.durable.replay.journal_ends import end_of
+from trilogue.durable.replay.recorder import end_of
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.replay.stalls import PATIENCE_S
 from trilogue.durable.replay.step_runs import cancel_again
@@ -104,7 +102,7 @@ class AwaitedCalls:
         return [self._unclosed.pop(one) for one in [*self._unclosed] if one in caught or one not in attempt.failures]
 
     def journal_end(self, room_bytes: int) -> Sequence[Any]:
-        """Return what the commit of a handler that has returned keeps of the journal (``journal_ends``)."""
+        """Return what the commit of a handler that has returned keeps of the journal (``replay.recorder``)."""
         return end_of(self._journal, self._attempt.committed, room_bytes, self.turns.known_seq)
 
     def take_collected(self) -> list[FailedChild]:

@@ -1,11 +1,16 @@
 """What one attempt does with the handles of calls (`ChildHandle`). Rules:
 
-1. A signal, a stop and a question about a call are steps. Their names (``handle_uses``) contain the seq of the run for which
+1. A signal, a stop and a question about a call are steps. Their names (``handles``) contain the seq of the run for which
    they were first recorded. A signal that a failed call has not kept is sent again, with its key, when that call is continued.
 2. A step may run twice, so a signal has a key that all attempts share. An actor remembers only its last keys, so the signals
    to one actor take turns, and each is recorded before the next one is sent.
 3. The outcome of a call that another event has made is recorded like a step's. Its call is never cancelled or made again.
 4. The waits for one result take turns, because they share its record.
+
+Names the steps through which one attempt uses the handles of calls.
+
+A *use* is a signal, a stop or a question. It finds its recorded step as a call finds its record (``replay.matching``), among
+the uses with the same verb for the same call. A signal's value is its argument, and its key is its name.
 """
 
 import asyncio
@@ -16,20 +21,46 @@ from typing import Any
 
 from trilogue.actors.protocol.errors import NoResult
 from trilogue.client.calls.caller import Caller
-from trilogue.client.calls.child_handle import StoredCall
+from trilogue.client.calls.one_way import StoredCall
 from trilogue.commits.calls.call_messages import OutgoingCall, OutgoingSignal
 from trilogue.commits.calls.outcomes import LARGE, is_error
 from trilogue.commits.commit import pack, unpack
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.children.awaited_calls import AwaitedCalls, label_of
-from trilogue.durable.replay.children.continuing import recorded_seq
-from trilogue.durable.replay.children.handle_uses import HandleUses
-from trilogue.durable.replay.children.host import AwaitingHost
-from trilogue.durable.replay.children.issuing import check_chain
-from trilogue.durable.replay.journal import CallJournal, JournalEntry, Kind, StepResult
+from trilogue.durable.replay.children.issuing import AwaitingHost, check_chain
+from trilogue.durable.replay.continuing import recorded_seq
+from trilogue.durable.replay.journal import CallJournal, CallRecord, JournalEntry, Kind, StepResult
+from trilogue.durable.replay.matching import call_record, record_for, wanted_for
 from trilogue.durable.replay.once import OwnWork, perform
-from trilogue.durable.replay.replay_order import BranchRequest
-from trilogue.durable.replay.shared_work import SharedWork
+from trilogue.durable.replay.replay_order import BranchRequest, SharedWork
+
+
+class HandleUses:
+    """The recorded uses, and the names of the new ones."""
+
+    def __init__(self, attempt: Attempt) -> None:
+        self._attempt = attempt
+        self._counts = Counter[str]()
+        self._lookup, journal = attempt.premises.lookup, attempt.journal
+        for name in journal.requested:
+            if (used := journal.get(Kind.USED, name)) is not None:
+                self._lookup.add(record_for(name, CallRecord(*used.value[: len(CallRecord._fields)])))
+
+    async def step_for(self, what: str, value: bytes | None = None, key: str | None = None) -> str:
+        """Return the name of the step for a use. `what` describes its verb and its call."""
+        attempt = self._attempt
+        call = call_record("", what, {} if value is None else {"value": value}, attempt.branches.current().id, key or "")
+        call = call._replace(preview=f"`{what}` with {call.preview}" if call.preview else f"`{what}`")
+        if (record := await attempt.find(wanted_for(call))) is not None:
+            return str(record.subject)
+        while (name := self._numbered(what)) in self._lookup.records:
+            pass
+        attempt.recorder.add(JournalEntry(Kind.USED, name, 0, call))
+        return name
+
+    def _numbered(self, what: str) -> str:
+        self._counts[what] += 1
+        return what if self._counts[what] == 1 else f"{what} (number {self._counts[what]})"
 
 
 class HandleSteps:

@@ -6,7 +6,7 @@
 3. An outcome that retention has deleted is read from the ``bookkeeping.kept_outcomes``.
 4. A call that is given up is cancelled, or gets a stop.
 5. The default timeout ends only when two *looks* in a row have found the called actor stuck at the same call, without being
-   queued (``queued_calls``) in between. Looks are half a timeout apart, or more while the call itself is the queued one.
+   queued (``sleeping_calls``) in between. Looks are half a timeout apart, or more while the call itself is the queued one.
    An actor that is working, or awaits one that is, is not stuck (``sleeping_calls``, rule 6).
 6. A call that another event has made is never cancelled. So if two looks find its actor in a cycle, the worker warns.
 7. If a call has failed, and was resumed, its outcome is that of its present run (``commit_io.kept_failures``). A continuation
@@ -39,10 +39,10 @@ from trilogue.commits.calls.continuations import continuable, is_lost
 from trilogue.commits.calls.outcomes import SKIPPED_OUTCOME, Cancellation, cancelled_outcome, is_cancellation, is_error
 from trilogue.commits.commit import SIGNALLED, GroupSessionNames, HandlerCommit
 from trilogue.commits.commit_codec import commit_of
-from trilogue.durable.bookkeeping.failures.failure_eviction import Warn
+from trilogue.durable.bookkeeping.failure_eviction import Warn
 from trilogue.durable.bookkeeping.kept_outcomes import find_kept, of_chain
 from trilogue.durable.catalogue.entries import catalogue_of, owner_of
-from trilogue.durable.replay.children.host import StopOutcome
+from trilogue.durable.replay.children.issuing import StopOutcome
 from trilogue.durable.workers.awaiting.sleeping_calls import ActorLook, look_at_actors
 
 CANCEL_AGAIN_S: Final = 1.0

@@ -6,10 +6,12 @@
 3. If a journal or a commit cannot be read within the bounds, the event does not count as sleeping.
 4. An event makes *progress* when it wakes, when a step returns, and when an awaited call begins, ends or makes progress.
    Of many awaited actors, only the first are asked, unless all of those sleep.
-5. The time in which an event, or an actor that it awaits, is queued (``queued_calls``) counts as progress.
+5. The time in which an event, or an actor that it awaits, is queued (``sleeping_calls``) counts as progress.
 6. An event is *working* if a connected worker runs it or could begin it, and it has an open step or awaits nothing. That is
    not progress, but it keeps calls from timing out behind the event, and behind those that await it (``wait_graph``).
    So does an event that waits for other code, because a deploy must end no call.
+
+Finds the sessions whose next event is *queued*: it waits only for its turn on a worker, a permit or a named limit.
 """
 
 import asyncio
@@ -20,21 +22,24 @@ from itertools import islice
 from typing import Final, NamedTuple, TypedDict
 
 from trilogue.actors.protocol.errors import Forbidden
+from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.client.commit_io import chunk_io
 from trilogue.client.commit_io.partition_io import PartitionAccess, read_limits
 from trilogue.commits.chunked_log import manifest_of
 from trilogue.commits.commit import NO_LOGS, Claim, HandlerCommit, listed_seqs, unpack
 from trilogue.commits.long_calls import LISTED_NAMES_MAX
-from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, each_commit
+from trilogue.durable.bookkeeping.checkpoints import checkpoint_of
+from trilogue.durable.bookkeeping.session_lists import PAGE_SESSIONS, each_commit
 from trilogue.durable.catalogue.entries import CATALOGUE, Catalogue
-from trilogue.durable.replay.inline_form import journal_of
 from trilogue.durable.replay.journal import CallJournal, Kind
-from trilogue.durable.replay.matching.waits import wait_named_by
-from trilogue.durable.workers.awaiting.queued_calls import Served, served_among
-from trilogue.durable.workers.rules.long_calls import is_due
+from trilogue.durable.replay.matching import wait_named_by
+from trilogue.durable.replay.recorder import journal_of
+from trilogue.durable.workers.rules.next_commits import is_due
 from trilogue.durable.workers.rules.wait_graph import WaitGraph
 
+BLOCKED_WORKER_S: Final = 30
+"""A worker that one call has blocked for this long gives nobody a turn."""
 JOURNALS_AT_ONCE_MAX: Final = 16
 GROWING_US: Final = 3_000_000
 GROWING_JOURNAL_BYTES_MAX: Final = 256 << 10
@@ -43,6 +48,44 @@ LARGE_JOURNAL_QUIET_US: Final = 30_000_000
 """A journal beyond `sleep_journal_bytes_max` is read only for rule 6, and only after this long without progress."""
 FURTHER_ROUNDS_MAX: Final = 128
 ROUND_ACTORS_MAX: Final = 1_000
+
+
+class Served(NamedTuple):
+    """The next event of a session, which a worker runs or could begin."""
+
+    is_claimed: bool
+    is_blocked: bool  # Whether a call has blocked one of the partition's workers for `BLOCKED_WORKER_S`.
+
+
+async def served_among(
+    access: PartitionAccess, group: str, commits: Mapping[str, HandlerCommit], now_us: int
+) -> tuple[dict[str, Served], set[str]]:
+    """Return the sessions of one partition whose next event a worker runs or could begin.
+
+    Also return those whose class some of the group's running workers lack, as during a deploy.
+    """
+    try:
+        workers, blocking = await access.workers_and_blocking_calls(group)
+        [(_, body)] = await access.newest([access.names_of(group).checkpoints])
+    except Forbidden:
+        return {}, set()
+    if not workers:
+        return {}, set()
+    is_blocked = any(one["for_s"] >= BLOCKED_WORKER_S for one in blocking)
+    patterns = checkpoint_of(body, now_us).patterns
+
+    def may_begin(commit: HandlerCommit) -> bool:
+        if commit.parked is not None and commit.claim is None:
+            return 0 < commit.parked.retry_us <= now_us
+        return commit.suspension is None or is_due(commit, now_us)
+
+    unknown = {session for session in commits if not any(matches(session, pattern) for pattern in patterns)}
+    served = {
+        session: Served(commit.claim is not None and commit.claim.worker in workers, is_blocked)
+        for session, commit in commits.items()
+        if may_begin(commit) and session not in unknown
+    }
+    return served, unknown
 
 
 class WaitStatus(TypedDict):

@@ -20,32 +20,29 @@ from trilogue.commits.calls.call_messages import OutgoingCall
 from trilogue.commits.calls.large_values import ValueRef
 from trilogue.commits.calls.schedules import PastRuns
 from trilogue.durable.call_machine import RUNNING, CallPhase
-from trilogue.durable.handlers.call_start import NO_START, CallStart
 from trilogue.durable.handlers.context import Context
 from trilogue.durable.handlers.emitting import Emitter
-from trilogue.durable.handlers.running_call import UnreadablePart
+from trilogue.durable.handlers.running_call import NO_START, CallStart, UnreadablePart
 from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.branches import Branch
 from trilogue.durable.replay.children.awaited_calls import AwaitedCalls
 from trilogue.durable.replay.children.handles import HandleSteps
+from trilogue.durable.replay.code_changes import Patches, patching_code_of
 from trilogue.durable.replay.journal import Kind
 from trilogue.durable.replay.loop_hooks import Scope
 from trilogue.durable.replay.once import Steps
-from trilogue.durable.replay.patches import Patches, patching_code_of
 from trilogue.durable.replay.recorder import Recorder
 from trilogue.durable.replay.step_runs import RetryListener, StepRun
 from trilogue.durable.replay.waits import WaitRunner
 from trilogue.durable.states import changed_fields, constant_new_state
-from trilogue.durable.workers.awaiting.stop_holds import StopHolds
-from trilogue.durable.workers.calls.event_keys import EventKeys
-from trilogue.durable.workers.calls.event_requests import EventRequests
+from trilogue.durable.workers.awaiting.left_children import StopHolds
+from trilogue.durable.workers.calls.event_requests import EventKeys, EventRequests, HeldUndoing
 from trilogue.durable.workers.calls.event_writers import EventWriters
-from trilogue.durable.workers.calls.lost_work import HeldUndoing
 from trilogue.durable.workers.calls.worker_services import Host
-from trilogue.durable.workers.failures.child_stalls import ChildStalls, awaits_repetition
+from trilogue.durable.workers.failure_reports import ChildStalls, awaits_repetition
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming
-from trilogue.durable.workers.rules.imports import repeating_text
-from trilogue.durable.workers.values.value_transfers import ValueRead
+from trilogue.durable.workers.rules.pending_events import repeating_text
+from trilogue.durable.workers.value_transfers import ValueRead
 from trilogue.values.comparing.surroundings import Surroundings
 
 STOP_LOOK_S: Final = 0.02
@@ -329,7 +326,7 @@ class CallServices(EventKeys):
         """See `AwaitingHost`."""
         return self.host.read_value(self.handled, ValueRead(call.session, ref, ValueStore.read))
 
-    # ------------------------------------------------------------------ holds (``stop_holds``)
+    # ------------------------------------------------------------------ holds (``awaiting.left_children``)
 
     def hold_awaited(self) -> None:
         """See `AwaitingHost`."""

@@ -1,8 +1,13 @@
-"""Runs a partition's handler calls in asyncio tasks, with their timeouts and claims."""
+"""Runs a partition's handler calls in asyncio tasks, with their timeouts and claims.
+
+Keeps apart the calls that are suspected of killing workers (``rules.pending_events``).
+"""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
+from typing import Final
 
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.commit_io.forgetting import running_session
@@ -12,24 +17,62 @@ from trilogue.durable.replay.attempt_timeouts import AttemptTimeout
 from trilogue.durable.replay.loop_hooks import Scope
 from trilogue.durable.replay.step_runs import interrupt
 from trilogue.durable.task_machine import Suspicion, TaskInput
-from trilogue.durable.workers.awaiting.stop_holds import first_chain_of, is_settled
-from trilogue.durable.workers.calls.call_places import CallPlaces
-from trilogue.durable.workers.calls.call_table import CallHost, CallTable, SupervisedCall
-from trilogue.durable.workers.calls.call_waits import CallWaits
-from trilogue.durable.workers.calls.hand_overs import HAND_OVER_S, HandOvers
+from trilogue.durable.workers.awaiting.left_children import first_chain_of, is_settled
+from trilogue.durable.workers.calls.call_table import CallHost, CallPlaces, CallTable, SupervisedCall
+from trilogue.durable.workers.calls.call_waits import HAND_OVER_S, CallWaits, HandOvers, Lending, LimitWaits, Suspensions
 from trilogue.durable.workers.calls.handler_call import HandlerCall
 from trilogue.durable.workers.calls.handler_tasks import CALL_TASK, note_task
-from trilogue.durable.workers.calls.isolation import Isolation
-from trilogue.durable.workers.calls.lending import Lending
-from trilogue.durable.workers.calls.limit_waits import LimitWaits
-from trilogue.durable.workers.calls.suspensions import Suspensions
-from trilogue.durable.workers.limits.permits import Permit
-from trilogue.durable.workers.limits.places import AwaitedPool
+from trilogue.durable.workers.permits import AwaitedPool, Permit
 from trilogue.durable.workers.rules.dispatcher import Dispatcher
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, Claiming, HandledSession
-from trilogue.durable.workers.rules.scheduling.parties import NO_PATH, PartyLoad, TurnPath
-from trilogue.durable.workers.rules.scheduling.pools import PlaceTicket
-from trilogue.durable.workers.values.value_transfers import ValueRead
+from trilogue.durable.workers.rules.parties import NO_PATH, PartyLoad, PlaceTicket, TurnPath
+from trilogue.durable.workers.rules.pending_events import DEATHS_MAX
+from trilogue.durable.workers.value_transfers import ValueRead
+
+SUSPECTS_AT_ONCE_MAX: Final = 32
+ISOLATION_S_MAX: Final = 30.0
+
+
+class Isolation:
+    """Limits the concurrency of calls that are suspected of killing workers, so that a crash is not blamed on other sessions.
+
+    After `DEATHS_MAX - 2` worker deaths, a few such calls run at a time. After `DEATHS_MAX - 1` deaths, the call runs alone.
+    """
+
+    def __init__(self) -> None:
+        self._few = asyncio.Semaphore(SUSPECTS_AT_ONCE_MAX)
+        self._entrance = asyncio.Lock()
+        self._inside = 0
+        self._is_empty = asyncio.Event()
+        self._is_empty.set()
+
+    @contextlib.asynccontextmanager
+    async def slot(self, deaths: int) -> AsyncIterator[Callable[[], None]]:
+        """Hold a slot during the `async with` block, or until the yielded function is called.
+
+        The slot is released after `ISOLATION_S_MAX` at the latest, so that a hung call does not block other calls.
+        """
+        with contextlib.ExitStack() as held:
+            if deaths == DEATHS_MAX - 2:
+                await self._few.acquire()
+                held.callback(self._few.release)
+            if deaths == DEATHS_MAX - 1:
+                await self._entrance.acquire()
+                held.callback(self._entrance.release)
+                await self._is_empty.wait()
+            else:
+                async with self._entrance:
+                    self._count(1)
+                    held.callback(self._count, -1)
+            held.callback(asyncio.get_running_loop().call_later(ISOLATION_S_MAX, held.close).cancel)
+            yield held.close
+
+    def _count(self, change: int) -> None:
+        self._inside += change
+        if self._inside:
+            self._is_empty.clear()
+        else:
+            self._is_empty.set()
 
 
 class RunningCalls:

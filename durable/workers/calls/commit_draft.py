@@ -12,7 +12,7 @@ from trilogue.durable.handlers.event import Event
 from trilogue.durable.handlers.running_call import MethodRunner
 from trilogue.durable.handlers.timer_table import TimerTable
 from trilogue.durable.replay.call_values import CallValues
-from trilogue.durable.replay.children.turns import bytes_of_send
+from trilogue.durable.replay.children.issuing import bytes_of_send
 from trilogue.durable.states import long_fields
 from trilogue.durable.workers.calls.worker_services import Host
 from trilogue.durable.workers.rules.effects import CallHandlerEffect
@@ -94,7 +94,7 @@ class CommitDraft:
         self._done_state = state
         self._done_forgets = self.forgets
         if self.sends:
-            if self.runner is None or not is_imported_id(self.sender_id):  # ``imports``, rule 2
+            if self.runner is None or not is_imported_id(self.sender_id):  # ``rules.pending_events``, rule 2
                 self._leave(self.sends)
             self.sends = []
         if timers.is_used:

@@ -1,40 +1,117 @@
 """The attempt at an event that makes requests, as its ``handler_call`` sees it: its steps, awaited calls, waits and stop.
 
 A call has at most one, because it ends after such an event. Most calls have none.
+
+Finds the key and the seed of a call's current event, under the rules of ``handlers.keys``.
+
+Finds the work that an event has asked for, but that its end would lose. The event then fails with `UsageError`.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property
 from itertools import filterfalse, islice
 from operator import attrgetter
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
-from trilogue.actors.protocol.errors import MessageTooLarge
+from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.actors.protocol.format.call_standing import OpenWaits
+from trilogue.actors.protocol.format.setbacks import NO_SETBACKS, Setbacks
+from trilogue.actors.protocol.ids import is_imported_id
+from trilogue.commits.calls.call_messages import Arguments, CallMessage, cause_of_call, setting_of_timer
 from trilogue.commits.calls.continuations import Continuation
 from trilogue.commits.commit import pack
 from trilogue.commits.long_calls import LISTED_NAMES_MAX
 from trilogue.durable.call_machine import CallPhase
-from trilogue.durable.handlers.call_start import NO_START, CallStart, start_of
 from trilogue.durable.handlers.event import Event, EventWithHeaders
+from trilogue.durable.handlers.keys import SendCauses, call_key, position_of
+from trilogue.durable.handlers.running_call import NO_START, CallStart, start_of
 from trilogue.durable.replay.attempt import Attempt, AttemptHost
+from trilogue.durable.replay.branches import Branch, Branches
 from trilogue.durable.replay.call_values import Send
 from trilogue.durable.replay.children.awaited_calls import AwaitedCalls
 from trilogue.durable.replay.children.handles import HandleSteps
-from trilogue.durable.replay.children.host import AwaitingHost
-from trilogue.durable.replay.former_names import FormerNames
+from trilogue.durable.replay.children.issuing import AwaitingHost
+from trilogue.durable.replay.code_changes import FormerNames
 from trilogue.durable.replay.journal import JournalEntry, KeptMessage, Kind, Subject
-from trilogue.durable.replay.journal_ends import end_of
 from trilogue.durable.replay.once import Steps
-from trilogue.durable.replay.step_runs import StepRun
+from trilogue.durable.replay.recorder import end_of
+from trilogue.durable.replay.step_runs import StepRun, interrupt, is_task_cancelled
 from trilogue.durable.replay.stopping import Stop
 from trilogue.durable.replay.waits import WaitRunner
-from trilogue.durable.workers.calls.lost_work import check_tasks
+from trilogue.durable.workers.calls.commit_draft import CommitDraft
 from trilogue.durable.workers.calls.worker_services import StepServices
-from trilogue.durable.workers.failures.step_failures import FailuresHost, StepFailures
+from trilogue.durable.workers.failure_reports import FailuresHost, StepFailures
 from trilogue.values.comparing.surroundings import Surroundings
+
+
+class HeldUndoing(NamedTuple):
+    """Something that takes effect only with the event's commit, and that the handler has asked for while it handled `error`."""
+
+    error: BaseException
+    what: str
+    send: object | None  # None for a timer.
+
+
+def check_tasks(branches: Branches) -> None:
+    """Cancel the tasks that the handler's own code has left running at its return, and raise `UsageError` if there are any."""
+    if left := [one.task for one in branches.by_task.values() if one.task is not None and _is_left(one, branches)]:
+        name = _name_of(left[0])
+        for task in left:
+            interrupt(task)
+        advice = "await it or cancel it. Work that should go on belongs in a one-way call, or in a resource"
+        raise UsageError(f"the task {name} is still running at the handler's return, so its work would be lost: {advice}")
+
+
+def _is_left(branch: Branch, branches: Branches) -> bool:
+    if not branch.is_own or branch.task is None or branch.task.done():
+        return False
+    lineage = [one for one in branch.lineage() if one.parent is not None]
+    is_cancelled = any(one.task is not None and (one.task.cancelled() or is_task_cancelled(one.task)) for one in lineage)
+    return not is_cancelled and all(one.born > branches.excused_ticks for one in lineage)
+
+
+def _name_of(task: asyncio.Task[Any]) -> str:
+    work = task.get_coro()
+    return str(getattr(work, "__qualname__", None) or repr(work))
+
+
+def lost_undoing(
+    error: BaseException,
+    undoings: Sequence[HeldUndoing],
+    held: Sequence[object],
+    discarded: Sequence[tuple[str, BaseException | None]],
+    outer: BaseException | None,
+) -> UsageError | None:
+    """Return the mistake of a handler that has reacted to an error in vain, because it has then raised `error`.
+
+    `held` has the sends that have not left. `outer` is what the program was handling before the handler began.
+    """
+    causes = {id(one) for one in _within(error, set())} - {id(outer)}
+
+    def is_behind(handled: BaseException | None) -> bool:  # Each cancelled task has an error of its own.
+        return id(handled) in causes or (isinstance(handled, asyncio.CancelledError) and handled is not outer)
+
+    sends = {*map(id, held)}
+    texts = [text for text, handled in discarded if is_behind(handled)]
+    for handled, what, send in undoings:
+        if is_behind(handled) and (send is None or id(send) in sends):
+            advice = "await a call or a step instead, or return instead of raising"
+            texts.append(f"{what} reacts to {type(handled).__name__}, but the handler then raises, which discards it: {advice}")
+    if not texts:
+        return None
+    mistake = UsageError(texts[0])
+    mistake.__context__ = error
+    return mistake
+
+
+def _within(error: BaseException | None, seen: set[int]) -> Iterator[BaseException]:
+    if error is not None and id(error) not in seen:
+        seen.add(id(error))
+        yield error
+        for one in (error.__cause__, error.__context__, *(error.exceptions if isinstance(error, BaseExceptionGroup) else ())):
+            yield from _within(one, seen)
 
 
 class RequestsHost(AttemptHost, AwaitingHost, FailuresHost, Protocol):
@@ -171,7 +248,7 @@ class EventRequests:
 
     @property
     def recorded_start(self) -> CallStart:
-        """What the journal has of the event's start (``call_start``)."""
+        """What the journal has of the event's start (``handlers.running_call``)."""
         entry = self.attempt.journal.get(Kind.STARTED, "")
         return NO_START if entry is None else start_of(entry.value)
 
@@ -193,7 +270,7 @@ class EventRequests:
                 self.attempt.recorder.add(JournalEntry(Kind.STARTED, "", 0, start.stored()), is_decisive=is_decisive)
 
     def journal_end(self, room_bytes: int) -> Sequence[Any]:
-        """Return what the commit of a handler that has returned keeps of the journal (``journal_ends``)."""
+        """Return what the commit of a handler that has returned keeps of the journal (``replay.recorder``)."""
         end, attempt = () if self.awaited is None else self.awaited.journal_end(room_bytes), self.attempt
         if end or attempt.patches is None or not attempt.patches.has_new_answer:
             return end
@@ -208,7 +285,7 @@ class EventRequests:
             raise self.attempt.ask_choice(reason)
 
     def copy_message(self) -> bool:
-        """Add the event's message to the journal (``long_calls``, rule 37). Return whether it was added."""
+        """Add the event's message to the journal (``rules.next_commits``, rule 37). Return whether it was added."""
         event, recorder = self._host.event, self.attempt.recorder
         if event.timer or recorder.journal.get(Kind.MESSAGE, "") is not None:
             return False
@@ -331,3 +408,86 @@ class EventRequests:
                 text = f"it cannot enter step {outer[branch]!r} again, so nothing in that has undone step {entry.subject!r}"
                 self.attempt.cannot_compensate(f"{text}: compensate in the method, and not in a step's function")
                 return
+
+
+class EventKeys(CommitDraft):
+    """The keys' part of `CallServices`, which sets the attributes. `RunningCall` documents the public ones."""
+
+    __slots__ = ("_cause_user", "_is_use_new", "_requests", "_send_causes", "message", "origin", "own_sender", "start")
+
+    _cause_user: Event | None  # The last event whose method has used its cause.
+    _is_use_new: bool  # True until the journal has been told of that use.
+    _requests: EventRequests | None
+    _send_causes: SendCauses | None
+    message: CallMessage | None
+    origin: Continuation | None
+    own_sender: str
+    start: CallStart
+
+    def key_parts(self) -> tuple[int, int, int]:
+        """Return the current event's stamp, cause and salt. It keeps those of its first request."""
+        start = self.start
+        if self._requests is not None and self._requests.attempt.journal.requested:
+            return start.stamp_us, start.cause, start.salt
+        event, origin, setbacks, moved = self.event, self.origin, self.host.setbacks, self._effect.commit.moved
+        salt = self.host.salt
+        if moved is not None and 0 < (event if origin is None else origin).seq <= moved.upto:
+            setbacks, salt = Setbacks.of(moved.setbacks), moved.setbacks[2] if len(moved.setbacks) > 2 else 0
+        stamp_us = cause = 0
+        if origin is not None:
+            stamp_us, cause = max(0, origin.stamp_or_cause), max(0, -origin.stamp_or_cause)
+        elif not event.timer:
+            headers = event.packed_headers if type(event) is EventWithHeaders else b""
+            if self.message is not None and (self.message.cause or headers) and not start.cause:
+                cause = cause_of_call(self.message, self.sender_id, headers)
+        elif self.runner is not None:  # A plain handler's timer is never due in the past, so its time is as good as a stamp.
+            stamp_us, cause, _ = setting_of_timer(event.body)
+        if setbacks == NO_SETBACKS:
+            stamp_us = 0
+        elif not (origin or event).timer:
+            stamp_us = setbacks.stamp_of(event.at_us, is_imported=is_imported_id(self.sender_id))
+        cause = start.cause or cause
+        return start.stamp_us or stamp_us, cause, 0 if cause else start.salt or salt
+
+    def key(self) -> str:
+        """See `RunningCall`."""
+        self._use_cause()
+        stamp_us, cause, _ = self.key_parts()
+        return self._key(stamp_us, cause)
+
+    def position_key(self) -> str:
+        """See `RunningCall`."""
+        stamp_us, _, _ = self.key_parts()
+        return self._key(stamp_us, 0)
+
+    def seed(self, *, is_drawn_from: bool = False) -> str:
+        """See `RunningCall`."""
+        if is_drawn_from:
+            self._use_cause()
+        stamp_us, cause, salt = self.key_parts()
+        key = self._key(stamp_us, cause)
+        return key if cause else f"{key} {self.event.at_us}+{salt}" if salt else f"{key} {self.event.at_us}"
+
+    def cause_of_send(self, kind: int, session: str, method: str, arguments: Arguments) -> int:
+        """See `RunningCall`."""
+        if self._send_causes is None or self._send_causes.event is not self.event:
+            self._send_causes = SendCauses(self.event, self.seed())
+        return self._send_causes.next(kind, session, method, arguments)
+
+    def _key(self, stamp_us: int, cause: int) -> str:
+        place = f"c{cause:016x}" if cause else position_of(self.origin or self.event, stamp_us)
+        return call_key(self.own_sender, place, self.start.afresh_us)
+
+    def _use_cause(self) -> None:
+        """Note that the method gets a value that may derive from its cause (`CallStart.stored`). Any thread may call this."""
+        if self._cause_user is self.event or self.start.has_used_cause:
+            return
+        self._cause_user, self._is_use_new = self.event, True
+        attempt = None if self._requests is None else self._requests.attempt
+        if self.start.cause and attempt is not None and not attempt.is_straight and attempt.premises.unreached:
+            self.start = self.start._replace(cause=0)  # A worker that knows no causes has come here first.
+
+    def _record_use(self) -> None:
+        self._is_use_new = False
+        if self._requests is not None and (self.start.cause or self._requests.attempt.journal.requested):
+            self._requests.record_start()

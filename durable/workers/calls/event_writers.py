@@ -27,8 +27,7 @@ from trilogue.client.commit_io.event_reader import last_before, pages, record_at
 from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.commits.commit import GroupSessionNames
 from trilogue.commits.event_log import CountingEvents, EventGroup, EventRecord, events_of, record_of
-from trilogue.durable.handlers.emitting import Emitter, EmitterHost, event_bytes_max
-from trilogue.durable.handlers.event_ledger import Action, Ended, EventLedger
+from trilogue.durable.handlers.emitting import Action, Emitter, EmitterHost, Ended, EventLedger, event_bytes_max
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, Claiming, HandledSession
 from trilogue.durable.workers.rules.phases import Phase
 

@@ -10,7 +10,7 @@ A *call* runs a handler on one timer, or on the pending messages in order. It do
    already have run the step.
 5. A call takes no further message once it has run for `call_ms`, has run a step, has emitted, or has half filled a commit
    that has sends or results. It also ends before a message that was stored after a timer was due, when the session is
-   forgotten, and after an event that has changed a context variable (``call_variables``). A continuation or a message with
+   forgotten, and after an event that has changed a context variable (``handler_tasks``). A continuation or a message with
    large arguments begins a new call. An event that has used a large value or has left a task ends its call.
 6. An event fails only once its running steps have ended, so that a retry or a resumption does not repeat them. Only a stop
    or the attempt's timeout cancels them. Its callers meanwhile learn the error as a `Stall`. Unless a retry will await its
@@ -21,7 +21,7 @@ A *call* runs a handler on one timer, or on the pending messages in order. It do
    stopped event that cannot finish its compensation.
 9. An event that has not begun waits for other code too, if this code cannot read it or its state. But a client that waits, or
    that is restricted, gets the error instead, because it must not be able to park the session.
-10. An event fails with `UsageError` if its end would lose work that its handler has asked for (``lost_work``).
+10. An event fails with `UsageError` if its end would lose work that its handler has asked for (``event_requests``).
 """
 
 import asyncio
@@ -48,17 +48,14 @@ from trilogue.commits.calls.outcomes import failure_behind
 from trilogue.commits.commit import MESSAGE_CHARACTERS_MAX, ParkCause, Parked
 from trilogue.commits.failures import CallError
 from trilogue.durable.call_machine import RUNNING, CallPhase
-from trilogue.durable.handlers.call_start import NO_START
 from trilogue.durable.handlers.context import Context
 from trilogue.durable.handlers.event import Event, EventWithHeaders
-from trilogue.durable.handlers.running_call import UnreadablePart
+from trilogue.durable.handlers.running_call import NO_START, UnreadablePart
 from trilogue.durable.handlers.tracebacks import traceback_of
 from trilogue.durable.replay.attempt import Attempt, Superseded
-from trilogue.durable.replay.compensation import STOP_MESSAGE
-from trilogue.durable.replay.frames import release_frames
-from trilogue.durable.replay.half_done import ASKS_OWN_REFUSAL, has_done_work, is_own_refusal
-from trilogue.durable.replay.journal import Kind
-from trilogue.durable.replay.originals import revealed
+from trilogue.durable.replay.journal import ASKS_OWN_REFUSAL, Kind, has_done_work, is_own_refusal
+from trilogue.durable.replay.recorded_errors import release_frames, revealed
+from trilogue.durable.replay.stopping import STOP_MESSAGE
 from trilogue.durable.retries import (
     AWAITS_CODE,
     CannotCompensate,
@@ -69,16 +66,15 @@ from trilogue.durable.retries import (
     is_refusal,
 )
 from trilogue.durable.states import StateCodec, constant_new_state, dump_new_state
-from trilogue.durable.workers.awaiting.left_children import LeftChildren
-from trilogue.durable.workers.awaiting.stop_holds import StopHolds, chain_of
+from trilogue.durable.workers.awaiting.left_children import LeftChildren, StopHolds, chain_of
 from trilogue.durable.workers.calls.call_services import CallServices
-from trilogue.durable.workers.calls.call_variables import have_changed, isolate
+from trilogue.durable.workers.calls.event_requests import check_tasks, lost_undoing
 from trilogue.durable.workers.calls.event_writers import EventWriters, may_have_stale_events
-from trilogue.durable.workers.calls.lost_work import check_tasks, lost_undoing
+from trilogue.durable.workers.calls.handler_tasks import have_changed, isolate
 from trilogue.durable.workers.calls.worker_services import Host
-from trilogue.durable.workers.failures.step_failures import FIRST_REPORT_S
+from trilogue.durable.workers.failure_reports import FIRST_REPORT_S
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
-from trilogue.durable.workers.values.value_transfers import ValueRead
+from trilogue.durable.workers.value_transfers import ValueRead
 from trilogue.values.collections.base import is_unreadable_item
 from trilogue.values.exceptions import text_of
 from trilogue.values.large.size_bounds import FarTooLarge
@@ -250,7 +246,7 @@ class HandlerCall(CallServices):
             branches.expressions.release()
 
     def _prepare_event(self, context: Context, codec: StateCodec) -> None:
-        """Prepare an event that may make requests, so that all its attempts start from the same state (``call_start``)."""
+        """Prepare an event that may make requests, so that all its attempts start from the same state (`CallStart`)."""
         if (scope := self.scope) is not None:
             scope.branches = None
             scope.context = context

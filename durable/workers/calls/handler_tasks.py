@@ -1,7 +1,15 @@
-"""Knows the session of each task, and which tasks the user's own code has created."""
+"""Knows the session of each task, and which tasks the user's own code has created.
+
+Keeps what one event does to its context variables from reaching any other event.
+
+Each handler call runs in its own copy of the worker's variables. A task cannot change its context, and a variable cannot be
+unset, so a call ends after an event that has changed one.
+"""
 
 import asyncio
+import decimal
 import sys
+from contextvars import Context, copy_context
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -14,6 +22,9 @@ CALL_TASK: Final = "trilogue-call "
 """A task that runs a call has this name, followed by the session."""
 
 _sessions_of_children: Final = WeakKeyDictionary[asyncio.Task[Any], str]()
+_probe = Context()
+_probe.run(decimal.getcontext)
+_ARITHMETIC = next(iter(_probe), None)  # The variable of `decimal`. A build of Python can use thread-local storage instead.
 
 
 def session_of(task: asyncio.Task[Any]) -> str | None:
@@ -52,3 +63,23 @@ class PlainScope(Scope):
             advice = "write it as `async def`, and await the task"
             raise UsageError(f"the handler of {self.handled.session!r} has created a task that it cannot await: {advice}")
         return False
+
+
+def isolate(arithmetic: decimal.Context) -> Context:
+    """Begin an event, and return its variables. It gets a copy of `arithmetic`, because programs change that in place."""
+    decimal.setcontext(arithmetic.copy())
+    return copy_context()
+
+
+def isolate_arithmetic() -> None:
+    """Give the current variables their own `decimal` context. If they have none, `decimal` creates one on first use."""
+    if _ARITHMETIC is None or _ARITHMETIC.get(None) is not None:
+        decimal.setcontext(decimal.getcontext().copy())
+
+
+def have_changed(variables: Context) -> bool:
+    """Return whether a variable has another value than when `isolate` returned these."""
+    try:
+        return variables != copy_context()
+    except Exception:  # Values such as arrays cannot be compared. Unchanged ones never are.
+        return True

@@ -12,7 +12,7 @@ from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.calls import tracer
-from trilogue.client.calls.transfers import BUSY, LOST, RUN, STEP, TOKEN_BYTES, unpack_step
+from trilogue.client.calls.large_calls import BUSY, LOST, RUN, STEP, TOKEN_BYTES, unpack_step
 from trilogue.client.commit_io.partition_io import PartitionAccess, retry_forever
 from trilogue.commits.calls.call_messages import Party, kind_and_method
 from trilogue.commits.calls.outcomes import describe_error
@@ -21,14 +21,11 @@ from trilogue.commits.commit import GroupSessionNames
 from trilogue.commits.commit_codec import commit_of
 from trilogue.durable.handlers.group import Group, Handler
 from trilogue.durable.handlers.resources import Resources
-from trilogue.durable.workers.calls.call_variables import isolate
-from trilogue.durable.workers.calls.handler_tasks import CALL_TASK
-from trilogue.durable.workers.limits.permits import Permits
-from trilogue.durable.workers.limits.places import AwaitedPool
-from trilogue.durable.workers.rules.imports import awaits_decision
-from trilogue.durable.workers.rules.scheduling.scheduler import pool_with_reserves
-from trilogue.durable.workers.values.held_values import HeldValues
-from trilogue.durable.workers.values.state_loader import StateLoader
+from trilogue.durable.workers.calls.handler_tasks import CALL_TASK, isolate
+from trilogue.durable.workers.permits import AwaitedPool, Permits
+from trilogue.durable.workers.rules.pending_events import awaits_decision
+from trilogue.durable.workers.rules.scheduler import pool_with_reserves
+from trilogue.durable.workers.value_transfers import HeldValues, StateLoader
 from trilogue.values.collections.references import State
 from trilogue.values.value_format import VALUE_BYTES_MAX, over_limit_text
 

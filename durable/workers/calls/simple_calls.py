@@ -16,8 +16,8 @@ from trilogue.commits.calls.call_messages import CALL, unpack_call
 from trilogue.durable.replay.call_values import ValueWrite
 from trilogue.durable.states import StateCodec
 from trilogue.durable.workers.calls.call_table import CallHost
-from trilogue.durable.workers.calls.call_variables import isolate_arithmetic
 from trilogue.durable.workers.calls.handler_call import HandlerCall
+from trilogue.durable.workers.calls.handler_tasks import isolate_arithmetic
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult
 from trilogue.values.collections.base import is_unreadable_item
 from trilogue.values.collections.references import State

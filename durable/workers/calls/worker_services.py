@@ -11,10 +11,10 @@ from trilogue.actors.protocol.messages import Message
 from trilogue.client.calls.early_results import Listening
 from trilogue.commits.calls.call_messages import OutgoingCall
 from trilogue.durable.handlers.resources import Resources
-from trilogue.durable.replay.children.host import CalledActors
+from trilogue.durable.replay.children.issuing import CalledActors
 from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.workers.rules.effects import CallResult, HandledSession
-from trilogue.durable.workers.values.value_transfers import ValueRead
+from trilogue.durable.workers.value_transfers import ValueRead
 
 
 class StepServices(Protocol):

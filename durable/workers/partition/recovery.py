@@ -5,11 +5,18 @@ handled. So a worker that finds a mark on a gained share knows that its predeces
 session before the handler runs (`set_careful`). If the worker crashes, the claim shows which session was running.
 
 The record is [count, packed marks]. The count is above zero if anything is marked.
+
+A worker's side of ``protocol.delivery.contests``: the commits on which it begins no event without a claim.
+
+The watchdog's thread answers for a blocked worker. So a contest is noted before the begun event is read, and an event is noted
+before the contests are read. At least one of the two threads then sees what the other has done.
 """
 
 import asyncio
 import contextlib
 import random
+import threading
+from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -24,6 +31,7 @@ from trilogue.durable.workers.rules.effects import HandledSession
 
 POLL_S: Final = 0.1
 BACKOFF_S_MAX: Final = 0.5
+CONTESTED_SESSIONS_MAX: Final = 131_072
 
 
 async def recover(
@@ -74,3 +82,19 @@ def _may_kill_unnoticed(dispatcher: Dispatcher, handled: HandledSession, head: i
     if commit is None:
         return True
     return commit.claim is None and (commit.cursor < head or first_due_us(commit.timers) <= dispatcher.now_us)
+
+
+class Contested:
+    """`numbers` has the number of each session's last contested commit. The oldest entries make room for new ones."""
+
+    def __init__(self) -> None:
+        self.numbers: OrderedDict[str, int] = OrderedDict()
+        self._lock = threading.Lock()
+
+    def note(self, session: str, number: int) -> None:
+        """Note a contest. Any thread may call this."""
+        with self._lock:
+            self.numbers[session] = max(number, self.numbers.get(session, number))
+            self.numbers.move_to_end(session)
+            if len(self.numbers) > CONTESTED_SESSIONS_MAX:
+                self.numbers.popitem(last=False)

@@ -13,17 +13,14 @@ from typing import Final, NamedTuple
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
 from trilogue.client.commit_io.partition_io import PartitionAccess
-from trilogue.durable.bookkeeping import chunk_sweeper, value_collector
-from trilogue.durable.bookkeeping.event_expiry import expire_events
-from trilogue.durable.bookkeeping.failures import failure_review
-from trilogue.durable.bookkeeping.failures.failure_eviction import FloodGuard
-from trilogue.durable.bookkeeping.failures.withdrawn_failures import review_withdrawn
+from trilogue.durable.bookkeeping import failure_review, sweeping
+from trilogue.durable.bookkeeping.failure_eviction import FloodGuard
+from trilogue.durable.bookkeeping.failure_review import review_withdrawn
 from trilogue.durable.bookkeeping.kept_outcomes import release_kept
-from trilogue.durable.bookkeeping.parked_list import review_parked
-from trilogue.durable.bookkeeping.suspended_list import SuspendedList
-from trilogue.durable.bookkeeping.unreceived_signals import trim_reports
+from trilogue.durable.bookkeeping.session_lists import SuspendedList, review_parked, trim_reports
+from trilogue.durable.bookkeeping.sweeping import expire_events
 from trilogue.durable.handlers.group import Group
-from trilogue.durable.replay.continued_journals import awaited_calls
+from trilogue.durable.replay.continuing import awaited_calls
 from trilogue.durable.workers.rules.dispatcher import Dispatcher
 
 logger = logging.getLogger(f"{HANDLER_LOGS}.worker")
@@ -63,11 +60,11 @@ class PartitionUpkeep:
         self._clock = asyncio.get_running_loop().time
         self._failures_due_s = self._lists_due_s = 0.0
         classes = [handler.runner.interface.name for handler in group.handlers if handler.runner is not None]
-        self._values = value_collector.ValueCollector(access, group.name, classes)
+        self._values = sweeping.ValueCollector(access, group.name, classes)
         self.suspended = SuspendedList(access, self._names)
         self.jobs = [
             *([UpkeepJob("values", self._collect_values, self._values.interval_s)] if classes else []),
-            UpkeepJob("chunks", self._sweep_chunks, chunk_sweeper.FIRST_PAUSE_S),
+            UpkeepJob("chunks", self._sweep_chunks, sweeping.FIRST_PAUSE_S),
             UpkeepJob("failures", self._review_failures, access.limits.failures_first_review_ms / 1000),
         ]
 
@@ -86,8 +83,8 @@ class PartitionUpkeep:
     async def _sweep_chunks(self) -> float | None:
         if not self._is_responsible:
             return None
-        listed = await chunk_sweeper.sweep(self._access, self._names)
-        return chunk_sweeper.PAUSE_S + chunk_sweeper.PAUSE_PER_LISTED_LOG_S * listed
+        listed = await sweeping.sweep(self._access, self._names)
+        return sweeping.PAUSE_S + sweeping.PAUSE_PER_LISTED_LOG_S * listed
 
     async def _review_failures(self) -> None:
         access, names = self._access, self._names

@@ -30,21 +30,22 @@ and each of them may stop at any point. Work is then duplicated, but takes effec
 10. When an alarm fires, the commit is reloaded. If timers remain, the session sets a new alarm before it becomes idle.
 
 Rules 11 to 16, about the partition's alarms and checkpoints, are in ``partition_progress``. ``scheduling`` decides when a
-session with new messages begins. Rules 17 to 21 are in ``claims``.
+session with new messages begins. Rules 17 to 21 are in ``pending_events``.
 
 *Actors*
 22. A message that a commit lists as cancelled never takes effect. If the only change in a newer commit is that it cancels
-    later messages, a call continues or commits on top of it. No event begins on a ``contested`` commit without a claim.
+    later messages, a call continues or commits on top of it. No event begins on a ``partition.recovery`` commit without a
+    claim.
 23. A commit has the seq of each call that the unfinished event awaits, or else the numbers under which it sends that call.
 24. A failing timer is skipped once a later message cancels its schedule. So are the due times that have passed meanwhile.
 25. After a commit that forgets the session, nothing runs until the session's past is deleted.
-26. An actor that begins with imported calls is paused before they run (``imports``).
+26. An actor that begins with imported calls is paused before they run (``pending_events``).
 
 Rules 27 to 29, about states in change logs, are in ``state_keeper``.
-Rules 30 to 33, about journals and timers in record logs, are in ``log_keeper``.
-Rules 34 to 37, about sleeps, signals and stops, are in ``long_calls``.
+Rules 30 to 33, about journals and timers in record logs, are in ``state_keeper``.
+Rules 34 to 37, about sleeps, signals and stops, are in ``next_commits``.
 Rules 38 to 41, about failed calls and their continuations, are in ``endings``.
-Rule 42, about erased messages, is in ``erased_messages``.
+Rule 42, about erased messages, is in ``next_commits``.
 """
 
 from collections import OrderedDict
@@ -75,8 +76,6 @@ from trilogue.commits.long_calls import Timeouts, remaining, unreceived_among
 from trilogue.commits.state_log import INLINE_BYTES_MAX, StoredState
 from trilogue.commits.timers import first_due_us, without
 from trilogue.durable.call_machine import CallMachine
-from trilogue.durable.workers.rules.claims import DEATHS_MAX, deaths_of, guarded, watch_claim
-from trilogue.durable.workers.rules.echoes import count_echo
 from trilogue.durable.workers.rules.effects import (
     CallHandlerEffect,
     CallResult,
@@ -121,47 +120,48 @@ from trilogue.durable.workers.rules.endings import (
     settling,
     with_late_signals,
 )
-from trilogue.durable.workers.rules.erased_messages import before_erased
 from trilogue.durable.workers.rules.failed_events import Failures, NextCommit, passed_with
-from trilogue.durable.workers.rules.imports import as_arrived, pause_before
-from trilogue.durable.workers.rules.log_keeper import parked_without_log, with_cached_timers
-from trilogue.durable.workers.rules.long_calls import (
+from trilogue.durable.workers.rules.next_commits import (
+    CLEARED,
+    before_erased,
+    commit_after,
     corrected,
     first_stopped,
     has_progressed,
+    has_run_cancelled,
     inherited,
     is_due,
     is_late,
     kept_message,
     overtakes_stop,
-    precede,
-    reporting,
-    warning_of,
-)
-from trilogue.durable.workers.rules.next_commits import (
-    CLEARED,
-    commit_after,
-    has_run_cancelled,
     passing_deleted,
     plain_commit_after,
+    precede,
+    reporting,
     starting_after,
+    warning_of,
     with_callers,
 )
 from trilogue.durable.workers.rules.old_imports import displaced_writes
+from trilogue.durable.workers.rules.parties import PartyLoad
 from trilogue.durable.workers.rules.partition_progress import NEVER, PartitionProgress
 from trilogue.durable.workers.rules.pending_events import (
+    DEATHS_MAX,
+    as_arrived,
+    count_echo,
+    deaths_of,
+    guarded,
     messages_of,
     next_events,
     next_message,
+    pause_before,
     runs_after,
     runs_up_to,
+    watch_claim,
 )
 from trilogue.durable.workers.rules.phases import COMMITTING, IDLE, READY, RUNNING, Phase
-from trilogue.durable.workers.rules.scheduling.backlog import Arrival
-from trilogue.durable.workers.rules.scheduling.parties import PartyLoad
-from trilogue.durable.workers.rules.scheduling.scheduler import Alarm, CallScheduler
-from trilogue.durable.workers.rules.state_cache import StateCache
-from trilogue.durable.workers.rules.state_keeper import StateKeeper
+from trilogue.durable.workers.rules.scheduler import Alarm, Arrival, CallScheduler
+from trilogue.durable.workers.rules.state_keeper import StateCache, StateKeeper, parked_without_log, with_cached_timers
 from trilogue.durable.workers.rules.validation import validate_sessions
 
 if TYPE_CHECKING:

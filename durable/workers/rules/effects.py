@@ -22,8 +22,8 @@ from trilogue.commits.timers import Timers
 from trilogue.durable.call_machine import CallMachine, WaitReport
 from trilogue.durable.replay.call_values import ValueWrite
 from trilogue.durable.workers.rules.endings import RunningContinuation
+from trilogue.durable.workers.rules.parties import PartyLoad
 from trilogue.durable.workers.rules.phases import BLOCKED, IDLE, READY, RUNNING, TRANSITIONS, Phase
-from trilogue.durable.workers.rules.scheduling.parties import PartyLoad
 from trilogue.values.collections.references import State
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ class CallResult:
     error: BaseException | None = None  # The exception behind `failure`. It is set only if a caller waits for the outcome.
     cause: CallError | None = None  # Describes that exception, even if no caller waits.
     is_outdated: bool = False  # True if the event has not begun, because only other code can read its call.
-    is_half_done: bool = False  # True if the call has done work, and its error must not end it (``half_done``).
+    is_half_done: bool = False  # True if the call has done work, and its error must not end it (``replay.journal``).
     must_park: bool = False  # True if its last attempt parks the session, although it has a caller or a dead letter.
     is_restart: bool = False  # True if the event must start again, because a failure in its journal was revoked.
     awaited_positions: Collection[int] = ()  # The positions in `sends` of calls that the unfinished event awaits.
@@ -423,7 +423,7 @@ class WriteCheckpointEffect(NamedTuple):
     number: int
     body: bytes
     trims: list[TrimSessionEffect]  # Of the alarms that are obsolete once the checkpoint is stored.
-    suspended: Sequence[str] = ()  # These sessions must first be added to the ``suspended_list``.
+    suspended: Sequence[str] = ()  # These sessions must first be added to the ``bookkeeping.session_lists``.
 
 
 class WriteBookmarksEffect(NamedTuple):

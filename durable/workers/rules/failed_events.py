@@ -22,8 +22,8 @@ from trilogue.commits.commit import (
     pack,
 )
 from trilogue.commits.failures import CallError, EndedCall, ended_call, error_of
-from trilogue.durable.replay.half_done import has_done_work
-from trilogue.durable.replay.inline_form import journal_of
+from trilogue.durable.replay.journal import has_done_work
+from trilogue.durable.replay.recorder import journal_of
 from trilogue.durable.retries import DEFAULT_RETRY, DeadLetter
 from trilogue.durable.workers.rules.effects import (
     CallHandlerEffect,

@@ -50,9 +50,8 @@ from trilogue.durable.workers.rules.effects import (
     WriteCheckpointEffect,
     named_run,
 )
-from trilogue.durable.workers.rules.scheduling.backlog import Backlog
-from trilogue.durable.workers.rules.scheduling.parties import PartyLoad
-from trilogue.durable.workers.rules.scheduling.scheduler import Alarm, CallScheduler
+from trilogue.durable.workers.rules.parties import PartyLoad
+from trilogue.durable.workers.rules.scheduler import Alarm, Backlog, CallScheduler
 
 NEVER: Final = 1 << 62
 # The workers of a partition together write about this many checkpoints in `checkpoint_ms`, until each waits the longest time.
@@ -107,7 +106,7 @@ class PartitionProgress:
         # The checkpoint load or write that is in flight. Responses to any other are ignored.
         self._checkpointing: Effect | None = None
         self._bookmarked: set[str] = set()  # The unfinished sessions that have a bookmark in `_span`.
-        self.suspended: set[str] = set()  # The sessions that the next checkpoint adds to the ``suspended_list``.
+        self.suspended: set[str] = set()  # The sessions that the next checkpoint adds to the ``bookkeeping.session_lists``.
         self._listed_since = 0
         # timer wake-ups
         self._alarms: list[Alarm] = []  # A heap.

@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from handled.seeded_run import HandlerRun
-from trilogue.durable.workers.rules.scheduling.scheduler import CallScheduler
+from trilogue.durable.workers.rules.scheduler import CallScheduler
 
 
 class BacklogRun(HandlerRun):

@@ -19,7 +19,7 @@ from trilogue.durable.workers.rules import dispatcher
 from trilogue.durable.workers.rules.dispatcher import Dispatcher
 from trilogue.durable.workers.rules.failed_events import Failures
 from trilogue.durable.workers.rules.partition_progress import PartitionProgress
-from trilogue.durable.workers.rules.state_cache import StateCache
+from trilogue.durable.workers.rules.state_keeper import StateCache
 
 SEEDS = 20_000
 

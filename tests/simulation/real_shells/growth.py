@@ -23,10 +23,9 @@ from trilogue.client import Client
 from trilogue.cluster.files import SUPERVISOR
 from trilogue.commits import commit
 from trilogue.durable.bookkeeping import checkpoints
-from trilogue.durable.workers import worker
-from trilogue.durable.workers.group import group_start
+from trilogue.durable.workers import group_start, worker
 from trilogue.durable.workers.rules import dispatcher, partition_progress
-from trilogue.values.collections import paged, stored
+from trilogue.values.collections import stored
 
 WORKERS = ("worker-0", "worker-1", "worker-2")
 LATE_WORKER = "worker-3"
@@ -73,7 +72,7 @@ class GrowthSystem(System):
         checkpoint_ms = rng.choice((100, 300, 1_000))
         if rng.random() < 0.5:  # Short spans make workers load and trim alarms within a run.
             plant([(module, "SPAN_US", 700_000) for module in SPAN_MODULES])
-        plant([(paged, "PAGE_ITEMS_MAX", 4), (stored, "PAGE_ITEMS_MAX", 4)])
+        plant([(stored, "PAGE_ITEMS_MAX", 4), (stored, "PAGE_ITEMS_MAX", 4)])
         self._client_limits = tuned(
             TINY,
             checkpoint_ms=checkpoint_ms,

@@ -15,7 +15,7 @@ from trilogue.cluster.health.problems import system_problems
 from trilogue.cluster.metrics.definitions import samples_of
 from trilogue.cluster.running.locate import connection_to
 from trilogue.cluster.running.status import gather
-from trilogue.durable.workers.group.group_start import retention_warnings
+from trilogue.durable.workers.group_start import retention_warnings
 
 LOOK_S = 0.02
 pytestmark = [pytest.mark.quick, pytest.mark.bounds(retention_look_ms=int(1000 * LOOK_S))]

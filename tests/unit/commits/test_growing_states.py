@@ -26,7 +26,7 @@ from trilogue.cluster import App, Context, read_only
 from trilogue.commits.chunked_log import states_of
 from trilogue.commits.commit import GroupSessionNames
 from trilogue.durable.management import operator_commands
-from trilogue.durable.workers.rules import state_cache
+from trilogue.durable.workers.rules import state_keeper
 
 NAMES = GroupSessionNames("chats", partition_of("Chat/a", PARTITIONS), PARTITIONS)
 CHUNKS, COMMITS = states_of(NAMES, "Chat/a"), NAMES.commits("Chat/a")
@@ -280,9 +280,9 @@ async def test_a_token_that_may_read_an_actor_and_its_commits_may_read_the_whole
 
 
 def test_the_cache_drops_the_least_recently_used_states_beyond_its_bound():
-    cache = state_cache.StateCache(250_000)
+    cache = state_keeper.StateCache(250_000)
     for session in "aba":
-        cache.put(session, state_cache.StoredState(b"1", bytes(100_000)))
-    cache.put("c", state_cache.StoredState(b"1", bytes(100_000)))
+        cache.put(session, state_keeper.StoredState(b"1", bytes(100_000)))
+    cache.put("c", state_keeper.StoredState(b"1", bytes(100_000)))
     assert [session for session in "abc" if cache.get(session, b"1")] == ["a", "c"]
     assert cache.get("a", b"2") is None

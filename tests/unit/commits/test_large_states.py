@@ -15,7 +15,7 @@ from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.client.client import parts_of
 from trilogue.client.commit_io.partition_io import PartitionAccess, partition_for
 from trilogue.commits.chunked_log import states_of
-from trilogue.durable.bookkeeping.chunk_sweeper import sweep
+from trilogue.durable.bookkeeping.sweeping import sweep
 from trilogue.durable.management import operator_commands
 
 SIZE = 2_500_000

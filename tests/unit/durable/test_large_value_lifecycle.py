@@ -20,9 +20,9 @@ from trilogue.commits.calls.call_messages import CALL, CallMessage, unpack_call
 from trilogue.commits.calls.large_values import detach_call, detach_outcome, large_value
 from trilogue.commits.calls.readable import call_text
 from trilogue.commits.commit import HandlerCommit, pack
-from trilogue.durable.bookkeeping import value_collector
+from trilogue.durable.bookkeeping import sweeping
 from trilogue.durable.management import operator_commands
-from trilogue.durable.management.timeline.values import arguments_of, result_of
+from trilogue.durable.management.timeline.steps import arguments_of, result_of
 
 pytestmark = pytest.mark.bounds(values_collect_ms=1_000, value_quiet_ms=0, value_abandoned_ms=0)
 
@@ -105,7 +105,7 @@ async def test_workers_free_arguments_with_the_last_message_that_has_them(system
 @in_system
 async def test_an_idle_collector_lists_nothing_without_values_and_reviews_no_value_twice(system):
     access, _ = await partition_for(parts_of(system.client), "boxes", "Box/b")
-    collector = value_collector.ValueCollector(access, "boxes", ["Box"])
+    collector = sweeping.ValueCollector(access, "boxes", ["Box"])
     with pytest.MonkeyPatch.context() as patch:
         patch.delattr(PartitionAccess, "named")
         await collector.collect()

@@ -8,7 +8,7 @@ import pytest
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client import CallFailed, CallTimeout
 from trilogue.cluster import App, Context, signal_queue
-from trilogue.durable.workers.limits.permits import Permits
+from trilogue.durable.workers.permits import Permits
 from trilogue.testing import TestSystem, at_every_crash_point
 
 pytestmark = pytest.mark.real_clock

@@ -13,7 +13,7 @@ from pydantic import AfterValidator, BaseModel, RootModel, Secret, SecretBytes, 
 from trilogue import App, DurableDict, DurableList
 from trilogue.client.calls.interface import interface_of
 from trilogue.commits.calls.readable import readable
-from trilogue.durable.replay.matching.call_records import call_record
+from trilogue.durable.replay.matching import call_record
 from trilogue.durable.states import StateCodec, has_changed
 from trilogue.values.class_changes.names import without_names
 from trilogue.values.codec import ValueCodec

@@ -17,7 +17,7 @@ from trilogue.client import CallFailed, CallTimeout, InvalidArguments, UsageErro
 from trilogue.client.calls.interface import interface_of
 from trilogue.cluster import App, TerminalError
 from trilogue.commits.calls.outcomes import Failure, describe_error, error_of_failure, failure_in
-from trilogue.durable.replay.step_errors import describe, restore
+from trilogue.durable.replay.recorded_errors import describe, restore
 from trilogue.values.exceptions import lineage_of
 
 

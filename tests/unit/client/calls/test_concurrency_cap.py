@@ -12,7 +12,7 @@ from trilogue.actors.protocol.limits import tuned
 from trilogue.client import InvalidRange, UsageError
 from trilogue.cluster import App, RetryPolicy, read_only, retried
 from trilogue.commits.commit import GroupSessionNames
-from trilogue.durable.workers.limits.permits import Permits
+from trilogue.durable.workers.permits import Permits
 
 
 class Service:

@@ -30,7 +30,7 @@ import requests
 
 from trilogue import App, CallFailed, Context, RetryPolicy
 from trilogue.commits.calls.outcomes import describe_error
-from trilogue.durable.replay.step_errors import describe
+from trilogue.durable.replay.recorded_errors import describe
 from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.real_clock

@@ -14,7 +14,7 @@ from trilogue.client.commit_io.partition_io import partition_for
 from trilogue.cluster import App, Context
 from trilogue.durable.bookkeeping.kept_outcomes import release_kept
 from trilogue.durable.management import operator_commands
-from trilogue.durable.replay.continued_journals import awaited_calls
+from trilogue.durable.replay.continuing import awaited_calls
 
 labs, clinics = App("labs"), App("clinics")
 

@@ -30,7 +30,7 @@ from trilogue.client import (
     Rights,
     Unsent,
 )
-from trilogue.client.calls import large_calls, transfers
+from trilogue.client.calls import large_calls
 from trilogue.client.client import parts_of
 from trilogue.client.direct.value_store import LEASE_S, ValueStore
 from trilogue.cluster import App, exposed, read_only
@@ -39,7 +39,7 @@ from trilogue.commits.calls.call_messages import CALL, SCHEDULE, SEND, pack_call
 from trilogue.commits.calls.large_values import ref_of_body, ref_of_outcome
 from trilogue.commits.calls.outcomes import failure_in
 from trilogue.commits.calls.schedules import new_schedule
-from trilogue.durable.workers.values import held_values
+from trilogue.durable.workers import value_transfers
 from trilogue.values.value_format import VALUE_BYTES_MAX
 
 app = App("large")
@@ -365,21 +365,21 @@ async def test_read_only_calls_take_turns_and_store_nothing(system):
         assert await system.bodies("Shelf/a") == []
 
 
-@pytest.mark.parametrize("action", [transfers.PUT, transfers.GET])
+@pytest.mark.parametrize("action", [large_calls.PUT, large_calls.GET])
 @in_system
 async def test_a_read_only_call_begins_again_if_its_worker_loses_the_value(system, action):
-    respond, losses = held_values.HeldValues.respond, []
+    respond, losses = value_transfers.HeldValues.respond, []
 
     def expiring(self, session, step, is_restricted):
         if step.action == action and step.offset and not losses:
-            for _ in range(held_values.IDLE_TICKS_MAX + 1):
+            for _ in range(value_transfers.IDLE_TICKS_MAX + 1):
                 self.tick()
             losses.append(len(self.values))
         return respond(self, session, step, is_restricted)
 
     async with system.working(app):
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(held_values.HeldValues, "respond", expiring)
+            patch.setattr(value_transfers.HeldValues, "respond", expiring)
             assert await system.client.actor(Shelf, "a").repeat(TEXT) == TEXT
     assert losses == [0]
 
@@ -392,8 +392,8 @@ async def test_a_read_only_call_names_the_limit(system):
 
 
 def test_a_restricted_caller_cannot_hold_a_body_or_get_the_outcome_of_another_actor():
-    held = held_values.HeldValues(SIZE)
+    held = value_transfers.HeldValues(SIZE)
     held.hold("Shelf/a", b"token", "repeat", b"secret", False)
-    for action in (transfers.PUT, transfers.GET, transfers.DROP):
-        assert held.respond("Shelf/b", transfers.TransferStep(action, b"token", 0, 6), True) == transfers.LOST
+    for action in (large_calls.PUT, large_calls.GET, large_calls.DROP):
+        assert held.respond("Shelf/b", large_calls.TransferStep(action, b"token", 0, 6), True) == large_calls.LOST
     assert len(held.values) == 1

@@ -17,7 +17,7 @@ from trilogue.client.client import parts_of
 from trilogue.client.commit_io.partition_io import all_partitions
 from trilogue.client.connection import queries
 from trilogue.cluster import App, Context, exposed
-from trilogue.durable.bookkeeping.event_expiry import expire_events
+from trilogue.durable.bookkeeping.sweeping import expire_events
 from trilogue.durable.management import operator_commands
 from trilogue.durable.workers import worker
 from trilogue.durable.workers.calls.event_writers import EventWriter

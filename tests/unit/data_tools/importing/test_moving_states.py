@@ -30,7 +30,7 @@ from trilogue.data_tools.export.states import StateExport
 from trilogue.data_tools.export.target import ExportTarget
 from trilogue.data_tools.importing.state_writing import RecordWriter
 from trilogue.durable.management.operator_commands import order
-from trilogue.durable.workers.failures import failure_keeper
+from trilogue.durable.workers import failure_keeper
 from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.real_clock

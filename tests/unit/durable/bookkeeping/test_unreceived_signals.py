@@ -11,7 +11,7 @@ from trilogue.client import InvalidArguments
 from trilogue.client.client import parts_of
 from trilogue.client.commit_io.partition_io import partition_for
 from trilogue.client.sync import with_client
-from trilogue.durable.bookkeeping import unreceived_signals
+from trilogue.durable.bookkeeping import session_lists
 from trilogue.durable.management import group_status
 from trilogue.testing import TestSystem, at_every_crash_point
 
@@ -163,7 +163,7 @@ def test_forgetting_the_actor_erases_its_reports(system, ending):
 def test_reports_are_trimmed_by_their_count_and_by_their_age(system):
     async def stored_after_review(client, entries_max=2):
         access, names = await partition_for(parts_of(client), "desk", "Claim/a")
-        await unreceived_signals.trim_reports(access, names, entries_max)
+        await session_lists.trim_reports(access, names, entries_max)
         heads = await access.heads([names.unreceived_list, *(names.unreceived_signals(f"Claim/{id}") for id in "ab")])
         return [sum(len(run.bodies) for run in await access.whole(*item)) for item in heads.items()]
 

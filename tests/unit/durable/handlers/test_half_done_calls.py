@@ -13,7 +13,7 @@ from trilogue import App, CallFailed, CallStalled, Context, DurableList, RetryPo
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.agents.openai import run_agent
 from trilogue.cluster.health.groups import problems_of_group
-from trilogue.durable.management.failures.failure_counts import status_with_failures
+from trilogue.durable.management.failure_counts import status_with_failures
 from trilogue.durable.retries import DeadLetter
 
 pytestmark = [pytest.mark.real_clock, pytest.mark.bounds(stall_patience_ms=50)]

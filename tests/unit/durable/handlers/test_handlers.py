@@ -21,7 +21,7 @@ from trilogue.cluster.running.locate import stop_workers
 from trilogue.commits.commit import GroupSessionNames
 from trilogue.durable.management import group_status, operator_commands
 from trilogue.durable.states import StateCodec
-from trilogue.durable.workers.group.group_start import begin_group
+from trilogue.durable.workers.group_start import begin_group
 from trilogue.durable.workers.rules.dispatcher import Dispatcher
 
 

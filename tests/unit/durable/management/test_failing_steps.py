@@ -21,7 +21,7 @@ from trilogue.commits.long_calls import FailingStep, FailingSteps, failing_steps
 from trilogue.durable.management import group_status, operator_commands
 from trilogue.durable.management.timeline.building import timeline_of
 from trilogue.durable.management.timeline.reading import read_past
-from trilogue.durable.workers.failures.step_failures import LISTED_BYTES_MAX, LISTED_STEPS_MAX
+from trilogue.durable.workers.failure_reports import LISTED_BYTES_MAX, LISTED_STEPS_MAX
 from trilogue.gateway.console.system_view import _troubled
 
 app = App("g")

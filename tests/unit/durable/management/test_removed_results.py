@@ -11,7 +11,7 @@ from trilogue.client.client import parts_of
 from trilogue.client.commit_io.partition_io import PartitionAccess, partition_for
 from trilogue.cluster import App
 from trilogue.durable.management import operator_commands
-from trilogue.durable.workers.group.group_start import begin_group
+from trilogue.durable.workers.group_start import begin_group
 
 CALLS = 100
 

@@ -12,7 +12,7 @@ import pytest
 
 from trilogue import App, CallFailed, Context, RetryPolicy, read_only, retried
 from trilogue.durable.replay.attempt import Attempt
-from trilogue.durable.replay.frames import release_frames
+from trilogue.durable.replay.recorded_errors import release_frames
 from trilogue.durable.workers.calls.handler_call import HandlerCall
 from trilogue.testing import TestSystem
 

@@ -13,8 +13,7 @@ from trilogue.client import CallFailed, TerminalError
 from trilogue.cluster import App, Context, RetryPolicy, read_only, retried
 from trilogue.durable.replay import once
 from trilogue.durable.replay.attempt import Attempt
-from trilogue.durable.replay.compensation import Compensation
-from trilogue.durable.replay.stopping import Stop
+from trilogue.durable.replay.stopping import Compensation, Stop
 from trilogue.durable.replay.waits import WaitRunner
 from trilogue.durable.workers.calls.step_work import StepWork
 from trilogue.durable.workers.rules import dispatcher

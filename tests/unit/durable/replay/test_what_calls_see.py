@@ -20,7 +20,7 @@ from trilogue.cluster import App, Context, read_only
 from trilogue.durable.handlers.method_runner import ActorRunner
 from trilogue.durable.replay.waits import WaitRunner
 from trilogue.durable.workers.calls.handler_call import HandlerCall
-from trilogue.values.methods.arguments import UntypedArgumentDecoder
+from trilogue.values.methods.parameters import UntypedArgumentDecoder
 
 pytestmark = [pytest.mark.real_clock, pytest.mark.bounds(signal_verdict_ms=60_000)]
 

@@ -14,8 +14,8 @@ from trilogue.actors.protocol.limits import KIB, MIB, tuned
 from trilogue.client.direct.write_requests import Writes
 from trilogue.cluster import App, Context, Event
 from trilogue.durable.workers import worker
-from trilogue.durable.workers.rules.scheduling.backlog import Arrival, Backlog
-from trilogue.durable.workers.rules.scheduling.parties import Parties
+from trilogue.durable.workers.rules.parties import Parties
+from trilogue.durable.workers.rules.scheduler import Arrival, Backlog
 
 
 async def until(holds: Callable[[], object]) -> None:

@@ -14,7 +14,7 @@ from trilogue import App, Context, RetryPolicy, TerminalError, retried
 from trilogue.actors.protocol.limits import tuned
 from trilogue.client.client import parts_of
 from trilogue.client.commit_io.partition_io import all_partitions
-from trilogue.durable.bookkeeping.failures import failure_eviction
+from trilogue.durable.bookkeeping import failure_eviction
 
 IDS = [*"abcd", *(letter * 200 for letter in "efgh")]
 

@@ -11,7 +11,7 @@ from trilogue import App, CallFailed, Context, RetryPolicy
 from trilogue.actors.protocol.limits import tuned
 from trilogue.client import UsageError
 from trilogue.durable.task_machine import TaskMachine
-from trilogue.durable.workers.calls.lending import Lending
+from trilogue.durable.workers.calls.call_waits import Lending
 
 
 def crawler(lend_permits, per_s):

@@ -13,7 +13,7 @@ from in_process_system import in_system
 from trilogue import App, Context, RetryPolicy, read_only, retried
 from trilogue.client import CallFailed, InvalidRange, UsageError
 from trilogue.durable.management import group_status
-from trilogue.durable.workers.limits.permits import Permits
+from trilogue.durable.workers.permits import Permits
 
 
 class Service:

@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from trilogue.durable.workers.rules.scheduling.pools import PlacePool, PlaceTicket, TicketState
+from trilogue.durable.workers.rules.parties import PlacePool, PlaceTicket, TicketState
 
 
 def test_methods_sources_and_callers_take_turns():

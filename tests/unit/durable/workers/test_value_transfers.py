@@ -14,7 +14,7 @@ from trilogue.client import CallFailed
 from trilogue.client.direct.value_store import ValueStore
 from trilogue.durable.handlers import method_runner
 from trilogue.durable.replay import stalls
-from trilogue.durable.workers.values import value_transfers
+from trilogue.durable.workers import value_transfers
 
 LARGE = 1_100_000
 app = App("transfers")

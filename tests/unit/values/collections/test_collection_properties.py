@@ -17,7 +17,7 @@ from trilogue.commits.byte_delta import delta_bytes, patched
 from trilogue.commits.large_delta import delta_with_tables
 from trilogue.durable.states import StateCodec
 from trilogue.testing import at_every_crash_point
-from trilogue.values.collections import paged, stored
+from trilogue.values.collections import stored
 
 pytestmark = pytest.mark.real_clock
 
@@ -109,7 +109,7 @@ class Holder:
 
 @pytest.fixture(autouse=True)
 def tiny_pages(monkeypatch):
-    monkeypatch.setattr(paged, "PAGE_ITEMS_MAX", 4)
+    monkeypatch.setattr(stored, "PAGE_ITEMS_MAX", 4)
     monkeypatch.setattr(stored, "PAGE_ITEMS_MAX", 4)
 
 

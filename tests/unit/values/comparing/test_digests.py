@@ -29,7 +29,7 @@ from pydantic import BaseModel, SecretStr
 
 from trilogue import DurableDict, DurableList
 from trilogue.durable.replay.inputs import IN_PARTS, Inputs, StoredInputs
-from trilogue.durable.replay.matching.call_records import call_record, same_arguments
+from trilogue.durable.replay.matching import call_record, same_arguments
 from trilogue.values.codec import ValueCodec
 from trilogue.values.comparing import step_inputs
 from trilogue.values.comparing.surroundings import Surroundings

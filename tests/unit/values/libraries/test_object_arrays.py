@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from generated_tables import OBJECTS, assert_same
 from trilogue.client import UsageError
 from trilogue.commits.calls.readable import readable
-from trilogue.durable.management import equality as rebuilds
+from trilogue.durable.management import replayed_answers as rebuilds
 from trilogue.values.codec import ValueCodec
 from trilogue.values.comparing.equality import are_equal
 from trilogue.values.value_format import join, split

@@ -23,8 +23,8 @@ from trilogue import DurableList
 from trilogue.client import ConflictingKey, InvalidArguments, UsageError
 from trilogue.cluster import App, Context, read_only
 from trilogue.commits.calls.readable import readable
-from trilogue.durable.management import equality as rebuilds
-from trilogue.durable.management.timeline.values import value_of
+from trilogue.durable.management import replayed_answers as rebuilds
+from trilogue.durable.management.timeline.steps import value_of
 from trilogue.values.codec import ValueCodec
 from trilogue.values.comparing.equality import are_equal
 from trilogue.values.value_format import join, split

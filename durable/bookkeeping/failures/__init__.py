@@ -1,1 +1,0 @@
-"""Bounds and frees the space of failed calls (``commits.failures``)."""

@@ -1,1 +1,0 @@
-"""Lists, counts, resumes and discards failed calls (``commits.failures``). No worker is needed."""

@@ -1,0 +1,47 @@
+"""Beyond its bound on tracebacks, a worker's log still names the failed calls."""
+
+import asyncio
+import contextlib
+import logging
+from dataclasses import dataclass
+
+import pytest
+
+from trilogue import App
+from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
+from trilogue.durable.workers import failure_reports
+
+pytestmark = pytest.mark.real_clock
+
+app = App("logged")
+
+
+@app.actor
+@dataclass
+class Order:
+    def ship(self) -> None:
+        raise KeyError("trackng")
+
+
+def test_further_failures_get_one_short_line_each(system, caplog):
+    system.start(app)
+    for number in range(22):
+        with contextlib.suppress(KeyError):
+            system.client.actor(Order, number).ship()
+    lines = [line for line in caplog.messages if "has failed at" in line]
+    assert all("Traceback" in line and "trilogue calls --status failed" in line for line in lines[:20])
+    assert lines[20:] == [
+        "@logged/Order/20 has failed at message 1 with KeyError",
+        "@logged/Order/21 has failed at message 1 with KeyError",
+    ]
+
+
+def test_the_short_lines_have_a_bound_too(caplog):
+    async def fail_often():
+        for number in range(1_030):
+            logging.getLogger(f"{HANDLER_LOGS}.worker").error("long", extra=failure_reports.or_briefly(f"short {number}"))
+
+    failure_reports.bound_failure_logs()
+    asyncio.run(fail_often())
+    last = "short 1019 (similar events are suppressed for a minute)"
+    assert caplog.messages[20:] == [*(f"short {number}" for number in range(20, 1_019)), last]

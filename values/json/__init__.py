@@ -1,1 +1,0 @@
-"""Values as JSON, for calls over HTTP and for the catalogue."""

@@ -296,10 +296,6 @@ class CallMachine:
         """Whether any wait is open."""
         return self.waits is not None and bool(self.waits.open)
 
-    def waits_beyond(self, at_us: int) -> bool:
-        """Return whether a wait is open that is not ready, and is not due by this time."""
-        return any(not (0 < one.due_us <= at_us or self.is_ready(one)) for one in self._own_waits.open)
-
     def suspend(self, now_us: int, brief_us: int) -> bool:
         """Suspend a call whose branches all wait, unless rule 3 forbids it or a wait is due within `brief_us`."""
         waits = self._own_waits

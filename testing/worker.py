@@ -44,6 +44,7 @@ from trilogue.durable.workers.awaiting.call_outcomes import CallOutcomes
 from trilogue.durable.workers.calls.call_table import SuspensionPolicy
 from trilogue.durable.workers.calls.handler_call import HandlerCall
 from trilogue.durable.workers.calls.step_work import StepWork
+from trilogue.durable.workers.partition.session_io import SessionIO
 from trilogue.durable.workers.rules.dispatcher import Dispatcher
 from trilogue.durable.workers.rules.effects import (
     CallHandlerEffect,
@@ -219,14 +220,29 @@ class _ProbedSteps(StepWork):
         await _job(super()._join(leftovers))
 
 
+class _ProbedIO(SessionIO):
+    partition: ProbedPartition
+
+    async def _load(self, loads: list[Any], access: PartitionAccess, names: GroupSessionNames) -> int:
+        count = await super()._load(loads, access, names)
+        # Record the loaded commits too, because some were never observed. An operator may have written them, or a worker may
+        # have crashed before it got the ack.
+        for load in loads:
+            if load.handled.commit is not None:
+                self.partition._note(load.handled, load.handled.commit)
+        return count
+
+
 class ProbedPartition(_PartitionWorker):
     """The work of a `ProbedWorker` on one partition."""
 
     _loop: WorkerLoop
     _worker: ProbedWorker
     _dispatcher: _VirtualDispatcher
+    _io: _ProbedIO
     step_work: _ProbedSteps
     _dispatcher_class = _VirtualDispatcher
+    _io_class = _ProbedIO
     _steps_class = _ProbedSteps
     _has_retried = False
     _reviewed_us = 0
@@ -235,7 +251,7 @@ class ProbedPartition(_PartitionWorker):
     def __init__(self, worker: ProbedWorker, access: PartitionAccess) -> None:
         super().__init__(worker, access)
         self._seen = worker.seen
-        self.step_work.partition = self
+        self.step_work.partition = self._io.partition = self
         self._dispatcher.virtual_us = worker.seen.virtual_us
         self._dispatcher.on_imported_alarm = worker.seen.note_alarm
         self._waits = Counter[HandledSession]()  # How many calls each session awaits.
@@ -425,15 +441,6 @@ class ProbedPartition(_PartitionWorker):
             except Crashed:
                 return
         super()._written(write, outcome)
-
-    async def _load(self, loads: list[Any], access: PartitionAccess, names: GroupSessionNames) -> int:
-        count = await super()._load(loads, access, names)
-        # Record the loaded commits too, because some were never observed. An operator may have written them, or a worker may
-        # have crashed before it got the ack.
-        for load in loads:
-            if load.handled.commit is not None:
-                self._note(load.handled, load.handled.commit)
-        return count
 
     def _note(self, handled: HandledSession, commit: HandlerCommit) -> None:
         if commit.suspension is None:

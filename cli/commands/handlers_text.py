@@ -17,7 +17,8 @@ from trilogue.cluster.health.kinds import HealthProblem
 from trilogue.cluster.terminal import duration, shell_command_line
 from trilogue.durable.management.backlog import BacklogStatus
 from trilogue.durable.management.group_status import GroupStatus, HungSession, ParkedSession, command_names
-from trilogue.durable.management.statuses import CallStatus, FailingSession
+from trilogue.durable.management.observations import FailingSession
+from trilogue.durable.management.statuses import CallStatus
 
 _SHOWN_IN_DETAIL: Final = (
     *(kinds.NO_WORKER, kinds.APP_STOPPED, kinds.PATTERNS_DIFFER, kinds.WORKER_WARNING, kinds.CALLS_FAILED),

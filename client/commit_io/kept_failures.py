@@ -13,16 +13,16 @@ Records that workers have dropped errors which could still be resumed, so that t
 """
 
 import asyncio
-from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import aclosing
 from datetime import timedelta
 from functools import partial
-from itertools import chain
+from itertools import batched, chain
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from trilogue.actors.net.request_strategies import retry_until
+from trilogue.actors.protocol.caches import BoundedCache
 from trilogue.actors.protocol.errors import Unavailable, UsageError
 from trilogue.actors.protocol.format.records import Run, headers_of
 from trilogue.actors.protocol.ids import is_handler_id
@@ -69,18 +69,15 @@ class NotesCache[Notes]:
 
     def __init__(self, create: Callable[[str], Notes]) -> None:
         self._create = create
-        self._cached: OrderedDict[tuple[str, str], tuple[asyncio.TimerHandle, Notes]] = OrderedDict()
+        self._cached = BoundedCache[tuple[str, str], tuple[asyncio.TimerHandle, Notes]](CACHED_ACTORS_MAX)
 
     def of(self, names: GroupSessionNames, session: str) -> Notes:
-        """Return what has been read of an actor's notes."""
         cached, key = self._cached, (names.group, session)
-        if key not in cached:
-            if len(cached) >= CACHED_ACTORS_MAX:
-                _, (expiry, _) = cached.popitem(last=False)
+        if (entry := cached.use(key)) is None:
+            entry = asyncio.get_running_loop().call_later(CACHED_S_MAX, cached.drop, key), self._create(session)
+            for expiry, _ in cached.put(key, entry):
                 expiry.cancel()
-            cached[key] = asyncio.get_running_loop().call_later(CACHED_S_MAX, cached.pop, key), self._create(session)
-        cached.move_to_end(key)
-        _, actor = cached[key]
+        _, actor = entry
         return actor
 
 
@@ -133,8 +130,8 @@ async def read_work(access: PartitionAccess, names: GroupSessionNames, session: 
 
 async def read_published(access: PartitionAccess, names: GroupSessionNames, actors: Sequence[ActorFailures]) -> None:
     """Add the published notes that these actors, which must be distinct, have not read yet."""
-    for at in range(0, len(actors), PAGE_ACTORS):
-        page = {notes_of(names, one.session, shelf): (one, shelf) for one in actors[at : at + PAGE_ACTORS] for shelf in Shelf}
+    for some in batched(actors, PAGE_ACTORS, strict=False):
+        page = {notes_of(names, one.session, shelf): (one, shelf) for one in some for shelf in Shelf}
         heads = await access.heads(page)
         spans = [SeqRange(name, actor.read_upto[shelf], heads[name]) for name, (actor, shelf) in page.items()]
         async with aclosing(access.runs(*spans)) as runs:
@@ -147,8 +144,7 @@ async def read_published(access: PartitionAccess, names: GroupSessionNames, acto
 
 async def read_failures(access: PartitionAccess, names: GroupSessionNames, actors: Sequence[ActorFailures]) -> None:
     """Like `read_published`, but also add the notes that are only in commits (``commits.failures``, rule 2)."""
-    for at in range(0, len(actors), PAGE_ACTORS):
-        page = actors[at : at + PAGE_ACTORS]
+    for page in batched(actors, PAGE_ACTORS, strict=False):
         for actor, (_, body) in zip(page, await access.newest([names.commits(one.session) for one in page]), strict=True):
             actor.add(filter(None, [note_in(commit_of(body))] if body else ()))
         await read_published(access, names, page)
@@ -200,8 +196,7 @@ async def published_failures(
 async def failures_of_all(access: PartitionAccess, names: GroupSessionNames, sessions: Sequence[str]) -> list[ActorFailures]:
     """Return all notes of these actors, which must be distinct. They are shared as in `published_failures`."""
     actors: list[ActorFailures] = []
-    for at in range(0, len(sessions), PAGE_ACTORS):
-        page = sessions[at : at + PAGE_ACTORS]
+    for page in batched(sessions, PAGE_ACTORS, strict=False):
         commits = await access.newest([*map(names.commits, page)])  # ``commits.failures``, rule 2
         for actor, (_, body) in zip(await published_failures(access, names, page), commits, strict=True):
             actor.add(filter(None, [note_in(commit_of(body))] if body else ()))

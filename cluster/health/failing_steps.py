@@ -6,7 +6,7 @@ from trilogue.durable.management.statuses import CallStatus
 
 if TYPE_CHECKING:
     from trilogue.durable.management.group_status import GroupStatus
-    from trilogue.durable.management.statuses import FailingSession
+    from trilogue.durable.management.observations import FailingSession
 
 PERSISTENT_S: Final = 10
 

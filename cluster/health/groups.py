@@ -20,7 +20,8 @@ from trilogue.cluster.terminal import duration, shell_command_line, size
 from trilogue.durable.management import group_status, operator_commands
 from trilogue.durable.management.failure_counts import failure_counts
 from trilogue.durable.management.group_status import FailedCounts, GroupStatus, HungSession, ParkedSession, command_names
-from trilogue.durable.management.statuses import CallStatus, FailingSession
+from trilogue.durable.management.observations import FailingSession
+from trilogue.durable.management.statuses import CallStatus
 
 LOOK_S_MAX: Final = 3.0
 GROUPS_AT_ONCE: Final = 8

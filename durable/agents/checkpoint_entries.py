@@ -25,13 +25,14 @@ A checkpoint can instead *share* a value, which means that it refers to its pare
 import hashlib
 import math
 import secrets
-from collections import OrderedDict, defaultdict, deque
+from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from functools import partial
 from time import monotonic, time
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
+from trilogue.actors.protocol.caches import BoundedCache
 from trilogue.actors.protocol.retention_policy import RetentionPolicy
 from trilogue.client import Client, ConflictingRetry
 from trilogue.durable.agents.threads import RecordSpan, Thread, ThreadRecord, View
@@ -232,18 +233,14 @@ class SharedValues:
     """Caches the value references of recently read or stored checkpoints. Use it in the client's event loop."""
 
     def __init__(self) -> None:
-        self._references: OrderedDict[tuple[str, str, str | None], Mapping[str, Reference]] = OrderedDict()
+        self._references = BoundedCache[tuple[str, str, str | None], Mapping[str, Reference]](CACHED_CHECKPOINTS_MAX)
         self._policy = RetentionPolicy()
         self._refreshed_at = -math.inf
 
     def remember(self, thread: Thread, entry: CheckpointEntry) -> None:
         """Cache where a checkpoint's values are stored, so that its children can share them. `Reference.span` must be set."""
         if entry.references:
-            key = thread.session, entry.ns, entry.id
-            self._references[key] = entry.references
-            self._references.move_to_end(key)
-            if len(self._references) > CACHED_CHECKPOINTS_MAX:
-                self._references.popitem(last=False)
+            self._references.put((thread.session, entry.ns, entry.id), entry.references)
 
     async def share(self, client: Client, thread: Thread, entry: CheckpointEntry, unchanged: set[str]) -> CheckpointEntry:
         """Return the entry with references in place of the large values that its parent checkpoint already has."""

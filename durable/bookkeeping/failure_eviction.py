@@ -27,10 +27,11 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from itertools import accumulate, takewhile
+from itertools import accumulate, batched, takewhile
 from typing import Final, NamedTuple
 
 from trilogue import wire
+from trilogue.actors.protocol.caches import BoundedCache
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.actors.protocol.limits import Limits
@@ -208,7 +209,7 @@ class FloodGuard:
 
     def __init__(self, warn: Warn) -> None:
         self._warn = warn
-        self._growths: dict[str, _Growth] = {}
+        self._growths = BoundedCache[str, _Growth](COUNTED_LISTS_MAX)
         self._partitions: defaultdict[int, _Partition] = defaultdict(_Partition)
         self._unrecorded = 0  # The dropped errors of rule 7.
         self._evicting = asyncio.Lock()
@@ -216,9 +217,7 @@ class FloodGuard:
     async def added(self, access: PartitionAccess, names: GroupSessionNames, shelf: Shelf, entry: ListedFailure) -> None:
         """Count a new entry (rule 6). While a check is due, all that add to it wait, so that no flood outruns the eviction."""
         name, partition = entry.list_name(names, shelf), self._partitions[access.log]
-        if name not in self._growths and len(self._growths) >= COUNTED_LISTS_MAX:
-            del self._growths[next(iter(self._growths))]
-        growth = self._growths[name] = self._growths.pop(name, _Growth())
+        self._growths.put(name, growth := self._growths.get(name, _Growth()))
         growth.failures += 1
         growth.size_bytes += entry.size_bytes
         partition.added_bytes += entry.kept_bytes
@@ -314,8 +313,7 @@ async def _published(access: PartitionAccess, names: GroupSessionNames, entries:
     since_us = await log_time_us(access, names) - PUBLISHED_WITHIN_US
     recent = [*{one.failure.session for one in entries if one.stored_at_us > since_us and names.has(one.failure.session)}]
     progress: dict[str, tuple[int, FailureNote | None]] = {}
-    for at in range(0, len(recent), PAGE_ACTORS):
-        page = recent[at : at + PAGE_ACTORS]
+    for page in batched(recent, PAGE_ACTORS, strict=False):
         for session, (_, body) in zip(page, await access.newest([*map(names.commits, page)]), strict=True):
             commit = commit_of(body) if body else HandlerCommit(0)
             progress[session] = commit.cursor, note_in(commit)
@@ -344,9 +342,10 @@ def _is_after(note: FailureNote, end: _End) -> bool:
 
 async def _drop(access: PartitionAccess, names: GroupSessionNames, shelf: Shelf, failures: Sequence[ListedFailure]) -> int:
     """Drop these failures, and return how many open errors that has taken."""
-    ends = [*{one.session: _End(one.seq, one.failed_us) for one in failures}.items()]
-    pages = (dict(ends[at : at + PAGE_ACTORS]) for at in range(0, len(ends), PAGE_ACTORS))
-    return sum([await _drop_upto(access, names, shelf, page) for page in pages])
+    ends = {one.session: _End(one.seq, one.failed_us) for one in failures}
+    return sum(
+        [await _drop_upto(access, names, shelf, dict(page)) for page in batched(ends.items(), PAGE_ACTORS, strict=False)]
+    )
 
 
 async def _drop_upto(access: PartitionAccess, names: GroupSessionNames, shelf: Shelf, ends: Mapping[str, _End]) -> int:

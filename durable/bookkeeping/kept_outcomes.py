@@ -12,8 +12,10 @@
 
 from collections.abc import AsyncGenerator, Callable, Collection
 from contextlib import aclosing
+from itertools import batched
 from typing import Any, Final, NamedTuple
 
+from trilogue.actors.protocol.caches import BoundedCache
 from trilogue.actors.protocol.format.handler_sessions import COMMITS, name_in_partition
 from trilogue.client.commit_io.kept_failures import log_time_us, read_failures, read_work
 from trilogue.client.commit_io.partition_io import PartitionAccess, partitions_of_handler
@@ -64,7 +66,7 @@ class _FailedCallers:
         self._access = access
         self._names = names
         self._awaited_calls = awaited_calls
-        self._by_work: dict[tuple[str, bytes], set[tuple[str, int | None]]] = {}
+        self._by_work = BoundedCache[tuple[str, bytes], set[tuple[str, int | None]]](CACHED_WORKS_MAX)
 
     async def awaiting(self, name: str, callers: Collection[str]) -> set[tuple[str, int | None]]:
         """Return the callers and the seqs of the outcomes that their failures hold in the session of kept outcomes `name`."""
@@ -94,10 +96,8 @@ class _FailedCallers:
             if not failure.is_kept(now_us - GRACE_US):
                 continue
             if (key := (names.sender(actor.session), failure.work)) not in self._by_work:
-                if len(self._by_work) >= CACHED_WORKS_MAX:
-                    self._by_work.clear()
                 work = await read_work(access, names, actor.session, failure)
-                self._by_work[key] = set() if work is None else self._awaited_calls(work)
+                self._by_work.put(key, set() if work is None else self._awaited_calls(work))
             calls |= self._by_work[key]
         return calls
 
@@ -170,8 +170,7 @@ async def _unfinished_events(access: PartitionAccess, callers: Collection[str]) 
     events = {}
     for partition, here in by_partition.items():
         there = PartitionAccess(access.parts, partition, access.layout)
-        for at in range(0, len(here), PAGE_SESSIONS):
-            page = here[at : at + PAGE_SESSIONS]
+        for page in batched(here, PAGE_SESSIONS, strict=False):
             names = [name_in_partition(COMMITS + caller.removeprefix("@"), partition, partitions) for caller in page]
             for caller, (_, body) in zip(page, await there.newest(names), strict=True):
                 if body and (commit := commit_of(body)).steps:

@@ -1,24 +1,22 @@
-"""The list of a group's parked sessions in one partition. The list only points to sessions; their commits decide.
+"""The lists of a group's sessions that need attention, in one partition.
 
-The list of a group's suspended sessions in one partition. The list only points to sessions; their commits decide. Rules:
+A list is an internal session whose messages are names of sessions. It only *points* to them, and their commits decide. For
+example, the commit that parks `Order/1` also appends that name to the list of parked sessions. A retry leaves the entry, which
+is then *obsolete*: readers pass over it, and a later *review* trims it.
 
-1. A worker lists the actors that it has found suspended before it writes the checkpoint that omits them.
-2. An entry is *obsolete* if its actor has no unfinished event. Once many are obsolete or repeated, the others are appended
-   again, and the list is trimmed. So its length follows the number of suspended actors.
-3. A checkpoint without `Checkpoint.listed_since` is from a worker that listed nothing. The list is *complete* if that has never
-   happened, or if a *scan* of all actors has begun since, and has listed the suspended ones. Until then, readers scan too.
-   A scan finds only actors.
-4. A review wakes the actors whose suspension is unverified (``commits.long_calls``, rule 5). It looks only at those that a scan
-   has found, or that are listed under another sender's name.
+**Suspended actors** are listed by the worker before it writes the checkpoint that omits them. Once many entries are obsolete or
+repeated, a review appends the others again and trims the list, so its length follows the number of suspended actors.
 
-The reports of signals that no wait has got. Rules:
+- *Completeness.* A checkpoint without `Checkpoint.listed_since` is from a worker that listed nothing. The list is complete if
+  that has never happened, or if a *scan* of all actors has begun since, and has listed the suspended ones. Until then, readers
+  scan too. A scan finds only actors.
+- A review wakes the actors whose suspension is unverified (``commits.long_calls``). It looks only at those that a scan has
+  found, or that are listed under another sender's name.
 
-1. A signal is *unreceived* if its call has ended without it, or if its value has not fitted a wait (``signals``).
-2. The commit that drops such signals sends them to the actor's session of reports, and then the actor's name to the group's
-   list. So each is reported exactly once. The list only points to actors, and forgetting an actor erases its reports.
-3. A review trims the reports after `KEPT_FOR`, and the oldest beyond `LISTED_MAX` entries of the list.
-4. A later report *settles* a signal that a continuation has inherited, or a refused one whose question has got another answer.
-   An operator who acted on such a signal would repeat the call's work.
+**Unreceived signals** are those whose call has ended without them, or whose value has not fitted a wait. The commit that drops
+them sends them to the actor's session of reports, and then the actor's name to the list, so each is reported exactly once.
+Forgetting an actor erases its reports. A later report *settles* a signal that a continuation has inherited, or a refused one
+whose question has got another answer: an operator who acted on such a signal would repeat the call's work.
 """
 
 import asyncio
@@ -29,8 +27,8 @@ from collections.abc import AsyncGenerator, Collection, Iterable, Mapping, Seque
 from contextlib import aclosing, suppress
 from datetime import timedelta
 from functools import partial
-from itertools import chain
-from typing import Final
+from itertools import batched, chain
+from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import HistoryTrimmed, Unavailable
 from trilogue.actors.protocol.format.records import ERASED
@@ -61,15 +59,61 @@ async def commits_of(access: PartitionAccess, names: GroupSessionNames, sessions
 
 
 async def each_commit(
-    access: PartitionAccess, names: GroupSessionNames, sessions: Sequence[str]
+    access: PartitionAccess, names: GroupSessionNames, sessions: Iterable[str]
 ) -> AsyncGenerator[tuple[str, HandlerCommit]]:
     """Yield the items of `commits_of` for any number of sessions."""
-    for at in range(0, len(sessions), PAGE_SESSIONS):
-        for item in (await commits_of(access, names, sessions[at : at + PAGE_SESSIONS])).items():
+    for page in batched(sessions, PAGE_SESSIONS, strict=False):
+        for item in (await commits_of(access, names, page)).items():
             yield item
 
 
-async def _parked_among(access: PartitionAccess, names: GroupSessionNames, sessions: Sequence[str]) -> dict[str, Parked]:
+class SessionList(NamedTuple):
+    """The list in the internal session `name`."""
+
+    access: PartitionAccess
+    names: GroupSessionNames
+    name: str
+
+    async def seqs(self) -> range:
+        """Return the seqs of the untrimmed entries."""
+        position = (await self.access.history.seek([self.name], EPOCH))[self.name]
+        return range(position.first_available, position.last_seq + 1)
+
+    async def entries(self, seqs: range, except_by: str | None = None) -> AsyncGenerator[tuple[str, int]]:
+        """Yield the session and the seq of each entry that belongs to this partition, and is not by the sender `except_by`."""
+        async for run in self.access.runs(SeqRange(self.name, seqs.start - 1, seqs.stop - 1)):
+            for seq, body in enumerate(run.bodies if sender_of(run.sender_id) != except_by else (), run.first_seq):
+                if self.names.has(session := body.decode()):
+                    yield session, seq
+
+    async def sessions(self, seqs: range, except_by: str | None = None) -> dict[str, int]:
+        """Return the distinct sessions of these `entries`, each with the seq of its last one."""
+        return {session: seq async for session, seq in self.entries(seqs, except_by)}
+
+    async def first(self, entries_max: int | None = None) -> tuple[list[str], bool]:
+        """Return the sessions of the first entries, and whether those are all."""
+        while True:
+            seqs = await self.seqs()
+            found = await self.sessions(seqs[:entries_max])
+            if not seqs or (await self.seqs()).start == seqs.start:  # Otherwise a review has moved the entries meanwhile.
+                return [*found], seqs[:entries_max] == seqs
+
+
+async def may_need_attention(access: PartitionAccess, names: GroupSessionNames, prefixes: Iterable[str]) -> set[str]:
+    """Return at least the parked sessions, and the suspended ones with these prefixes that the newest checkpoint omits."""
+    parked = await noted_as_parked(access, names)
+    _, is_complete = await _completeness(access, names)
+    if is_complete:
+        suspended, _ = await SessionList(access, names, names.suspended).first()
+    else:
+        suspended = await _scanned(access, names, prefixes)
+    return {*parked, *suspended}
+
+
+# ------------------------------------------------------------------ parked sessions
+
+
+async def _parked_among(access: PartitionAccess, names: GroupSessionNames, sessions: Iterable[str]) -> dict[str, Parked]:
     return {session: one.parked async for session, one in each_commit(access, names, sessions) if one.parked is not None}
 
 
@@ -94,13 +138,9 @@ async def read_from_both_ends(
 
 
 async def noted_as_parked(access: PartitionAccess, names: GroupSessionNames) -> dict[str, int]:
-    """Return {session: the seq of its last entry} from the group's list of parked sessions.
-
-    Some of these sessions may have resumed since.
-    """
-    runs = await access.whole(names.parked, (await access.heads([names.parked]))[names.parked])
-    noted = {body.decode(): seq for run in runs for seq, body in enumerate(run.bodies, run.first_seq)}
-    return {session: seq for session, seq in noted.items() if names.has(session)}
+    """Return the listed sessions, each with the seq of its last entry."""
+    head = (await access.heads([names.parked]))[names.parked]
+    return await SessionList(access, names, names.parked).sessions(range(1, head + 1))
 
 
 async def parked_at_erased(access: PartitionAccess, parked: Mapping[str, Parked]) -> set[str]:
@@ -120,7 +160,7 @@ async def review_parked(access: PartitionAccess, names: GroupSessionNames) -> No
     """
     if not (noted := await noted_as_parked(access, names)):
         return
-    parked = await _parked_among(access, names, [*noted])
+    parked = await _parked_among(access, names, noted)
     before = _trim_point(noted, parked)
     overdue = [session for session, one in parked.items() if 0 < one.retry_us < wall_us() - OVERDUE_US]
     for session in overdue:
@@ -150,8 +190,7 @@ def _trim_point(noted: Mapping[str, int], parked: Collection[str]) -> int:
 
 async def retry_parked(access: PartitionAccess, names: GroupSessionNames) -> None:
     """Resume the sessions that wait for other code, as `trilogue handlers retry` does. Try the stalled calls once more."""
-    noted = [*await noted_as_parked(access, names)]
-    for session, parked in (await _parked_among(access, names, noted)).items():
+    for session, parked in (await _parked_among(access, names, await noted_as_parked(access, names))).items():
         if parked.awaits_code and parked.retry_us != SIGNALLED:  # A stop has made that attempt due already.
             with suppress(CommitConflict):
                 await amend_commit(access, names, session, partial(_retried, parked))
@@ -164,26 +203,7 @@ async def _retried(parked: Parked, newest: NumberedCommit) -> HandlerCommit | No
     return newest.commit.retried() if newest.commit.parked == parked else None
 
 
-async def possibly_suspended(access: PartitionAccess, names: GroupSessionNames, prefixes: Iterable[str]) -> set[str]:
-    """Return at least the suspended sessions with these prefixes that the newest checkpoint omits."""
-    _, is_complete = await _completeness(access, names)
-    if not is_complete:
-        return {*await _scanned(access, names, prefixes)}
-    entries = await _entries(access, names)
-    while True:
-        found = await _sessions_in(access, names, entries)
-        former, entries = entries, await _entries(access, names)
-        if entries.start == former.start:  # Otherwise a review has moved the entries meanwhile.
-            return {*found}
-
-
-async def listed_as_suspended(access: PartitionAccess, names: GroupSessionNames, entries_max: int) -> tuple[list[str], bool]:
-    """Return the sessions in the list's first entries, and whether those are all."""
-    while True:
-        entries = await _entries(access, names)
-        found = await _sessions_in(access, names, entries[:entries_max])
-        if not entries or (await _entries(access, names)).start == entries.start:  # Otherwise a review has moved them.
-            return found, len(entries) <= entries_max
+# ------------------------------------------------------------------ suspended actors
 
 
 class SuspendedList:
@@ -192,16 +212,17 @@ class SuspendedList:
     def __init__(self, access: PartitionAccess, names: GroupSessionNames) -> None:
         self._access = access
         self._names = names
+        self._list = SessionList(access, names, names.suspended)
         self._sender: tuple[str, int] | None = None  # (id, next n). The stores remember every sender, so it is reused.
         self._reviewed_heads: dict[str, int] = {}
         self._distinct: int | None = None  # How many sessions the list had when it was last read.
-        self._verified_before = 0  # Rule 4 has been applied to the entries before this seq.
+        self._verified_before = 0  # The unverified suspensions of the entries before this seq have been woken.
 
     async def add(self, sessions: Sequence[str]) -> None:
         """Append the sessions. During an outage, wait for the system."""
         size = min(PAGE_SESSIONS, self._access.limits.run_messages_max)
-        for at in range(0, len(sessions), size):
-            await retry_forever(partial(self._append, [session.encode() for session in sessions[at : at + size]]))
+        for page in batched(sessions, size, strict=False):
+            await retry_forever(partial(self._append, [session.encode() for session in page]))
 
     async def _append(self, bodies: list[bytes]) -> None:
         sender_id, n = self._sender or (sender_id_of(_SENDER, secrets.token_hex(16)), 1)
@@ -211,39 +232,38 @@ class SuspendedList:
         self._sender = sender_id, n + len(bodies)
 
     async def review(self) -> None:
-        """Apply rules 2 to 4, unless the group has been idle. What fails is left to the next review."""
+        """Verify, shorten and complete the list, unless the group has been idle. What fails is left to the next review."""
         heads = await self._access.heads([self._names.checkpoints, self._names.suspended])
         if heads != self._reviewed_heads:
-            if heads[self._names.suspended] and (entries := await _entries(self._access, self._names)):
+            if heads[self._names.suspended] and (entries := await self._list.seqs()):
                 unread = range(max(entries.start, self._verified_before), entries.stop)
-                await self._wake_unverified(await _sessions_in(self._access, self._names, unread, _SENDER))
+                await self._wake_unverified(await self._list.sessions(unread, _SENDER))
                 self._verified_before = entries.stop
                 await self._shorten(entries)
             if await self._complete():
                 self._reviewed_heads = heads
 
-    async def _wake_unverified(self, sessions: Sequence[str]) -> None:
+    async def _wake_unverified(self, sessions: Iterable[str]) -> None:
         access, names = self._access, self._names
-        for at in range(0, len(sessions), PAGE_SESSIONS):
-            commits = await commits_of(access, names, sessions[at : at + PAGE_SESSIONS])
+        for page in batched(sessions, PAGE_SESSIONS, strict=False):
+            commits = await commits_of(access, names, page)
             if found := [key for key, one in commits.items() if one.suspension and not one.suspension.is_verified]:
                 await asyncio.gather(*(access.wake(names, session, wall_us()) for session in found))
 
     async def _shorten(self, entries: range) -> None:
         access, names = self._access, self._names
         if self._distinct is None:
-            self._distinct = len(await _sessions_in(access, names, entries))
+            self._distinct = len(await self._list.sessions(entries))
         if len(entries) > 2 * self._distinct or await self._obsolete_share(entries) > OBSOLETE_SHARE_MAX:
-            kept = await _unfinished_among(access, names, await _sessions_in(access, names, entries))
+            kept = await _unfinished_among(access, names, await self._list.sessions(entries))
             await self.add(kept)
             await access.history.trim(names.suspended, entries.stop)
             self._distinct = len(kept)
 
     async def _obsolete_share(self, entries: range) -> float:
-        access, names = self._access, self._names
         seqs = entries[:: math.ceil(len(entries) / SAMPLE_ENTRIES)]
-        sample = [session for seq in seqs for session in await _sessions_in(access, names, range(seq, seq + 1))]
-        return 1 - len(await _unfinished_among(access, names, sample)) / len(seqs)
+        sample = [session for seq in seqs for session in await self._list.sessions(range(seq, seq + 1))]
+        return 1 - len(await _unfinished_among(self._access, self._names, sample)) / len(seqs)
 
     async def _complete(self) -> bool:
         """Scan if that is needed, and return whether the list is complete."""
@@ -259,26 +279,13 @@ class SuspendedList:
 
 
 async def _completeness(access: PartitionAccess, names: GroupSessionNames) -> tuple[Checkpoint, bool]:
-    """Return the newest checkpoint, and whether the list is complete (rule 3)."""
+    """Return the newest checkpoint, and whether the list is complete."""
     (_, body), (_, scan) = await access.newest([names.checkpoints, names.scans])
     checkpoint = checkpoint_of(body, 0)
     return checkpoint, checkpoint.listed_since == ALWAYS_LISTED or scan == pack(checkpoint.listed_since)
 
 
-async def _entries(access: PartitionAccess, names: GroupSessionNames) -> range:
-    """Return the seqs of the untrimmed entries."""
-    position = (await access.history.seek([names.suspended], EPOCH))[names.suspended]
-    return range(position.first_available, position.last_seq + 1)
-
-
-async def _sessions_in(access: PartitionAccess, names: GroupSessionNames, entries: range, except_by: str = "") -> list[str]:
-    """Return this partition's distinct sessions in these entries, without the entries of the sender `except_by`."""
-    runs = access.runs(SeqRange(names.suspended, entries.start - 1, entries.stop - 1))
-    bodies = [body async for run in runs if sender_of(run.sender_id) != except_by for body in run.bodies]
-    return [*filter(names.has, map(bytes.decode, dict.fromkeys(bodies)))]
-
-
-async def _unfinished_among(access: PartitionAccess, names: GroupSessionNames, sessions: Sequence[str]) -> list[str]:
+async def _unfinished_among(access: PartitionAccess, names: GroupSessionNames, sessions: Iterable[str]) -> list[str]:
     return [session async for session, commit in each_commit(access, names, sessions) if commit.steps]
 
 
@@ -292,6 +299,9 @@ async def _scanned(access: PartitionAccess, names: GroupSessionNames, prefixes: 
                     found += await _unfinished_among(access, names, page)
                     page = []
     return found + await _unfinished_among(access, names, page)
+
+
+# ------------------------------------------------------------------ unreceived signals
 
 
 async def read_reports(
@@ -332,5 +342,5 @@ async def trim_reports(access: PartitionAccess, names: GroupSessionNames, entrie
 
 
 async def _actors_in(access: PartitionAccess, names: GroupSessionNames, after: int, upto: int) -> Counter[str]:
-    runs = access.runs(SeqRange(names.unreceived_list, after, upto))
-    return Counter(filter(names.has, [body.decode() async for run in runs for body in run.bodies]))
+    entries = SessionList(access, names, names.unreceived_list).entries(range(after + 1, upto + 1))
+    return Counter([session async for session, _ in entries])

@@ -27,7 +27,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import aclosing, suppress
 from datetime import timedelta
-from itertools import compress
+from itertools import batched, compress
 from typing import Final
 
 from trilogue import wire
@@ -190,9 +190,8 @@ async def _review(access: PartitionAccess, names: GroupSessionNames, actors: dic
 
 async def trim_each(access: PartitionAccess, firsts: Mapping[str, int]) -> None:
     """Trim each of these sessions before its seq."""
-    trims, count = [*firsts.items()], access.limits.trims_at_once_max
-    for at in range(0, len(trims), count):
-        await asyncio.gather(*(access.history.trim(*one) for one in trims[at : at + count]))
+    for trims in batched([*firsts.items()], access.limits.trims_at_once_max, strict=False):
+        await asyncio.gather(*(access.history.trim(*one) for one in trims))
 
 
 async def trim_all(access: PartitionAccess, prefix: str, is_still_due: Callable[[], Awaitable[bool]] | None = None) -> int:

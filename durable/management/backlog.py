@@ -29,7 +29,8 @@ from trilogue.commits.commit import AT_ONCE, SPAN_US, GroupSessionNames, Handler
 from trilogue.commits.timers import NEVER_US, UnreadTimers, first_due_us
 from trilogue.durable.bookkeeping.checkpoints import Checkpoint
 from trilogue.durable.bookkeeping.session_lists import PAGE_SESSIONS
-from trilogue.durable.management.statuses import HELD_UP, Observation
+from trilogue.durable.management.observations import Observation
+from trilogue.durable.management.statuses import HELD_UP
 from trilogue.durable.workers.awaiting.sleeping_calls import open_requests
 from trilogue.durable.workers.rules.next_commits import unseen_signals
 

@@ -27,7 +27,7 @@ from trilogue.commits.calls.call_messages import unpack_call
 from trilogue.commits.chunked_log import unread_log
 from trilogue.commits.commit import NO_LOGS, GroupSessionNames, HandlerCommit, ParkCause, Parked, bounded
 from trilogue.durable.bookkeeping.checkpoints import checkpoint_of
-from trilogue.durable.bookkeeping.session_lists import commits_of, noted_as_parked, possibly_suspended
+from trilogue.durable.bookkeeping.session_lists import commits_of, may_need_attention
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.resources import Resources, opened, test_replacements
 from trilogue.durable.handlers.running_call import UnreadablePart
@@ -170,7 +170,7 @@ class _PartitionCheck:
             return
         busy, _ = await unfinished(access, names, patterns=[*actors, *plain])
         prefixes = [pattern[:-1] for pattern in actors]
-        listed = sorted({*busy, *await noted_as_parked(access, names), *await possibly_suspended(access, names, prefixes)})
+        listed = sorted({*busy, *await may_need_attention(access, names, prefixes)})
         page_sessions = access.limits.checked_sessions_max
         for at in range(0, len(listed), page_sessions):
             yield listed[at : at + page_sessions]

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
-from itertools import filterfalse, islice
+from itertools import batched, filterfalse, islice
 from typing import Final, NotRequired, TypedDict
 
 from trilogue.actors.protocol.delivery.named_limits import LimitStatus
@@ -22,16 +22,15 @@ from trilogue.commits.timers import UnreadTimers
 from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER, Checkpoint, checkpoint_of
 from trilogue.durable.bookkeeping.session_lists import (
     PAGE_SESSIONS,
-    listed_as_suspended,
+    SessionList,
     parked_at_erased,
     read_from_both_ends,
     read_reports,
 )
 from trilogue.durable.catalogue.entries import catalogue_of, owner_of
 from trilogue.durable.management.backlog import GRACE_S, BacklogStatus, Delay, DueAlarms, backlog_of, longest, total
-from trilogue.durable.management.statuses import (
+from trilogue.durable.management.observations import (
     UNKNOWN_WORKERS,
-    CallStatus,
     ClaimedSession,
     FailingSession,
     Observation,
@@ -39,6 +38,7 @@ from trilogue.durable.management.statuses import (
     observe,
     read_workers,
 )
+from trilogue.durable.management.statuses import CallStatus
 from trilogue.durable.management.timeline.steps import Value, value_of
 from trilogue.durable.workers.group_start import pattern_conflict, read_notices
 
@@ -234,8 +234,8 @@ class _PartitionSurvey:
             self.behind["oldest_s"], self.behind["oldest"] = late_s, due[0]
             self.delayed = Delay(session=due[0], for_s=late_s)
         sessions = [*self._present.blocking, *self._begins_after, *due, *await self._sleeping_handlers(sessions_max)]
-        for at in range(0, len(sessions), PAGE_SESSIONS):
-            await self._look_at(sessions[at : at + PAGE_SESSIONS])
+        for page in batched(sessions, PAGE_SESSIONS, strict=False):
+            await self._look_at([*page])
         await self._look_at_listed(parked_max)
         for session, at_us, one in await read_reports(access, names, parked_max):
             value, age_s = value_of(one.value, SIGNAL_SHOWN_BYTES_MAX), max(0.0, (wall_us() - at_us) / 1e6)
@@ -252,7 +252,7 @@ class _PartitionSurvey:
         [(_, body)] = await access.newest([names.checkpoints])
         if {*checkpoint_of(body, 0).patterns} <= {f"{prefix}*" for prefix in self._actor_prefixes}:
             return []
-        listed, is_all = await listed_as_suspended(access, names, access.limits.status_sessions_max)
+        listed, is_all = await SessionList(access, names, names.suspended).first(access.limits.status_sessions_max)
         found = [*filterfalse(self._is_actor, listed)]
         self.behind["exact"] &= is_all and len(found) <= (sessions_max or len(found))
         return found[:sessions_max]

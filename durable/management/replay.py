@@ -9,7 +9,6 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext
 from contextvars import Context
 from functools import partial
 from itertools import takewhile
@@ -19,12 +18,10 @@ from typing import Any, NoReturn
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
 from trilogue.actors.protocol.format.grants import AFTER_MAX
 from trilogue.actors.protocol.format.records import ERASED, Run, part_of
-from trilogue.actors.protocol.format.setbacks import Setbacks
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.provenance import original_times_us
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.early_results import Listening
-from trilogue.client.calls.stalls import StallWatchers
 from trilogue.client.commit_io.chunk_io import journal_of
 from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.client.reading.bulk import SeqRange
@@ -36,9 +33,9 @@ from trilogue.commits.timers import UnreadTimers, without
 from trilogue.durable.call_machine import CallMachine
 from trilogue.durable.handlers.limit import GrantedUse, limit_host
 from trilogue.durable.handlers.resources import Resources
+from trilogue.durable.management.reading_host import ReadingHost, WatchedCall
 from trilogue.durable.management.replayed_answers import ReplayedAnswers
 from trilogue.durable.replay import loop_hooks
-from trilogue.durable.replay.children.issuing import StopOutcome
 from trilogue.durable.replay.recorder import left_to_children, with_end
 from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.retries import AWAITS_CODE, Difference
@@ -54,10 +51,7 @@ class Refusal(BaseException):
     """The session cannot be rebuilt. This is a `BaseException`, so that a handler does not mistake it for a failed step."""
 
 
-class _ReplayedCall(HandlerCall):
-    """A handler call that keeps its error after its end."""
-
-    error: BaseException | None = None
+class _ReplayedCall(WatchedCall):
     host: Replay
 
     def lack_seqs(self) -> None:
@@ -68,10 +62,6 @@ class _ReplayedCall(HandlerCall):
             self.host.check_no_journal(self.event.seq or self.cursor, name)
         return super().patched(name, asker)
 
-    def end(self, *arguments: Any, **options: Any) -> CallResult:
-        self.error = self.error or options.get("error")
-        return super().end(*arguments, **options)
-
     def reason_of(self, failure: Parked) -> str:
         """Say why the event has failed. The advice for a parked call is left out, because this one has ended long ago."""
         if not isinstance(error := self.error, Difference):
@@ -81,11 +71,8 @@ class _ReplayedCall(HandlerCall):
         return f"{text}. A stored result holds only for the request that has produced it: {remedy}"
 
 
-class Replay:
-    """The replay of one session from seq `after`. It is also the `Host` of its handler calls, and that host's services.
-
-    For an actor, `answers` is told about each event.
-    """
+class Replay(ReadingHost):
+    """The replay of one session from seq `after`. For an actor, `answers` is told about each event."""
 
     def __init__(
         self,
@@ -95,13 +82,8 @@ class Replay:
         resources: Resources,
         answers: ReplayedAnswers | None = None,
     ) -> None:
+        super().__init__(access, resources)
         self.after = after
-        self.loop = asyncio.get_running_loop()
-        self.limits = access.limits
-        self.resources = resources
-        self.step_work = self.called = self
-        self.stall_watchers = StallWatchers()
-        self._access = access
         self._handled = handled
         self._answers = answers
         self._done = HandlerCommit(after)  # The cursor and the timers so far.
@@ -276,32 +258,15 @@ class Replay:
         self._refusal = reason
         raise Refusal(reason)
 
-    @property
-    def setbacks(self) -> Setbacks:
-        return self._access.links.routes.restores.setbacks
-
-    @property
-    def salt(self) -> int:
-        return self._access.links.routes.restores.salt
-
     def now_us(self) -> int:
         return self._now_us
-
-    def warn(self, key: str, text: str) -> None:
-        """Ignore the warning, which the workers report."""
 
     async def use_limit(self, settings: LimitSettings, cost: int) -> GrantedUse:
         self._refuse(f"uses the limit {settings.name} outside of a step, so a rebuild would call that service again")
 
-    async def is_newest(self, handled: HandledSession) -> bool:
-        return True
-
     async def run_step(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Any:
         self._needs_steps = True
         self._refuse(f"needs the result of step {step.name!r} (`ctx.once`), which is not stored any more, or never ran")
-
-    def retrying(self, handled: HandledSession) -> AbstractAsyncContextManager[None]:
-        return nullcontext()
 
     async def keep(self, handled: HandledSession, result: CallResult) -> bool:
         if result.is_claim:  # A replay claims its session only to send a call that it awaits.
@@ -318,9 +283,6 @@ class Replay:
         if self._steps_upto < self._number or seq <= self._trimmed_upto:
             self._needs_steps = True
             self._refuse(f"needs the answer for the patch {patch!r}, which is not stored any more")
-
-    def listen_for(self, call: OutgoingCall) -> Listening | None:
-        return None
 
     async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int, listening: Listening | None) -> bytes:
         if (call.session, seq) not in self._large_results:  # Any other outcome lacks its place among the others.
@@ -348,10 +310,6 @@ class Replay:
 
     async def group_of(self, session: str) -> None:
         """Name no group, because a replay changes no other actor."""
-
-    async def stop(self, call: OutgoingCall, seq: int) -> StopOutcome:
-        """Do nothing, because the worker has stopped the call."""
-        return StopOutcome()
 
     async def wait(self, handled: HandledSession, woken: asyncio.Future[None], due_us: int) -> None:
         self._needs_steps = True

@@ -16,13 +16,14 @@ Compares loaded values by their contents.
 
 import asyncio
 import json
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from itertools import repeat
 from typing import Any, Final, NamedTuple
 
+from trilogue.actors.protocol.caches import BoundedCache
 from trilogue.actors.protocol.format.handler_sessions import archived_results, identity_of
 from trilogue.actors.protocol.format.headers import body_in
 from trilogue.actors.protocol.format.records import RUN, Run
@@ -127,10 +128,9 @@ class SentReplies:
     def __init__(self, parts: ClientParts, group: str) -> None:
         self._parts = parts
         # If one receiver alone needs more, its older messages count as no longer stored.
-        self._bytes_max = parts.links.limits.sent_replies_bytes_max
+        self._bytes_max = bytes_max = parts.links.limits.sent_replies_bytes_max
         self._group = group
-        self._receivers: OrderedDict[str, _Receiver] = OrderedDict()  # The least recently used comes first.
-        self._size_bytes = 0
+        self._receivers = BoundedCache[str, _Receiver](bytes_max, lambda one: min(one.size_bytes, bytes_max))
         self._reading = asyncio.Lock()
 
     async def newest_first(self, sender: str, target: str, commit: HandlerCommit, number: int) -> Iterator[bytes]:
@@ -146,11 +146,8 @@ class SentReplies:
         return _until_edited(bodies[key] for key in sorted(bodies, reverse=True) if key < end)
 
     async def _read(self, session: str) -> _Receiver:
-        receiver = self._receivers.pop(session, None)
-        if receiver is None:
-            receiver = _Receiver()
-        else:
-            self._size_bytes -= receiver.size_bytes
+        receiver = self._receivers.get(session, _Receiver())
+        self._receivers.drop(session)  # Its size changes.
         access, _ = await partition_for(self._parts, self._group, session)
         head = (await access.heads([session]))[session]
         async for run in access.runs(SeqRange(session, receiver.upto, head)):
@@ -158,11 +155,7 @@ class SentReplies:
         if receiver.upto < head:
             receiver.clear()
             receiver.upto = head
-        while self._receivers and self._size_bytes + receiver.size_bytes > self._bytes_max:
-            _, evicted = self._receivers.popitem(last=False)
-            self._size_bytes -= evicted.size_bytes
-        self._receivers[session] = receiver
-        self._size_bytes += receiver.size_bytes
+        self._receivers.put(session, receiver)
         return receiver
 
 

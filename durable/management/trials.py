@@ -9,7 +9,7 @@
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from contextlib import suppress
 from contextvars import Context as Variables
 from functools import cached_property, partial
 from types import CodeType
@@ -17,13 +17,11 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 from trilogue.actors.protocol.errors import NoResult, Unavailable
 from trilogue.actors.protocol.format.handler_sessions import class_of
-from trilogue.actors.protocol.format.setbacks import Setbacks
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.calls import tracer
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.early_results import Listening
-from trilogue.client.calls.stalls import StallWatchers
 from trilogue.client.commit_io.forgetting import running_session
 from trilogue.client.commit_io.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.connection.queries import SEQ_MAX
@@ -38,14 +36,13 @@ from trilogue.durable.handlers.event import Event
 from trilogue.durable.handlers.limit import GrantedUse, limit_host
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.handlers.running_call import UnreadablePart
+from trilogue.durable.management.reading_host import ReadingHost, WatchedCall
 from trilogue.durable.replay import loop_hooks
 from trilogue.durable.replay.asyncio_internals import fail_join
 from trilogue.durable.replay.attempt import Superseded
-from trilogue.durable.replay.children.issuing import StopOutcome
 from trilogue.durable.replay.journal import CallJournal, Kind
 from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.workers.calls.event_requests import EventRequests
-from trilogue.durable.workers.calls.handler_call import HandlerCall
 from trilogue.durable.workers.calls.handler_tasks import note_task
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
 from trilogue.durable.workers.rules.failed_events import Failures
@@ -97,11 +94,10 @@ class _FreeUse:
         return True
 
 
-class _TriedCall(HandlerCall):
-    """A handler call that keeps its journal and its error after its end."""
+class _TriedCall(WatchedCall):
+    """A handler call that also keeps its journal after its end."""
 
     journal: CallJournal | None = None
-    error: BaseException | None = None
 
     def __init__(self, effect: CallHandlerEffect, host: ReplayTrial) -> None:
         super().__init__(effect, host)
@@ -116,10 +112,6 @@ class _TriedCall(HandlerCall):
         self.journal = requests.attempt.journal
         return requests
 
-    def end(self, *arguments: Any, **options: Any) -> CallResult:
-        self.error = self.error or options.get("error")
-        return super().end(*arguments, **options)
-
     def unwind(self) -> None:
         """End the call as a suspension does, so that its method does not continue beyond a `gather` or a `wait`."""
         branches = [] if (attempt := self.begun_attempt) is None else [*attempt.branches.by_task.values()]
@@ -129,16 +121,9 @@ class _TriedCall(HandlerCall):
                 fail_join(branch, Superseded())
 
 
-class ReplayTrial:
-    """One trial. It is also the `Host` of its handler call, and that host's services."""
-
+class ReplayTrial(ReadingHost):
     def __init__(self, access: PartitionAccess, work: StoredWork, resources: Resources) -> None:
-        self.loop = asyncio.get_running_loop()
-        self.limits = access.limits
-        self.resources = resources
-        self.step_work = self.called = self
-        self.stall_watchers = StallWatchers()
-        self._access = access
+        super().__init__(access, resources)
         self._work = work
         self._halted: asyncio.Future[Exception | None] = self.loop.create_future()
         self._has_ended = asyncio.Event()
@@ -332,34 +317,8 @@ class ReplayTrial:
         entry = (await catalogue_of(self._access.parts)).entries.get(class_of(session))
         return None if entry is None else owner_of(entry)
 
-    @property
-    def setbacks(self) -> Setbacks:
-        return self._access.links.routes.restores.setbacks
-
-    @property
-    def salt(self) -> int:
-        return self._access.links.routes.restores.salt
-
     def now_us(self) -> int:
         return wall_us()
 
-    # ------------------------------------------------------------------ what a trial leaves out
-
-    def warn(self, key: str, text: str) -> None:
-        """Ignore the warning, which the workers report."""
-
     async def use_limit(self, settings: LimitSettings, cost: int) -> GrantedUse:
         return _FreeUse()
-
-    async def is_newest(self, handled: HandledSession) -> bool:
-        return True
-
-    def retrying(self, handled: HandledSession) -> AbstractAsyncContextManager[None]:
-        return nullcontext()
-
-    def listen_for(self, call: OutgoingCall) -> Listening | None:
-        return None
-
-    async def stop(self, call: OutgoingCall, seq: int) -> StopOutcome:
-        """Leave the call to the worker, which stops it."""
-        return StopOutcome()

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from datetime import datetime, timedelta
 from functools import partial
-from itertools import count, islice
+from itertools import batched, count, islice
 from typing import Any, Final
 
 from trilogue.actors.protocol.delivery.named_limits import LimitWait
@@ -25,17 +25,11 @@ from trilogue.client.reading.bulk import SeqRange
 from trilogue.commits.calls.call_messages import unpack_call
 from trilogue.commits.commit import GroupSessionNames, HandlerCommit
 from trilogue.commits.long_calls import LISTED_NAMES_MAX
-from trilogue.durable.bookkeeping.session_lists import PAGE_SESSIONS, noted_as_parked, possibly_suspended
+from trilogue.durable.bookkeeping.session_lists import PAGE_SESSIONS, may_need_attention
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.management.group_status import unfinished
-from trilogue.durable.management.statuses import (
-    UNFINISHED,
-    CallStatus,
-    Observation,
-    observe,
-    read_workers,
-    read_workers_if_allowed,
-)
+from trilogue.durable.management.observations import Observation, observe, read_workers, read_workers_if_allowed
+from trilogue.durable.management.statuses import UNFINISHED, CallStatus
 from trilogue.durable.management.timeline.evidence import EventKey, has_failed, unfinished_event
 from trilogue.durable.management.timeline.steps import NAME_CHARACTERS_MAX
 from trilogue.durable.replay.matching import wait_named_by
@@ -193,11 +187,11 @@ class _PartitionCalls:
         access, names, query = self._access, self._names, self._query
         prefixes = tuple(f"{name}/" for name, group in query.classes.items() if group == names.group)
         begins_after, _ = await unfinished(access, names, patterns=[f"{prefix}*" for prefix in prefixes])
-        listed = {*begins_after, *await noted_as_parked(access, names), *await possibly_suspended(access, names, prefixes)}
+        listed = {*begins_after, *await may_need_attention(access, names, prefixes)}
         sessions = sorted(session for session in listed if session.startswith(prefixes))
         found: list[UnfinishedCall] = []
-        for at in range(0, len(sessions), PAGE_SESSIONS):
-            page = [*filter(partial(query.may_see, names.group), sessions[at : at + PAGE_SESSIONS])]
+        for some in batched(sessions, PAGE_SESSIONS, strict=False):
+            page = [*filter(partial(query.may_see, names.group), some)]
             actors = await self._actors(page, begins_after)
             messages = await self._messages(actors)
             _, self._limits = await read_limits(access, names.group, page)

@@ -25,6 +25,7 @@ use (`Attempt.build_parts`). That may happen at any time, even within a step, an
 
 import asyncio
 import contextlib
+import weakref
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextvars import Context
 from functools import cached_property, partial
@@ -32,8 +33,9 @@ from types import CodeType
 from typing import Any, Final, Protocol
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
-from trilogue.durable.call_machine import CallMachine, CallPhase
+from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.replay.asyncio_internals import fail_join
+from trilogue.durable.replay.attempt_commits import AttemptCommits, CommitHost
 from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
 from trilogue.durable.replay.caught import OpenFailure, OpenFailures
 from trilogue.durable.replay.journal import (
@@ -47,7 +49,6 @@ from trilogue.durable.replay.journal import (
     RequestOrigin,
     Subject,
 )
-from trilogue.durable.replay.last_ack import LastAck
 from trilogue.durable.replay.look_ahead import LookAhead
 from trilogue.durable.replay.matching import Record, Wanted
 from trilogue.durable.replay.premises import Premises, asking_choice
@@ -61,14 +62,13 @@ from trilogue.durable.replay.recorded_errors import (
     with_originals,
 )
 from trilogue.durable.replay.recorder import Recorder
-from trilogue.durable.replay.replay_order import BranchRequest, ReplayOrder, SharedWork
+from trilogue.durable.replay.replay_order import BranchRequest, ReplayOrder
 from trilogue.durable.replay.stalls import PATIENCE_S, Stalls
 from trilogue.durable.replay.step_runs import RetryListener, StepEnding, WorkingStep, interrupt
 from trilogue.durable.replay.unwanted_tasks import UnwantedTasks
 from trilogue.durable.retries import CannotCompensate, CannotContinue
 from trilogue.values.class_changes.classes import why_lost
 
-UNSAVED_S_MAX: Final = 1.0
 TIMERS_MAX: Final = 100_000
 _UNRECORDED_ON_ARRIVAL: Final = frozenset({*FAILURES, Kind.WOKEN, Kind.HANDED})
 _STOPPING: Final = CallPhase.STOPPING  # A global is faster to read than an enum's attribute.
@@ -79,20 +79,10 @@ class Superseded(BaseException):
     """The attempt has ended, as when another worker takes over, so its results are discarded. Handlers must not catch this."""
 
 
-class AttemptHost(Protocol):
+class AttemptHost(CommitHost, Protocol):
     """The services that a handler call provides to its attempt."""
 
-    machine: CallMachine
     session: str
-
-    def now_us(self) -> int:
-        """Return the Unix time in microseconds."""
-
-    async def check_newest(self) -> None:
-        """Claim the session. End the call if another worker has written a newer commit."""
-
-    async def keep(self) -> None:
-        """Commit the journal. End the call if the commit fails."""
 
     def retry_listener(self) -> RetryListener:
         """Return what reports the attempt's failing steps."""
@@ -144,14 +134,6 @@ class Attempt:
     obstacle: CannotContinue | None = None  # rule 10
     ahead: LookAhead | None = None  # Set once the attempt only looks ahead.
     patches: PatchRecords | None = None  # Set if the code or the journal has any.
-    _last_caught: tuple[BaseException, JournalEntry] | None = None  # rule 7
-    _saving: asyncio.TimerHandle | None = None
-    _saving_s = 0.0  # When that timer is due.
-    # `build_parts` sets these.
-    _by_subject: dict[Subject, list[OpenFailure]]
-    _timeouts: dict[Branch, tuple[BranchTimer, OpenFailure]]  # Each branch's last.
-    _slept: list[JournalEntry]  # The sleeps that have ended since the last request.
-    _replayed: dict[Subject, int]  # How many of each subject's recorded failures this attempt has got.
 
     def __init__(self, host: AttemptHost, recorder: Recorder, branches: Branches, *, may_lag: bool = False) -> None:
         """`may_lag` says that an earlier attempt may have begun work that the journal lacks."""
@@ -173,13 +155,8 @@ class Attempt:
         self._straight_step: BranchRequest | None = None  # The open request, while the attempt is straight.
         self._began_s = self._active_s = branches.root.resumed_s  # The latter is when a request last ended.
         self._mistake: UsageError | None = None
-        self.committed = 0  # At least this many entries are stored.
-        self._checks = 0  # How often the commit has proved to be the newest.
         self.compensations = Compensations()
-        self._last_ack = LastAck()
-        self._checking = SharedWork()
-        self._committing = SharedWork()
-        self._saves: set[asyncio.Task[None]] = set()
+        self.commits = AttemptCommits(host, recorder, branches)
         if self.journal.entries or not branches.is_sequential:
             self.build_parts(is_replay=True)
         branches.listener = self
@@ -191,13 +168,12 @@ class Attempt:
         if not self.is_straight:
             return self
         journal, branches, step = self.journal, self.branches, self._straight_step
-        self._by_subject, self._timeouts, self._slept, self._replayed = {}, {}, [], {}
+        self.failures = failures = FailureRecords(self)
         self.order = order = ReplayOrder(
-            journal, journal.in_order() if is_replay else (), branches, self._began_s, self._timer_fires
+            journal, journal.in_order() if is_replay else (), branches, self._began_s, failures.timer_fires
         )
         self.premises = Premises(self.recorder, order.line, self.host.session, is_replay=is_replay)
         self.stalls = Stalls(journal, branches, order, self.premises)
-        self.failures = OpenFailures(branches)
         order.on_stall = self.stalls.look
         if step is not None and step.entry is not None:
             order.enqueue(step, step.entry)
@@ -224,7 +200,7 @@ class Attempt:
         return self.build_parts().stalls
 
     @cached_property
-    def failures(self) -> OpenFailures:
+    def failures(self) -> FailureRecords:
         """The failures on which no request has acted."""
         return self.build_parts().failures
 
@@ -359,8 +335,7 @@ class Attempt:
             if not self.is_straight:
                 self.order.close()
                 self.stalls.close()
-            if self._saving is not None:
-                self._saving.cancel()
+            self.commits.close()
             if self.ahead is not None:
                 self.end_look_ahead("the method is interrupted", is_cut=True)
 
@@ -375,9 +350,7 @@ class Attempt:
         if self.is_straight:
             return
         self.branches.failed.clear()
-        self._last_caught = self.compensation = self.on_caught = self.obstacle = self.ahead = None
-        self._by_subject.clear()
-        self._timeouts.clear()
+        self.compensation = self.on_caught = self.obstacle = self.ahead = None
         self.failures.clear()
         self.premises.release()
 
@@ -429,17 +402,12 @@ class Attempt:
         """Record the failures on which a new request acts, and the sleeps that have ended."""
         caught = self.failures.acted_on_by(branch)
         if caught and any(one.subject != repeated for one in caught):
-            self.record_failures(caught)
+            self.failures.record(caught)
             if self.on_caught is not None:
                 self.on_caught()
         if branch.last_error is not None:
             release_frames(branch.last_error)
-        if self._slept:
-            self._record_sleeps()
-
-    def _record_sleeps(self) -> None:
-        while self._slept:
-            self.recorder.add(self._slept.pop())
+        self.failures.record_sleeps()
 
     def end_request(self, request: BranchRequest, error: BaseException | None) -> None:
         """Note that the branch gets the request's result, or this error."""
@@ -452,7 +420,7 @@ class Attempt:
             branch.last_error = None if self.is_closed else error
             is_cancelled = isinstance(error, asyncio.CancelledError) and branch.task is not None and branch.task.cancelling()
             if is_cancelled and not self.is_closed and not request.is_given_up:
-                self.note_cancellation(request)
+                self.failures.note_cancellation(request)
         branch.is_inside = request.was_inside
         branch.outcomes += not request.was_inside
         branch.resumed_s = self._active_s = branches.now_s()
@@ -503,10 +471,6 @@ class Attempt:
         request.is_seeking = False
         self.check()
 
-    def next_failure(self, name: str) -> bytes:
-        """Return the subject of the `BASIS` of the step's next failure."""
-        return b"%d %s" % (self._replayed.get(name, 0), name.encode(errors="surrogatepass"))
-
     def work_requested(self, running: Branch) -> None:
         """Note that the running branch makes a step or a call, which may compensate for an error."""
         if (handled := self.branches.handled_error(running)) is not None or self.compensations.caught:
@@ -516,8 +480,8 @@ class Attempt:
         """Raise the next recorded failure of the request's subject, if there is one (rules 1 and 4)."""
         assert request.subject is not None
         failures = self.journal.failures.get(request.subject, ())
-        while failures and (position := self._replayed.get(request.subject, 0)) < len(failures):
-            self._replayed[request.subject] = position + 1
+        while failures and (position := self.failures.replayed.get(request.subject, 0)) < len(failures):
+            self.failures.replayed[request.subject] = position + 1
             await self.deliver(request, failure := failures[position])
             if failure.kind == Kind.CANCELLED:
                 await self._await_cancellation(request, failure.value, label)
@@ -656,139 +620,6 @@ class Attempt:
         await self.deliver(request, entry := self.arrive(request, Kind.FAILED, describe(error)))
         return OpenFailure(entry, entry.subject, self.compensations.replaced(error, stand_in(restore(entry.value), error)))
 
-    def failed(self, failure: OpenFailure, branch: Branch) -> None:
-        """Note that the branch gets a new failure."""
-        if failure.error is not None:
-            stand_in(failure.error)
-        failure.follows_stop |= failure.error is not None and self.machine.phase is CallPhase.STOPPING
-        self.failures.add(failure, branch)
-        self._by_subject.setdefault(failure.subject, []).append(failure)
-
-    def succeeded(self, name: str, *, forgets: bool) -> None:
-        """Record the open failures of a step that now has a result, or forget them."""
-        failures = [one for one in self._by_subject.pop(name, ()) if one in self.failures]
-        for failure in failures if forgets else ():
-            self.failures.discard(failure)
-        if failures and not forgets:
-            self.record_failures(sorted(failures, key=lambda one: one.entry.place))
-
-    def revoke(self, error: BaseException) -> bool:
-        """Apply rule 7 to the error that has ended the handler. Return whether it applies."""
-        caught, entry = self._last_caught or (None, None)
-        raised = error, *(error.exceptions if isinstance(error, BaseExceptionGroup) else ())
-        is_raised = any(one is caught for member in raised for one in with_originals(member))
-        if entry is not None and is_raised:
-            self.premises.revoke([JournalEntry(Kind.REVOKED, entry.subject, 0, entry.place)])
-        return entry is not None and is_raised
-
-    def note_cancellation(self, request: BranchRequest) -> OpenFailure | None:
-        """Note that the request is cancelled. Return that failure, unless the journal says how the request has ended."""
-        subject = request.subject
-        if subject is None or request.entry in self.journal.failures.get(subject, ()):
-            return None
-        if self.order.recorded and not ((request.is_inserted or request.is_given_up) and request.entry is None):
-            return None
-        self.advanced[request.branch.id] = None
-        expired = next((one.expired for one in request.branch.lineage() if one.expired), None)
-        kind = Kind.CANCELLED if expired is None else Kind.TIMED_OUT
-        is_cancelled_again = not request.is_nested and (task := request.branch.task) is not None and task.cancelling() > 1
-        if request.follows_stop and expired is None and is_cancelled_again and not self.machine.is_over:
-            self.cannot_compensate("its task was cancelled again: cancel only the tasks whose cancelling() is 0")
-        entry = JournalEntry(kind, subject, self.order.place_for(request), self.branches.now_s() - request.began_s)
-        failure = OpenFailure(entry, subject, follows_stop=request.follows_stop and expired is not None)
-        self.failed(failure, request.branch)
-        if isinstance(expired, BranchTimer) and expired.branch in self._timeouts:
-            timer, timeout = self._timeouts.pop(expired.branch)
-            if timer is expired:
-                timeout.entry.value = True
-                timeout.subject = subject
-                self._by_subject[subject].append(timeout)
-        return failure
-
-    def note_late_result(self, request: BranchRequest) -> None:
-        """Note that a step has absorbed a cancellation. If a timeout has caused that, a replay need not wait for it."""
-        for one in request.branch.lineage():
-            timer, timeout = self._timeouts.get(one, (None, None))
-            if timeout is not None and timer is one.expired:
-                timeout.entry.value = True
-
-    def record_failures(self, caught: Iterable[OpenFailure]) -> None:
-        """Let these open failures recur in later attempts."""
-        self._record_sleeps()
-        for failure in caught:
-            self.check_room(f"the failure of {failure.subject!r} cannot be recorded", len(failure.entry.packed()))
-            self.failures.discard(failure)
-            self.recorder.add(failure.entry)
-            if failure.inputs is not None:
-                self.recorder.add(JournalEntry(Kind.BASIS, self.next_failure(str(failure.subject)), 0, (None, *failure.inputs)))
-            if failure.follows_stop and failure.error is not None and failure.entry.kind == Kind.FAILED:
-                self._last_caught = failure.error, failure.entry
-            if failure.error is not None:
-                self.compensations.caught.append(failure.error)
-            failure.error = failure.traceback = failure.task = None
-            if failure.entry.kind in FAILURES:
-                self._replayed[failure.subject] = self._replayed.get(failure.subject, 0) + 1
-
-    # ------------------------------------------------------------------ commits
-
-    async def prepare_work(self) -> None:
-        """Commit what the work may depend on, and make sure that no other worker has taken over (rule 9)."""
-        checks, machine, has_ack = self._checks, self.machine, False
-        if self.committed < self.recorder.decisive:
-            await self.commit()
-        elif checks:
-            has_ack = self._last_ack.is_fresh(self.branches.now_s(), self.host.now_us(), machine.doubts)
-        while not has_ack and checks == self._checks and not machine.is_over:
-            if self._checking.is_running:  # Concurrent steps share one check.
-                await self._checking.join()
-                continue
-            self._checking.begin()
-            try:
-                await self.host.check_newest()
-                self._checks += 1
-            finally:
-                self._checking.end()
-        self.check()
-
-    async def commit(self) -> None:
-        """Wait until all outcomes so far are committed, or the call is over. Concurrent requests share commits."""
-        wanted, machine = self.recorder.decisive, self.machine
-        while self.committed < wanted and not machine.is_over:
-            if self._committing.is_running:
-                await self._committing.join()
-                continue
-            self._committing.begin()
-            try:
-                count, begun_us, doubts = self.recorder.count, self.host.now_us(), machine.doubts
-                await self.host.keep()
-                self._last_ack.stored(begun_us, doubts)
-                self.committed = count
-                self._checks += 1
-            finally:
-                self._committing.end()
-
-    def step_returned(self) -> None:
-        """Note that a branch gets the new result of its step, whose commit may spare the next step its check."""
-        if (loop := self.branches.loop) is not None:
-            self._last_ack.step_returned(loop.time())
-            loop.call_soon(self._last_ack.expire)
-
-    def commit_soon(self, within_s: float = UNSAVED_S_MAX) -> None:
-        """Commit the outcomes so far, unless the attempt ends first (rule 3)."""
-        loop = asyncio.get_running_loop()
-        if self._saving is not None:
-            if self._saving_s <= loop.time() + within_s:
-                return
-            self._saving.cancel()
-        self._saving_s = loop.time() + within_s
-        self._saving = loop.call_later(within_s, self._save, context=Context())
-
-    def _save(self) -> None:
-        self._saving = None
-        task = asyncio.create_task(self.commit())
-        self._saves.add(task)
-        task.add_done_callback(self._saves.discard)
-
     # ------------------------------------------------------------------ the `Listener` of the branches
 
     def branch_began(self) -> None:
@@ -798,7 +629,6 @@ class Attempt:
         self.failures.branch_ended(branch)
         if self.compensation is not None and branch.running:
             self.compensation.branch_ended(branch, branch.running)
-        self._timeouts.pop(branch, None)
         if self.order.recorded:
             self.stalls.ended.add(branch.id)
         self.order.stir()
@@ -820,13 +650,6 @@ class Attempt:
         else:
             timer.fire()
 
-    def _timer_fires(self, timer: BranchTimer, entry: JournalEntry) -> None:
-        if timer.is_sleep:
-            self._slept.append(entry)
-        else:
-            self.failures.add(failure := OpenFailure(entry, entry.subject), timer.branch)
-            self._timeouts[timer.branch] = timer, failure
-
     def _record_timers(self) -> None:
         timers = self.branches.new_timers
         if timers and not self.order.recorded and not self.is_closed:
@@ -834,3 +657,120 @@ class Attempt:
                 if self.journal.timers < TIMERS_MAX and self.journal.get(Kind.SET, id) is None:
                     self.recorder.add(JournalEntry(Kind.SET, id))
             timers.clear()
+
+
+class FailureRecords(OpenFailures):
+    """Moves an attempt's failures into its journal. The ends of sleeps and timeouts wait with them, until a request acts."""
+
+    def __init__(self, attempt: Attempt) -> None:
+        super().__init__(attempt.branches)
+        self.replayed: dict[Subject, int] = {}  # How many of each subject's recorded failures the attempt has got.
+        self._attempt: Attempt = weakref.proxy(attempt)  # An attempt must be freed without a garbage collection.
+        self._recorder = attempt.recorder
+        self._by_subject: dict[Subject, list[OpenFailure]] = {}
+        self._timeouts: dict[Branch, tuple[BranchTimer, OpenFailure]] = {}  # Each branch's last.
+        self._slept: list[JournalEntry] = []  # The sleeps that have ended since the last request.
+        self._last_caught: tuple[BaseException, JournalEntry] | None = None  # The last one after the stop.
+
+    def failed(self, failure: OpenFailure, branch: Branch) -> None:
+        """Note that the branch gets a new failure."""
+        if failure.error is not None:
+            stand_in(failure.error)
+        failure.follows_stop |= failure.error is not None and self._attempt.machine.phase is CallPhase.STOPPING
+        self.add(failure, branch)
+        self._by_subject.setdefault(failure.subject, []).append(failure)
+
+    def succeeded(self, name: str, *, forgets: bool) -> None:
+        """Record the open failures of a step that now has a result, or forget them."""
+        failures = [one for one in self._by_subject.pop(name, ()) if one in self]
+        for failure in failures if forgets else ():
+            self.discard(failure)
+        if failures and not forgets:
+            self.record(sorted(failures, key=lambda one: one.entry.place))
+
+    def revoke(self, error: BaseException) -> bool:
+        """Let a step run again whose failure after the stop has ended the handler with this error, and return whether one has.
+
+        That holds even if a `finally` block has acted on the failure.
+        """
+        caught, entry = self._last_caught or (None, None)
+        raised = error, *(error.exceptions if isinstance(error, BaseExceptionGroup) else ())
+        is_raised = any(one is caught for member in raised for one in with_originals(member))
+        if entry is not None and is_raised:
+            self._attempt.premises.revoke([JournalEntry(Kind.REVOKED, entry.subject, 0, entry.place)])
+        return entry is not None and is_raised
+
+    def note_cancellation(self, request: BranchRequest) -> OpenFailure | None:
+        """Note that the request is cancelled. Return that failure, unless the journal says how the request has ended."""
+        subject = request.subject
+        if subject is None or request.entry in self._recorder.journal.failures.get(subject, ()):
+            return None
+        if self._attempt.order.recorded and not ((request.is_inserted or request.is_given_up) and request.entry is None):
+            return None
+        self._attempt.advanced[request.branch.id] = None
+        expired = next((one.expired for one in request.branch.lineage() if one.expired), None)
+        kind = Kind.CANCELLED if expired is None else Kind.TIMED_OUT
+        is_cancelled_again = not request.is_nested and (task := request.branch.task) is not None and task.cancelling() > 1
+        if request.follows_stop and expired is None and is_cancelled_again and not self._attempt.machine.is_over:
+            self._attempt.cannot_compensate("its task was cancelled again: cancel only the tasks whose cancelling() is 0")
+        entry = JournalEntry(kind, subject, self._attempt.order.place_for(request), self._branches.now_s() - request.began_s)
+        failure = OpenFailure(entry, subject, follows_stop=request.follows_stop and expired is not None)
+        self.failed(failure, request.branch)
+        if isinstance(expired, BranchTimer) and expired.branch in self._timeouts:
+            timer, timeout = self._timeouts.pop(expired.branch)
+            if timer is expired:
+                timeout.entry.value = True
+                timeout.subject = subject
+                self._by_subject[subject].append(timeout)
+        return failure
+
+    def note_late_result(self, request: BranchRequest) -> None:
+        """Note that a step has absorbed a cancellation. If a timeout has caused that, a replay need not wait for it."""
+        for one in request.branch.lineage():
+            timer, timeout = self._timeouts.get(one, (None, None))
+            if timeout is not None and timer is one.expired:
+                timeout.entry.value = True
+
+    def record(self, caught: Iterable[OpenFailure]) -> None:
+        """Let these open failures recur in later attempts."""
+        self.record_sleeps()
+        for failure in caught:
+            self._attempt.check_room(f"the failure of {failure.subject!r} cannot be recorded", len(failure.entry.packed()))
+            self.discard(failure)
+            self._recorder.add(failure.entry)
+            if failure.inputs is not None:
+                self._recorder.add(
+                    JournalEntry(Kind.BASIS, self.next_failure(str(failure.subject)), 0, (None, *failure.inputs))
+                )
+            if failure.follows_stop and failure.error is not None and failure.entry.kind == Kind.FAILED:
+                self._last_caught = failure.error, failure.entry
+            if failure.error is not None:
+                self._attempt.compensations.caught.append(failure.error)
+            failure.error = failure.traceback = failure.task = None
+            if failure.entry.kind in FAILURES:
+                self.replayed[failure.subject] = self.replayed.get(failure.subject, 0) + 1
+
+    def next_failure(self, name: str) -> bytes:
+        """Return the subject of the `BASIS` of the step's next failure."""
+        return b"%d %s" % (self.replayed.get(name, 0), name.encode(errors="surrogatepass"))
+
+    def record_sleeps(self) -> None:
+        while self._slept:
+            self._recorder.add(self._slept.pop())
+
+    def timer_fires(self, timer: BranchTimer, entry: JournalEntry) -> None:
+        if timer.is_sleep:
+            self._slept.append(entry)
+        else:
+            self.add(failure := OpenFailure(entry, entry.subject), timer.branch)
+            self._timeouts[timer.branch] = timer, failure
+
+    def branch_ended(self, branch: Branch) -> None:
+        super().branch_ended(branch)
+        self._timeouts.pop(branch, None)
+
+    def clear(self) -> None:
+        super().clear()
+        self._last_caught = None
+        self._by_subject.clear()
+        self._timeouts.clear()

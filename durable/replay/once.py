@@ -222,7 +222,7 @@ class Steps:
             )
             attempt.identify(request, name)
             if not use.has_returned and name in attempt.journal.failures:
-                self._compare(name, work, attempt.next_failure(name))
+                self._compare(name, work, attempt.failures.next_failure(name))
                 await attempt.replay_failure(request, f"step {name!r}")
             if attempt.is_straight or (recorded := attempt.journal.get(RETURNED, name)) is None:
                 entry, result = await self._work(request, name, work, retry)
@@ -231,8 +231,8 @@ class Steps:
                 entry, result, is_new = self._reused(name, work, recorded), _NOT_LOADED, False
             request.entry = entry
             if not attempt.is_straight:
-                attempt.succeeded(name, forgets=work.func is perform)
-            await attempt.commit()
+                attempt.failures.succeeded(name, forgets=work.func is perform)
+            await attempt.commits.commit()
             if attempt.is_straight:
                 attempt.check()
             else:
@@ -243,7 +243,7 @@ class Steps:
             if not attempt.is_straight and (late := attempt.journal.get(Kind.LATE, name)) and request.branch.task is not None:
                 cancel_again(request.branch.task, late.value)
             if is_new:
-                attempt.step_returned()
+                attempt.commits.step_returned()
         except BaseException as error:
             self._note_refusals(error)
             if request is not None:
@@ -326,7 +326,8 @@ class Steps:
         inputs, running = _NO_INPUTS if work.func is perform else self._inputs.read(work, self._uses[name].exempt)
         request.inputs = inputs
         attempt.begin(request)
-        await attempt.prepare_work()
+        await attempt.commits.prepare_work()
+        attempt.check()
         if (task := request.branch.task) is not None and type(task.cancel) is not partial:  # It is not intercepted yet.
             intercept_cancel(task)
         step = attempt.working[name] = WorkingStep((self._event, name), task, current_run.get())
@@ -353,7 +354,7 @@ class Steps:
                     attempt.recorder.add(JournalEntry(Kind.ABSORBED, name, 0, step.cancellations))
                     if step.is_late:
                         attempt.recorder.add(JournalEntry(Kind.LATE, name, 0, step.earlier_cancellations))
-                        attempt.build_parts().note_late_result(request)
+                        attempt.failures.note_late_result(request)
         except Exception as error:
             if attempt.is_closed:
                 raise
@@ -364,7 +365,7 @@ class Steps:
             failure = await attempt.new_failure(request, error)
         if failure is not None and failure.error is not None:
             failure.inputs = inputs
-            attempt.failed(failure, request.branch)
+            attempt.failures.failed(failure, request.branch)
             raise failure.error
         if step.is_cancelled and not step.is_late:  # It has ended with its attempt, so its result is not recorded.
             raise Superseded
@@ -377,7 +378,7 @@ class Steps:
         stored, loaded = self._stored(name, result)
         entry = attempt.arrive(request, RETURNED, stored)
         if is_cut:
-            attempt.commit_soon(0)
+            attempt.commits.commit_soon(0)
             raise asyncio.CancelledError
         return entry, loaded
 

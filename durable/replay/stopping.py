@@ -181,7 +181,7 @@ class Stop:
                     attempt.record_request(request, self._entry.place)
             self._entry.value = await_position(own_frames(root))
             attempt.recorder.add(self._entry)
-            attempt.commit_soon(0)
+            attempt.commits.commit_soon(0)
         attempt.machine.stop_delivered()
         self.compensation = Compensation(attempt)
         self._on_delivery()

@@ -176,7 +176,7 @@ class WaitRunner:
             attempt.check_room(f"the wait {wait.name!r} cannot begin", len(subject), requests=1)
             due_us = 0 if delay_us is None else max(attempt.host.now_us() + delay_us, until_us)
             entry = attempt.recorder.add(JournalEntry(Kind.WAITING, subject, 0, due_us))
-            attempt.commit_soon()
+            attempt.commits.commit_soon()
         attempt.begin(request)
         wait.due_us = entry.value
 
@@ -222,7 +222,7 @@ class WaitRunner:
         """Return the outcome and the value of a wait whose turn has come, or None if it must continue (rules 3 and 4)."""
         attempt, machine, host = self._attempt, self._machine, self._attempt.host
         while codec is not None and (signal := machine.offer(wait)) is not None:
-            attempt.commit_soon(TAKEN_UNSAVED_S_MAX)
+            attempt.commits.commit_soon(TAKEN_UNSAVED_S_MAX)
             try:
                 value = codec.load_encoded(signal.value)
                 seen = codec.dump_seen(value) if codec.may_vary(is_plain_data=True) else None
@@ -238,7 +238,7 @@ class WaitRunner:
         if not machine.is_ready(wait):
             return None
         machine.timed_out(wait)
-        attempt.commit_soon()
+        attempt.commits.commit_soon()
         return Woken(host.now_us()), None
 
     def wake(self) -> None:

@@ -21,12 +21,11 @@ import logging
 import math
 import secrets
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextvars import copy_context
 from functools import partial
-from itertools import chain, takewhile
-from operator import itemgetter
-from typing import Any, Final, get_args
+from itertools import chain
+from typing import Any, Final
 
 from trilogue import wire
 from trilogue.actors.net.connection import Connection, Refused
@@ -34,12 +33,11 @@ from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.contests import Begun
 from trilogue.actors.protocol.delivery.feed_filters import pack_patterns
 from trilogue.actors.protocol.delivery.feeds import FeedOwnership, WorkerSlot
-from trilogue.actors.protocol.delivery.shares import ALL_SHARES, unpack_shares
-from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, TrilogueError, Unavailable
+from trilogue.actors.protocol.delivery.shares import unpack_shares
+from trilogue.actors.protocol.errors import ClientClosed, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.grants import GRANTS
-from trilogue.actors.protocol.format.records import Run, unpack_items
+from trilogue.actors.protocol.format.records import unpack_items
 from trilogue.actors.protocol.format.setbacks import Setbacks
-from trilogue.actors.protocol.ids import sender_id_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.protocol.messages import Message
@@ -50,16 +48,13 @@ from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.calls.early_results import Listening
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commit_io.cancelling import STOP_NOTICE
-from trilogue.client.commit_io.chunk_io import trim_spent, write_chunks
-from trilogue.client.commit_io.forgetting import delete_past, running_session
-from trilogue.client.commit_io.partition_io import Partition, PartitionAccess, access_to, retry_forever
+from trilogue.client.commit_io.forgetting import running_session
+from trilogue.client.commit_io.partition_io import PartitionAccess, retry_forever
 from trilogue.client.connection.routes import Divided
 from trilogue.client.parts import ClientParts
-from trilogue.client.reading.bulk import SeqRange
 from trilogue.commits.calls.call_messages import OutgoingCall
-from trilogue.commits.commit import WRITER, Claim, GroupSessionNames
+from trilogue.commits.commit import WRITER, Claim
 from trilogue.commits.failures import NAME_CHARACTERS_MAX
-from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER
 from trilogue.durable.bookkeeping.session_lists import retry_parked
 from trilogue.durable.catalogue.publishing import check_class_names, publish_classes
 from trilogue.durable.handlers.group import Group
@@ -74,7 +69,6 @@ from trilogue.durable.workers.awaiting.call_outcomes import CallOutcomes
 from trilogue.durable.workers.awaiting.left_children import StopHolds, first_chain_of
 from trilogue.durable.workers.calls.call_table import SuspensionPolicy
 from trilogue.durable.workers.calls.call_tasks import Isolation, RunningCalls
-from trilogue.durable.workers.calls.event_writers import EventWriters
 from trilogue.durable.workers.calls.handler_call import HandlerCall, may_wait
 from trilogue.durable.workers.calls.handler_tasks import PlainScope
 from trilogue.durable.workers.calls.read_only_calls import ReadOnlyServer
@@ -85,6 +79,7 @@ from trilogue.durable.workers.failure_reports import HOW_TO_RESUME, or_briefly
 from trilogue.durable.workers.group_start import Notices, begin_group, check_renames, retention_warnings
 from trilogue.durable.workers.partition.pacing import BRIEF_COMMIT_BYTES_MAX, SHARED_TURN_MS, OnWritten, PartitionTurns, Sends
 from trilogue.durable.workers.partition.recovery import Contested, recover
+from trilogue.durable.workers.partition.session_io import SessionIO
 from trilogue.durable.workers.partition.upkeep import PartitionUpkeep, UpkeepJob
 from trilogue.durable.workers.permits import AwaitedPool, Permits
 from trilogue.durable.workers.rules.dispatcher import Dispatcher
@@ -92,37 +87,17 @@ from trilogue.durable.workers.rules.effects import (
     CallHandlerEffect,
     CallResult,
     CancelCallEffect,
-    CheckCommitEffect,
     Claiming,
-    CloseFailuresEffect,
-    DelayEffect,
-    DeletePastEffect,
     Effect,
     EndDelaysEffect,
-    FindChainEffect,
     HandledSession,
-    KeepFailureEffect,
-    LoadAlarmsEffect,
-    LoadCheckpointEffect,
-    LoadCommitEffect,
-    LoadLogEffect,
-    PublishNoteEffect,
-    ReadFramesEffect,
-    ReadMessagesEffect,
-    RebaseEffect,
     ResumeCallEffect,
-    SearchMessagesEffect,
     SendEffect,
     SignalCallEffect,
-    TrimLogsEffect,
-    TrimSessionEffect,
     WarnEffect,
-    WriteBookmarksEffect,
     WriteCheckpointEffect,
-    WriteChunksEffect,
     WriteCommitEffect,
     WriteEffect,
-    WriteValuesEffect,
 )
 from trilogue.durable.workers.rules.partition_progress import NEVER
 from trilogue.durable.workers.value_transfers import StateLoader, ValueRead, ValueTransfers, first_read_of
@@ -130,12 +105,6 @@ from trilogue.values.class_changes.classes import note_handler_in
 from trilogue.wire import LimitSettings
 
 logger = logging.getLogger(f"{HANDLER_LOGS}.worker")
-_Load = LoadCommitEffect | RebaseEffect
-_Read = ReadMessagesEffect | SearchMessagesEffect
-_LogEffect = LoadLogEffect | WriteChunksEffect | WriteValuesEffect | TrimLogsEffect
-_FailureEffect = KeepFailureEffect | CloseFailuresEffect | PublishNoteEffect | FindChainEffect
-_OtherEffect = DelayEffect | DeletePastEffect | LoadCheckpointEffect | LoadAlarmsEffect | ReadFramesEffect
-
 REVIEW_FIRST_S: Final = 15.0
 LONG_AWAIT_US: Final = 60_000_000  # Such an actor may have slept, so its caller's running time begins again.
 HELD_BACK_REPORT_S: Final = 2.0
@@ -322,46 +291,11 @@ class HandlerWorker:
         return _PartitionWorker(self, access)
 
 
-class _Batcher[T]:
-    """Passes items to `work` in batches, with the partition that has their sessions. `work` returns how many it has processed.
-
-    Items that arrive while `work` runs form the next batch. Each batch is sorted by session, which is the fastest order for a
-    store.
-    """
-
-    def __init__(
-        self,
-        host: _PartitionWorker,
-        work: Callable[[list[T], PartitionAccess, GroupSessionNames], Awaitable[int]],
-        at_once_max: int,
-    ) -> None:
-        self._host = host
-        self._work = work
-        self._at_once_max = at_once_max
-        self._waiting: list[tuple[str, T]] = []
-
-    def add(self, session: str, item: T) -> None:
-        if not self._waiting:
-            self._host.tasks.spawn(self._run(), "trilogue-reads")
-        self._waiting.append((session, item))
-
-    async def _run(self) -> None:
-        while count := len(self._waiting):
-            items = sorted(self._waiting, key=itemgetter(0))
-            while items:
-                first, _ = items[0]
-                del items[: await self._host.in_partition_of(first, partial(self._batch, items[: self._at_once_max]))]
-            del self._waiting[:count]
-
-    def _batch(self, items: list[tuple[str, T]], access: PartitionAccess, names: GroupSessionNames) -> Awaitable[int]:
-        here = takewhile(lambda one: names.has(one[0]), items) if self._host.is_divided else items
-        return self._work([item for _, item in here], access, names)
-
-
 class _PartitionWorker:
-    """A worker's I/O for one partition: it executes the dispatcher's effects, and is the `CallHost` of the handler calls."""
+    """Feeds a partition's dispatcher, and executes its calls and writes. It is the `CallHost` of the handler calls."""
 
     _dispatcher_class: Callable[..., Dispatcher] = Dispatcher
+    _io_class = SessionIO
     _steps_class = StepWork
     suspensions = SuspensionPolicy()
 
@@ -401,7 +335,8 @@ class _PartitionWorker:
         self._later_calls: deque[CallHandlerEffect] = deque()  # Of sessions that are not prompt.
         self._finished: list[tuple[HandledSession, CallResult | None]] = []  # The inline calls of this turn.
         self._sends = Sends(self._send, self._written)
-        self._events = EventWriters(self, names)
+        self._io = self._io_class(access, names, worker, self._dispatcher, self._now, self._is_alive)
+        self._events = self._io.events
         self._upkeep = PartitionUpkeep(access, group, self._dispatcher, worker.failures.floods)
         self._turns = worker.turns
         self._has_turn = False
@@ -412,16 +347,10 @@ class _PartitionWorker:
         self.scheduler = self._dispatcher.scheduler
         self._calls = RunningCalls(self, self._dispatcher, self.tasks, worker.isolation, AwaitedPool(self.scheduler.slots))
         self._owning: asyncio.Task[None] | None = None  # A task that runs while this worker owns any share.
-        self._counted = asyncio.Event()  # Set once `recover` has marked the gained shares.
-        self._checks = _Batcher(self, self._check, limits.records_sessions_max)
         places = AwaitedPool(self.scheduler.threads)
         self.step_work = self._steps_class(
             self._calls, places, worker.threads, worker.unended_runs, worker.wrap_step, self.warn, limits
         )
-        # These two are indexed by `HandledSession.is_prompt`.
-        self._loads = [_Batcher(self, self._load, limits.records_sessions_max) for _ in (False, True)]
-        self._reads = [_Batcher(self, self._read, limits.records_sessions_max) for _ in (False, True)]
-        self._trims = _Batcher(self, self._trim, limits.trims_at_once_max)
         self._executors = self._effect_table()
         read_only = ReadOnlyServer(
             group,
@@ -438,22 +367,6 @@ class _PartitionWorker:
         self._following = self.tasks.spawn(self._follow(), f"trilogue-feed-{names.partition}")
         for job in self._upkeep.jobs:
             self.tasks.spawn(job.repeat(), f"trilogue-upkeep-{job.name}")
-
-    @property
-    def is_divided(self) -> bool:
-        """Whether a division has ended the partition's log."""
-        return self._routes.layout != self._access.layout
-
-    def _partition_of(self, session: str) -> Partition:
-        """Return the partition that has one of this partition's sessions now (rule 5)."""
-        if not self.is_divided:
-            return self._access, self._names
-        access = access_to(self._access.parts, session)
-        return access, access.names_of(self._names.group)
-
-    async def in_partition_of[T](self, session: str, work: Callable[[PartitionAccess, GroupSessionNames], Awaitable[T]]) -> T:
-        """Retry `work` in the session's current partition until the system responds."""
-        return await self._access.links.across(lambda _: retry_forever(partial(work, *self._partition_of(session))))
 
     async def retire(self) -> None:
         """After a division, let the running calls finish, and then end."""
@@ -526,16 +439,16 @@ class _PartitionWorker:
         if self._owning is not None and (gained or not shares):
             self._owning.cancel()
         if gained:
-            self._counted.clear()
+            self._io.is_marked.clear()
             self._owning = self.tasks.spawn(self._own(gained, upto), "trilogue-partition")
         elif not shares:
-            self._counted.set()
+            self._io.is_marked.set()
         dispatcher.set_shares(shares)
         if lost:
             self._calls.hand_overs.shares_lost()
 
     async def _own(self, gained: int, backlog_upto: int) -> None:
-        recovery = recover(self._access, self._names, self._dispatcher, gained, backlog_upto, self._counted)
+        recovery = recover(self._access, self._names, self._dispatcher, gained, backlog_upto, self._io.is_marked)
         await asyncio.gather(recovery, self._retry_parked())
         await asyncio.sleep(REVIEW_FIRST_S)
         await self._retry_parked()  # The former worker may still have been parking a session.
@@ -651,12 +564,7 @@ class _PartitionWorker:
                     self._do(effect)
 
     def _effect_table(self) -> dict[type[Effect], Callable[[Any], object]]:
-        """Return what executes each type of effect."""
-
-        def spawning(work: Callable[[Any], Coroutine[Any, Any, None]], name: str) -> Callable[[Any], object]:
-            return lambda effect: self.tasks.spawn(work(effect), name)
-
-        return {
+        return self._io.executors() | {
             CallHandlerEffect: self._call_handler,
             ResumeCallEffect: _resume_call,
             CancelCallEffect: lambda effect: self._calls.cancel(effect.handled),
@@ -665,15 +573,7 @@ class _PartitionWorker:
             WriteCommitEffect: self._write_commit,
             SendEffect: self._sends.post,
             WriteCheckpointEffect: self._write_checkpoint,  # That of a former partition goes to its ended log, and fails.
-            WriteBookmarksEffect: spawning(self._write_bookmarks, "trilogue-bookmarks"),
-            CheckCommitEffect: lambda effect: self._checks.add(effect.handled.session, effect),
-            TrimSessionEffect: lambda effect: self._trims.add(effect.session, effect),
             WarnEffect: lambda effect: self.warn(*effect),
-            **dict.fromkeys(get_args(_Load), self._queue_load),
-            **dict.fromkeys(get_args(_Read), self._queue_read),
-            **dict.fromkeys(get_args(_LogEffect), spawning(self._do_for_logs, "trilogue-logs")),
-            **dict.fromkeys(get_args(_FailureEffect), spawning(self._do_for_failures, "trilogue-failures")),
-            **dict.fromkeys(get_args(_OtherEffect), spawning(self._do_async, "trilogue-answer")),
         }
 
     def _do(self, effect: Effect) -> None:
@@ -693,30 +593,22 @@ class _PartitionWorker:
         else:
             self._call_at_once(effect)
 
-    def _queue_load(self, effect: _Load) -> None:
-        if isinstance(effect, LoadCommitEffect):
-            self._events.abandon(effect.handled.session)
-        self._loads[effect.handled.is_prompt].add(effect.handled.session, effect)
-
-    def _queue_read(self, effect: _Read) -> None:
-        self._reads[effect.handled.is_prompt].add(effect.handled.session, effect)
-
     def _write_commit(self, write: WriteCommitEffect, *, are_events_stored: bool = False) -> None:
         if not are_events_stored and write.handled.session in self._events.by_session:
             writer = self._events.by_session[write.handled.session]
             writer.then(partial(self._write_commit, write, are_events_stored=True), is_claim=write.commit.claim is not None)
             return
         access, session = self._access, write.handled.name
-        if self._routes.layout is not access.layout and self.is_divided:
-            access, names = self._partition_of(write.handled.session)
+        if self._routes.layout is not access.layout and self._io.is_divided:
+            access, names = self._io.partition_of(write.handled.session)
             session = names.renamed(session)
         access.writes.post(access.log, session, WRITER, write.number, [write.body], partial(self._written, write))
 
     def _send(self, send: SendEffect, notify: OnWritten) -> None:
         session, sender_id, first_n, bodies, handled, _ = send
         access = self._access
-        if self.is_divided:
-            access, names = self._partition_of(handled.session)
+        if self._io.is_divided:
+            access, names = self._io.partition_of(handled.session)
             session = names.renamed(session)
         access.writes.post(access.layout.log_of(session), session, sender_id, first_n, bodies, partial(notify, send))
 
@@ -732,13 +624,6 @@ class _PartitionWorker:
             self.tasks.spawn(list_first(), "trilogue-suspended")
         else:
             post()
-
-    async def _write_bookmarks(self, write: WriteBookmarksEffect) -> None:
-        sender_id = sender_id_of(BOOKMARK_SENDER, secrets.token_hex(16))
-        outcome = await retry_forever(
-            partial(self._access.write_run, self._names.alarms(write.span), sender_id, 1, write.bodies)
-        )
-        self._now().progress.bookmarks_written(write, not outcome.code)
 
     def _written(self, write: WriteEffect, outcome: RunOutcome | TrilogueError) -> None:
         try:
@@ -763,124 +648,10 @@ class _PartitionWorker:
         except Exception as error:
             self._worker.stop(error)
 
-    async def _do_async(self, effect: _OtherEffect) -> None:
-        if isinstance(effect, DelayEffect):
-            await asyncio.sleep(effect.ms / 1000)
-            self._now().delay_ended(effect.handled)
-        elif isinstance(effect, DeletePastEffect):
-            handled, cursor, number = effect
-            await self.in_partition_of(
-                handled.session, partial(delete_past, session=handled.session, cursor=cursor, number=number)
-            )
-            self._now().past_deleted(handled)
-        elif isinstance(effect, ReadFramesEffect):
-            upto, runs = await retry_forever(partial(self._access.frames, *effect, self._dispatcher.progress.started))
-            self._now().frames_read(effect, upto, runs)
-        elif isinstance(effect, LoadCheckpointEffect):
-            [newest] = await retry_forever(partial(self._access.newest, [effect.session]))
-            self._now().progress.checkpoint_loaded(effect, *newest)
-        else:
-            span, alarms = await retry_forever(partial(self._access.alarms, self._names, *effect))
-            upto = await retry_forever(self._access.committed) if alarms and self._dispatcher.shares != ALL_SHARES else 0
-            self._now().progress.alarms_loaded(effect, span, alarms, upto)
-
-    async def _do_for_logs(self, effect: _LogEffect) -> None:
-        session = effect.handled.session
-        if isinstance(effect, LoadLogEffect):
-            loaded = await self.in_partition_of(session, partial(self._worker.states.load_log, effect))
-            self._now().log_loaded(effect, loaded)
-        elif isinstance(effect, WriteChunksEffect):
-            seqs = await write_chunks(*self._partition_of(session), session, effect.number, effect.write.appends, retry_forever)
-            self._now().chunks_written(effect, seqs)
-        elif isinstance(effect, WriteValuesEffect):
-            await self._worker.values.write(effect.values, effect.handled.sender)
-            self._now().values_written(effect.handled)
-        else:
-            await self.in_partition_of(session, partial(trim_spent, session=session))
-            self._now().logs_trimmed(effect.handled)
-
-    async def _do_for_failures(self, effect: _FailureEffect) -> None:
-        session, keeper = effect.handled.session, self._worker.failures
-        if isinstance(effect, KeepFailureEffect):
-            note = await self.in_partition_of(session, partial(keeper.keep, effect))
-            self._now().failure_kept(effect, note)
-        elif isinstance(effect, CloseFailuresEffect):
-            await keeper.close(effect, self._access.parts)
-            self._now().failures_closed(effect.handled)
-        elif isinstance(effect, PublishNoteEffect):
-            await self.in_partition_of(session, partial(keeper.publish, effect))
-            self._now().note_published(effect)
-        else:
-            found = await self.in_partition_of(session, partial(keeper.find, effect))
-            self._now().chain_found(effect, found)
-
-    def _commits_of(self, handled: HandledSession, names: GroupSessionNames) -> str:
-        return handled.name if names is self._names else names.renamed(handled.name)
-
-    async def _load(self, loads: list[_Load], access: PartitionAccess, names: GroupSessionNames) -> int:
-        heads = await access.heads(one.handled.session for one in loads if isinstance(one, LoadCommitEffect) and one.with_head)
-        newest = await access.newest([self._commits_of(one.handled, names) for one in loads])
-        await self._counted.wait()  # No handler may run before its share is marked as taken over.
-        for one, (number, body) in zip(loads, newest, strict=True):
-            if isinstance(one, RebaseEffect):
-                self._now().rebase(one, number, body)
-            else:
-                self._now().loaded(one.handled, number, body, heads.get(one.handled.session, 0))
-        return len(loads)
-
-    async def _check(self, checks: list[CheckCommitEffect], access: PartitionAccess, names: GroupSessionNames) -> int:
-        groups = await access.workers() if any(one.claim for one in checks) else {}
-        connected = {worker for workers in groups.values() for worker in workers}
-        commits = [self._commits_of(one.handled, names) for one in checks]
-        heads = await access.heads(commits)
-        for one, name in zip(checks, commits, strict=True):
-            self._now().checked(one, heads[name], one.claim is not None and self._is_alive(one.claim, connected))
-        return len(checks)
-
     def _is_alive(self, claim: Claim, connected: set[str]) -> bool:
         if claim.worker == self._worker.slot.worker:  # A restarted container has the same worker name, so compare the tokens.
             return claim.token in _live_tokens
         return claim.worker in connected or self._loop.time() < self._worker.trusts_claims_until_s
-
-    async def _read(self, reads: list[_Read], access: PartitionAccess, _: GroupSessionNames) -> int:
-        found = await access.read([SeqRange(one.handled.session, one.after, one.upto) for one in reads])
-        ranges = [one if runs else await self._to_end_of_trim(one) for one, runs in zip(reads, found, strict=False)]
-        gaps = (
-            one for one, runs in zip(ranges, found, strict=True) if isinstance(one, ReadMessagesEffect) and _has_gap(one, runs)
-        )
-        passed = await self._passed_upto(access, [one.handled for one in gaps])
-        for effect, runs in zip(ranges, found, strict=True):
-            if isinstance(effect, SearchMessagesEffect):
-                self._now().searched(effect, runs)
-            else:
-                self._now().read(effect, runs, passed.get(effect.handled.session, 0))
-        return len(found)
-
-    async def _passed_upto(self, access: PartitionAccess, sessions: list[HandledSession]) -> dict[str, int]:
-        """Return the seq up to which each session's missing messages are skipped without being reported."""
-        extents = await access.history.extents(one.session for one in sessions)
-        passed = {session: extent.deleted_upto for session, extent in extents.items()}
-        if (progress := self._dispatcher.progress).accepts_gaps:
-            new = [one.session for one in sessions if one.is_new and one.handler.runner is None]
-            for session, head in zip(new, await access.heads_at(new, progress.started), strict=True):
-                passed[session] = max(passed[session], head)
-        return passed
-
-    async def _to_end_of_trim(self, read: _Read) -> _Read:
-        """Extend a read that found only trimmed messages to the end of the trimmed range.
-
-        This avoids skipping millions of trimmed messages one page at a time.
-        """
-        try:
-            if read.upto < read.handled.head:
-                await self._access.parts.history.page(read.handled.session, read.upto, 1)
-        except HistoryTrimmed as trimmed:
-            return read._replace(upto=max(read.upto, min(trimmed.first_available - 1, read.handled.head)))
-        return read
-
-    async def _trim(self, trims: list[TrimSessionEffect], *_: object) -> int:
-        await asyncio.gather(*(self._access.history.trim(*one) for one in trims), return_exceptions=True)
-        return len(trims)
 
     # ------------------------------------------------------------------ calls
 
@@ -963,10 +734,7 @@ class _PartitionWorker:
         return wall_us()
 
     async def is_newest(self, handled: HandledSession) -> bool:
-        heads = await self.in_partition_of(
-            handled.session, lambda access, names: access.heads([self._commits_of(handled, names)])
-        )
-        return max(heads.values()) <= handled.number
+        return await self._io.is_newest(handled)
 
     async def use_limit(self, settings: LimitSettings, cost: int) -> GrantedUse:
         session = running_session.get() or ""
@@ -1022,9 +790,3 @@ class _PartitionWorker:
 def _resume_call(effect: ResumeCallEffect) -> None:
     if not effect.waiter.done():
         effect.waiter.set_result(effect.is_stored)
-
-
-def _has_gap(read: ReadMessagesEffect, runs: list[Run]) -> bool:
-    """Return whether the next message to handle is gone. `runs` is the result of the read."""
-    commit = read.handled.commit
-    return commit is not None and (not runs or runs[0].first_seq > commit.cursor + 1)

@@ -16,7 +16,7 @@ import contextlib
 import math
 from bisect import bisect_right
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from itertools import accumulate, groupby
+from itertools import accumulate, batched, groupby
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import Forbidden, HistoryTrimmed, NoResult
@@ -46,7 +46,7 @@ from trilogue.commits.failures import (
     unpack_note,
 )
 from trilogue.durable.management.failed_calls import Parents
-from trilogue.durable.management.statuses import Observation, read_workers_if_allowed
+from trilogue.durable.management.observations import Observation, read_workers_if_allowed
 from trilogue.durable.management.timeline.evidence import Firing
 from trilogue.durable.workers.awaiting.sleeping_calls import sleeps_of
 
@@ -254,8 +254,7 @@ async def _completed(
     by_size = sorted(notes.values(), key=_work_bytes)
     wanted = by_size[: bisect_right([*accumulate(map(_work_bytes, by_size))], bytes_max)]
     works: dict[tuple[Shelf, bytes], FailedWork | None] = {}
-    for at in range(0, len(wanted), WORKS_AT_ONCE_MAX):
-        some = wanted[at : at + WORKS_AT_ONCE_MAX]
+    for some in batched(wanted, WORKS_AT_ONCE_MAX, strict=False):
         found = await asyncio.gather(*(read_work(access, names, actor.session, note) for note in some))
         works |= {(note.shelf, note.work): work for note, work in zip(some, found, strict=True)}
     parents, unresumed = Parents(access.parts), [one.note for one in every if one.resumed_as is None]

@@ -91,7 +91,7 @@ class AwaitedCalls:
 
     def note_failure(self, failure: OpenFailure, request: BranchRequest, call: OutgoingCall, outcome: bytes) -> None:
         """Note that the request's branch gets a call's new failure."""
-        self._attempt.failed(failure, request.branch)
+        self._attempt.failures.failed(failure, request.branch)
         if (continuation := unpack_continuation(continuation_in(outcome))) is not None:
             self._unclosed[failure] = FailedChild(call.group, call.session, continuation)
 
@@ -103,7 +103,7 @@ class AwaitedCalls:
 
     def journal_end(self, room_bytes: int) -> Sequence[Any]:
         """Return what the commit of a handler that has returned keeps of the journal (``replay.recorder``)."""
-        return end_of(self._journal, self._attempt.committed, room_bytes, self.turns.known_seq)
+        return end_of(self._journal, self._attempt.commits.committed, room_bytes, self.turns.known_seq)
 
     def take_collected(self) -> list[FailedChild]:
         """Return the failures of started calls that have reached the handler, which now ends its event with a refusal."""
@@ -173,7 +173,7 @@ class AwaitedCalls:
                 await attempt.deliver(request, entry)
                 if is_new:  # Only now is it certain that the call's later cancellations are those of its result.
                     attempt.recorder.add(entry)
-                    attempt.commit_soon()
+                    attempt.commits.commit_soon()
                 if not request.follows_stop:
                     self.stops.call_started(index, call)
                 return StoredCall(as_recorded(self._journal, index, call._replace(arguments={}, send=None)), entry.value, index)
@@ -196,7 +196,7 @@ class AwaitedCalls:
             await attempt.replay_failure(request, label_of(call))
             if self._journal.get(Kind.JOINED, index) is None:
                 attempt.recorder.add(JournalEntry(Kind.JOINED, index))
-                attempt.commit_soon()
+                attempt.commits.commit_soon()
             return self._value(call, request, index, await self._outcome(call, request, index), value_of)
         except BaseException as error:
             if not isinstance(error, asyncio.CancelledError):
@@ -288,7 +288,7 @@ class AwaitedCalls:
         if entry is None:
             fits = self._journal.size_bytes + len(outcome) <= self._journal.limits.journal_bytes_max
             entry = attempt.arrive(request, Kind.RETURNED, outcome if fits else None)
-            attempt.commit_soon()
+            attempt.commits.commit_soon()
         if whole.startswith(ERROR) and (whole == _TIMED_OUT or not is_cancellation(whole)):
             self._failed[index] = whole
         await attempt.deliver(request, entry)

@@ -109,7 +109,7 @@ class ChildStops:
         for _ in range(CANCELLING_ITERATIONS):
             await asyncio.sleep(0)
         calls, self._due, self._next = self._due, {}, None
-        await attempt.commit()
+        await attempt.commits.commit()
         seqs = {index: await self.seq_of(index) for index in calls}
         cancelled = {index for index, seq in seqs.items() if not seq}
         left = [index for index, seq in seqs.items() if seq]
@@ -189,15 +189,15 @@ class GivenUpCalls:
             await attempt.outlast(partial(attempt.order.defer, request))
             await self._end({index: call})
             mark = attempt.arrive(request, Kind.GIVEN_UP, mark.value)
-            attempt.commit_soon()
+            attempt.commits.commit_soon()
         await attempt.outlast(partial(attempt.deliver, request, mark))
         returned = journal.get(RETURNED, index)
         if returned is not None and not is_error(returned.value or b"") and not attempt.is_stopped(request):
             return True
         if journal.get(Kind.CAUGHT, index) is None:
-            attempt.failed(failure := OpenFailure(JournalEntry(Kind.CAUGHT, index), index), request.branch)
+            attempt.failures.failed(failure := OpenFailure(JournalEntry(Kind.CAUGHT, index), index), request.branch)
             if any(one.is_passed or one.is_orphan for one in request.branch.lineage()):
-                attempt.record_failures([failure])
+                attempt.failures.record([failure])
         return False
 
     def _begin(self, request: BranchRequest, index: int, call: OutgoingCall) -> bool:
@@ -211,7 +211,7 @@ class GivenUpCalls:
         if returned is not None and not is_stopping and is_error(returned.value or b""):
             return False
         request.is_given_up = True
-        failure = attempt.note_cancellation(request)
+        failure = attempt.failures.note_cancellation(request)
         if not is_stopping and self._may_be_retried(request.branch):
             self._left[index] = call, failure, request
             attempt.on_caught = self._restart_if_gone_on
@@ -233,7 +233,7 @@ class GivenUpCalls:
     def _record(self, index: int, failure: OpenFailure | None, branch: Branch) -> None:
         failures = self._attempt.failures
         causes = [one for one in failures.held_above(branch) if one.entry.kind in (Kind.FIRED, Kind.FAILED)]
-        self._attempt.record_failures([*causes, *([failure] if failure is not None and failure in failures else ())])
+        self._attempt.failures.record([*causes, *([failure] if failure is not None and failure in failures else ())])
         self._attempt.recorder.add(
             JournalEntry(Kind.GIVEN_UP, index, 0, [(one.entry.subject, one.entry.place) for one in causes])
         )

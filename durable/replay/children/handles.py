@@ -133,7 +133,7 @@ class HandleSteps:
 
         async def in_turn() -> bool | None:
             async with self._signalling[call.session]:
-                await self._attempt.commit()
+                await self._attempt.commits.commit()
                 self._attempt.check()
                 return await self._host.called.ask(stores)
 
@@ -200,7 +200,7 @@ class HandleSteps:
                 await self._raise_foreign(request, call, found, value_of)
             attempt.check_room(f"{name!r} cannot be recorded", len(name) + len(packed := pack(found)))
             entry = attempt.arrive(request, Kind.RETURNED, StepResult(packed))
-            attempt.commit_soon()
+            attempt.commits.commit_soon()
         assert entry is not None
         outcome: bytes = unpack(StepResult(*entry.value).packed)
         if outcome[:2] == LARGE:
@@ -232,7 +232,7 @@ class HandleSteps:
         if self._journal.get(Kind.JOINED, name) is None:
             attempt.check_room(f"{name!r} cannot be recorded", len(name), requests=1)
             attempt.recorder.add(JournalEntry(Kind.JOINED, name, 0, (call.session, seq)))
-            attempt.commit_soon()
+            attempt.commits.commit_soon()
         attempt.begin(request)
         try:
             outcome = await self._host.outcome_of(call, seq, None)

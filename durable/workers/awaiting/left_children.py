@@ -26,6 +26,7 @@ from contextvars import Context
 from functools import partial
 from typing import Any, Final
 
+from trilogue.actors.protocol.caches import BoundedCache
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.actors.runtime.tasks import Tasks, for_each
@@ -145,7 +146,7 @@ class StopHolds:
     """The holds of one worker. `noticed` is nearly always empty, so hot paths look at it first."""
 
     def __init__(self, client: Client, group: str, tasks: Tasks) -> None:
-        self.noticed: dict[str, float] = {}  # When each actor's hold expires, earliest first.
+        self.noticed = BoundedCache[str, float](NOTICED_ACTORS_MAX)  # When each actor's hold expires, earliest first.
         self._parts = parts_of(client)
         self._group = group
         self._tasks = tasks
@@ -158,18 +159,15 @@ class StopHolds:
     def note(self, session: str) -> None:
         """Take a notice. Any thread may call this."""
         with self._lock:
-            self.noticed.pop(session, None)
-            self.noticed[session] = self._clock() + self._parts.links.limits.stop_hold_ms / 1000
+            self.noticed.put(session, self._clock() + self._parts.links.limits.stop_hold_ms / 1000)
             if session in self._awaited:
                 self._unread.add(session)
-            if len(self.noticed) > NOTICED_ACTORS_MAX:
-                del self.noticed[next(iter(self.noticed))]
 
     def holder_of(self, chain: Collection[str]) -> str | None:
         """Return the first of these waiting actors that has a hold."""
         with self._lock:
             while self.noticed and self.noticed[oldest := next(iter(self.noticed))] <= self._clock():
-                del self.noticed[oldest]
+                self.noticed.drop(oldest)
             return next((session for session in chain if session in self.noticed), None)
 
     async def wait(self, chain: Collection[str], is_exempt: Callable[[], bool]) -> None:
@@ -195,7 +193,7 @@ class StopHolds:
                 ended = await self._parts.links.across(lambda _: self._ended_among({*self._awaited}))
                 with self._lock:
                     for session in ended - self._unread:
-                        self.noticed.pop(session, None)
+                        self.noticed.drop(session)
             self._wake()
 
     def _wake(self) -> None:

@@ -386,7 +386,7 @@ class EventRequests:
         """Return None if the handler's error ends the event as stopped. Otherwise return why it fails, and if a request has."""
         failures = [one for one in self.attempt.failures if one.follows_stop]
         if not isinstance(error, asyncio.CancelledError):
-            return error, self.attempt.revoke(error) or bool(failures)
+            return error, self.attempt.failures.revoke(error) or bool(failures)
         for failure in failures:
             if failure.error is not None and failure.is_unawaited:
                 return failure.error, True

@@ -159,10 +159,8 @@ class HandlerCall(CallServices):
                     await returned  # type: ignore[misc]  # `is_async` says that it is awaitable
                 elif returned is not None and inspect.isawaitable(returned):
                     raise UsageError("the handler returned an awaitable: write it as `async def`")
-                if self._requests is not None and machine.phase is RUNNING and self._requests.has_left_work:
-                    await self._requests.end_left_work()
-                if machine.phase is not RUNNING:
-                    await self._returned_with_stop()
+                if self._requests is not None or machine.phase is not RUNNING:
+                    await self._await_event_end()
                 if self.sends and (afters := _hidden_by(self.sends)):
                     await self._check_hidden(afters)
                 has_recorded = self._requests is not None
@@ -195,15 +193,7 @@ class HandlerCall(CallServices):
             release_frames(error)
             self._release()
         else:
-            left = None
-            if (requests := self._requests) is not None and (requests.awaited or requests.attempt.patches):
-                acted_on = requests.awaited and requests.awaited.take_acted_on(has_returned=True)
-                left = acted_on or (), requests.journal_end(self._room_bytes())
-            self._release()
-            machine.end()
-            self.outcome = self._result()
-            if left is not None:
-                self.outcome.acted_on, self.outcome.journal_end = left
+            self.outcome = self._returned()
         if self.scope is not None:
             self.scope.leave()
         return self.outcome
@@ -272,6 +262,27 @@ class HandlerCall(CallServices):
 
     # ------------------------------------------------------------------ the end of an event
 
+    async def _await_event_end(self) -> None:
+        """End what the handler has left behind at its return, and act on its stop."""
+        if self._requests is not None and self.machine.phase is RUNNING and self._requests.has_left_work:
+            await self._requests.end_left_work()
+        if self.machine.phase is CallPhase.STOP_DUE:
+            raise _StopMissed
+        if self.machine.phase is CallPhase.STOPPING:
+            await self.own_requests().finish_stop()
+
+    def _returned(self) -> CallResult:
+        left = None
+        if (requests := self._requests) is not None and (requests.awaited or requests.attempt.patches):
+            acted_on = requests.awaited and requests.awaited.take_acted_on(has_returned=True)
+            left = acted_on or (), requests.journal_end(self._room_bytes())
+        self._release()
+        self.machine.end()
+        result = self._result()
+        if left is not None:
+            result.acted_on, result.journal_end = left
+        return result
+
     async def _check_hidden(self, afters: dict[str, int]) -> None:
         """Refuse grants that would hide future messages. The handler's own messages count, even if they are not stored yet."""
         unstored = Counter(session for session, _ in (*self._done_sends, *self.sends))
@@ -279,12 +290,6 @@ class HandlerCall(CallServices):
             unstored[session] += len(bodies)
         heads = await self.host.heads([*afters])
         check_hidden(afters, {session: head + unstored[session] for session, head in heads.items()})
-
-    async def _returned_with_stop(self) -> None:
-        if self.machine.phase is CallPhase.STOP_DUE:
-            raise _StopMissed
-        if self.machine.phase is CallPhase.STOPPING:
-            await self.own_requests().finish_stop()
 
     async def _raised(self, error: BaseException, outer_error: BaseException | None) -> CallResult:
         """Return the result of a call whose current event has raised this error. `outer_error` is older than the event."""

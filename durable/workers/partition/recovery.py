@@ -16,11 +16,11 @@ import asyncio
 import contextlib
 import random
 import threading
-from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from trilogue.actors.protocol.caches import BoundedCache
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, pack_shares, unpack_shares
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.client.commit_io.partition_io import PartitionAccess, retry_forever
@@ -88,13 +88,10 @@ class Contested:
     """`numbers` has the number of each session's last contested commit. The oldest entries make room for new ones."""
 
     def __init__(self) -> None:
-        self.numbers: OrderedDict[str, int] = OrderedDict()
+        self.numbers = BoundedCache[str, int](CONTESTED_SESSIONS_MAX)
         self._lock = threading.Lock()
 
     def note(self, session: str, number: int) -> None:
         """Note a contest. Any thread may call this."""
         with self._lock:
-            self.numbers[session] = max(number, self.numbers.get(session, number))
-            self.numbers.move_to_end(session)
-            if len(self.numbers) > CONTESTED_SESSIONS_MAX:
-                self.numbers.popitem(last=False)
+            self.numbers.put(session, max(number, self.numbers.get(session, number)))

@@ -55,7 +55,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.protocol.delivery.contests import Begun
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, share_of
-from trilogue.actors.protocol.errors import TerminalError
 from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.format.late_calls import with_late_calls
@@ -66,15 +65,14 @@ from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.provenance import original_times_us
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID, RunOutcome
-from trilogue.commits.calls.continuations import CONTINUED_MARK, continuation_of
+from trilogue.commits.calls.continuations import CONTINUED_MARK
 from trilogue.commits.calls.outcomes import Cancellation, cancelled_outcome
 from trilogue.commits.chunked_log import MANIFEST, LogsWrite, unread_log, without_records
 from trilogue.commits.commit import AT_ONCE, SIGNALLED, SPAN_US, Claim, GroupSessionNames, HandlerCommit, Parked, pack
 from trilogue.commits.commit_codec import commit_of, pack_commit
-from trilogue.commits.failures import FailureNote
 from trilogue.commits.long_calls import Timeouts, remaining, unreceived_among
 from trilogue.commits.state_log import INLINE_BYTES_MAX, StoredState
-from trilogue.commits.timers import first_due_us, without
+from trilogue.commits.timers import first_due_us
 from trilogue.durable.call_machine import CallMachine
 from trilogue.durable.workers.rules.effects import (
     CallHandlerEffect,
@@ -88,9 +86,7 @@ from trilogue.durable.workers.rules.effects import (
     DeletePastEffect,
     Effect,
     EndDelaysEffect,
-    FindChainEffect,
     HandledSession,
-    KeepFailureEffect,
     LoadCommitEffect,
     LoadLogEffect,
     PendingRun,
@@ -99,12 +95,10 @@ from trilogue.durable.workers.rules.effects import (
     ReadMessagesEffect,
     RebaseEffect,
     ResumeCallEffect,
-    SearchMessagesEffect,
     SendEffect,
     SignalCallEffect,
     TrimLogsEffect,
     TrimSessionEffect,
-    WarnEffect,
     WriteCheckpointEffect,
     WriteChunksEffect,
     WriteCommitEffect,
@@ -112,15 +106,11 @@ from trilogue.durable.workers.rules.effects import (
     named_run,
 )
 from trilogue.durable.workers.rules.endings import (
-    InheritedWork,
-    RunningContinuation,
     cancelling,
-    inheriting,
-    outcome_of_lost,
     settling,
     with_late_signals,
 )
-from trilogue.durable.workers.rules.failed_events import Failures, NextCommit, passed_with
+from trilogue.durable.workers.rules.failed_events import FailedCalls
 from trilogue.durable.workers.rules.next_commits import (
     CLEARED,
     before_erased,
@@ -129,7 +119,6 @@ from trilogue.durable.workers.rules.next_commits import (
     first_stopped,
     has_progressed,
     has_run_cancelled,
-    inherited,
     is_due,
     is_late,
     kept_message,
@@ -151,7 +140,6 @@ from trilogue.durable.workers.rules.pending_events import (
     count_echo,
     deaths_of,
     guarded,
-    messages_of,
     next_events,
     next_message,
     pause_before,
@@ -218,7 +206,7 @@ class Dispatcher:
         self.scheduler = CallScheduler(limits)
         self.backlog = self.scheduler.backlog
         self.states = StateKeeper(names, limits, cache or StateCache(limits.cached_states_bytes_max))
-        self._failures = Failures(names.group, limits)
+        self.failed_calls = FailedCalls(names, limits, self.effects, self._commit, self._advance)
         self.progress = PartitionProgress(self, names, patterns, limits)
 
     def validate(self) -> None:
@@ -466,7 +454,7 @@ class Dispatcher:
             if parked.retry_us and not commit.alarm_us:
                 self._commit(handled, commit._replace(claim=None))
             elif parked.timer and not parked.is_paused and handled.handler.runner is not None:
-                self._search_cancellation(handled, commit, parked)
+                self.failed_calls.search_cancellation(handled, commit, parked)
             return handled.is_blocked
         is_claimed = claim is not None and claim.token != self._token
         if is_claimed and handled.number not in (handled.claims.dead, handled.claims.expired):
@@ -514,12 +502,12 @@ class Dispatcher:
                 return
             runs = runs_up_to(runs, seq - 1)
         if runs and CONTINUED_MARK in runs[0].bodies[commit.cursor + 1 - runs[0].first_seq]:  # Its stop needs its journal.
-            if self._must_find_chain(handled, commit):
+            if self.failed_calls.must_find_chain(handled, commit):
                 return
             runs = runs_up_to(runs, commit.cursor + 1)
         if commit.signals and runs and (stopped := first_stopped(handled, commit)) is not None:
             if stopped == commit.cursor + 1:
-                self._follow(handled, self._failures.after_stop(handled, commit, ()))
+                self.failed_calls.stop(handled, commit)
                 return
             runs = runs_up_to(runs, stopped - 1)
         state = self.states.state_of(handled, commit.state) if commit.state.startswith(MANIFEST) else commit.state
@@ -533,7 +521,7 @@ class Dispatcher:
         if commit.claim is not None or self._is_careful or commit.cursor < handled.claims.singly_upto:
             effect = guarded(effect, self._is_careful)
             if effect.deaths >= DEATHS_MAX:
-                self._follow(handled, self._failures.after_deaths(effect, self.now_us))
+                self.failed_calls.after_deaths(effect, self.now_us)
                 return
         if handled.has_had_call:
             self.scheduler.end_turn(handled)
@@ -710,88 +698,11 @@ class Dispatcher:
             sends = runner.error_replies(event, outcome) if why == Cancellation.REQUESTED else ()
         self._commit(handled, passed, sends)
 
-    def _search_cancellation(self, handled: HandledSession, commit: HandlerCommit, parked: Parked) -> None:
-        """Read the next waiting messages that were not yet searched for one that cancels the failing timer (rule 24)."""
-        if handled.searched_for_us != parked.since_us:
-            handled.searched_for_us, handled.searched_upto = parked.since_us, commit.cursor
-        if handled.searched_upto < handled.head:
-            upto = min(handled.head, handled.searched_upto + self._limits.page_messages_max)
-            self._block(handled, Phase.SEARCHING, SearchMessagesEffect(handled, handled.searched_upto, upto))
-
-    def searched(self, effect: SearchMessagesEffect, runs: Sequence[Sequence[Any]]) -> None:
-        """Skip the failing timer if one of the messages that `effect` has read cancels it (rule 24)."""
-        handled = effect.handled
-        handled.unblock(Phase.SEARCHING)
-        commit, runner, messages = handled.commit, handled.handler.runner, messages_of(runs)
-        assert commit is not None
-        assert commit.parked is not None
-        assert runner is not None
-        handled.searched_upto = messages[-1].seq if messages else effect.upto
-        if any(runner.cancels(message, commit.parked.timer) for message in messages):
-            handled.searched_for_us = 0  # The schedule's next occurrence may fail at the same time.
-            skipped, schedule = commit.skipped(), commit.parked.timer.removeprefix("!")
-            self._commit(handled, skipped._replace(sends=(), timers=without(skipped.timers, schedule)))
-        self._advance(handled)
-
     def past_deleted(self, handled: HandledSession) -> None:
         """Resume a session whose handler has forgotten it (rule 25)."""
         handled.unblock(Phase.DELETING)
         assert handled.commit is not None
         self._commit(handled, handled.commit._replace(is_forgotten=False))
-        self._advance(handled)
-
-    # ------------------------------------------------------------------ failed calls
-
-    def _follow(self, handled: HandledSession, following: NextCommit) -> None:
-        """Write the commit that follows a failure, once that is kept (rule 38)."""
-        commit, sends, ended = following
-        if ended is None:
-            self._commit(handled, commit, sends)
-        else:
-            self._block(handled, Phase.KEEPING, KeepFailureEffect(handled, ended, commit, sends))
-
-    def failure_kept(self, effect: KeepFailureEffect, note: FailureNote) -> None:
-        """Commit a failure whose work is stored."""
-        effect.handled.unblock(Phase.KEEPING)
-        self._commit(effect.handled, effect.commit._replace(failure_note=pack(note)), effect.sends)
-        self._advance(effect.handled)
-
-    def note_published(self, effect: PublishNoteEffect) -> None:
-        """Write the commit that drops a published note."""
-        effect.handled.unblock(Phase.PUBLISHING)
-        self._commit(effect.handled, effect.commit._replace(failure_note=None))
-        self._advance(effect.handled)
-
-    def failures_closed(self, handled: HandledSession) -> None:
-        """The failures of the children that the call has dealt with are now marked as closed, so the session may commit."""
-        handled.unblock(Phase.CLOSING)
-        self._advance(handled)
-
-    def _must_find_chain(self, handled: HandledSession, commit: HandlerCommit) -> bool:
-        """Look for the inheritance of the next message, if it is a continuation that may lack it (rule 39)."""
-        event = next_message(handled, commit.cursor)
-        if handled.handler.runner is None or (continuation := continuation_of(event)) is None:
-            return False
-        if commit.steps:
-            handled.continuing = RunningContinuation(event.seq, continuation)
-        elif handled.continuing is None or handled.continuing.seq != event.seq:
-            self._block(handled, Phase.FINDING_CHAIN, FindChainEffect(handled, event, continuation))
-        return handled.is_blocked
-
-    def chain_found(self, effect: FindChainEffect, found: InheritedWork | FailureNote | TerminalError) -> None:
-        """Handle what a continuation inherits, or the note that has settled its chain, or why it must not run."""
-        handled, commit = effect.handled, effect.handled.commit
-        assert commit is not None
-        handled.unblock(Phase.FINDING_CHAIN)
-        if isinstance(found, FailureNote):
-            self._commit(handled, passed_with(handled, commit, found.outcome, self._limits))
-        elif isinstance(found, TerminalError):
-            self.effects.append(WarnEffect(f"lost chain {handled.handler.pattern}", str(found)))
-            self._commit(handled, passed_with(handled, commit, outcome_of_lost(found, effect.continuation), self._limits))
-        elif (changed := inheriting(commit, found)) is not commit:
-            self._commit(handled, changed, reporting(self._names, handled.session, inherited(found.signals)))
-        else:
-            handled.continuing = RunningContinuation(effect.event.seq, effect.continuation)
         self._advance(handled)
 
     # ------------------------------------------------------------------ claims
@@ -946,19 +857,12 @@ class Dispatcher:
             return
         commit = commit_after(last, result, state, handled.number + 1, self._limits, last.parked if result.is_restart else None)
         if result.failure is not None:
-            self._take_failure(handled, last, commit, result)
+            self.failed_calls.take_failure(handled, last, commit, result, self.now_us)
             return
         may_echo = (sends or result.steps_timer) and commit.suspension is None and not result.is_restart
         if may_echo and (warning := count_echo(handled, last, commit, sends, self.now_us)):
             self.effects.append(warning)
         self._commit(handled, commit, sends)
-
-    def _take_failure(self, handled: HandledSession, last: HandlerCommit, commit: HandlerCommit, result: CallResult) -> None:
-        if result.awaited_positions:  # A kept journal needs the seqs of its calls, so these leave first.
-            handled.results.insert(0, replace(result, sends=(), results={}, journal=(), awaited_positions=(), stored=None))
-            self._commit(handled, commit._replace(parked=last.parked if commit.cursor == last.cursor else None), result.sends)
-        elif following := self._failures.after_failure(handled, last, commit, result, self.now_us):
-            self._follow(handled, following)
 
     def _commit_progress(self, handled: HandledSession, last: HandlerCommit, result: CallResult, state: bytes) -> None:
         """Write the commit of a call that continues, with a claim (rule 17)."""
@@ -1164,8 +1068,8 @@ class Dispatcher:
         if handled.first_seqs:
             handled.commit = commit.with_seqs(handled.first_seqs)
             handled.first_seqs = {}
-        if handled.refused and (following := self._failures.after_refusal(write, outcome, self.now_us)):
-            self._follow(handled, following)
+        if handled.refused:
+            self.failed_calls.after_refusal(write, outcome, self.now_us)
         self._advance(handled)
 
 

@@ -232,7 +232,7 @@ class ReadMessagesEffect(NamedTuple):
 
 
 class SearchMessagesEffect(NamedTuple):
-    """Read like `ReadMessagesEffect`, to find a message that cancels a failing timer. Respond with `Dispatcher.searched`."""
+    """Read like `ReadMessagesEffect`, to find a message that cancels a failing timer. Respond with `FailedCalls.searched`."""
 
     handled: HandledSession
     after: int
@@ -322,7 +322,7 @@ class DeletePastEffect(NamedTuple):
 
 
 class KeepFailureEffect(NamedTuple):
-    """Write the work of a call that `commit` will end, with these `sends`. Respond with `Dispatcher.failure_kept`."""
+    """Write the work of a call that `commit` will end, with these `sends`. Respond with `FailedCalls.kept`."""
 
     handled: HandledSession
     ended: EndedCall
@@ -331,21 +331,21 @@ class KeepFailureEffect(NamedTuple):
 
 
 class CloseFailuresEffect(NamedTuple):
-    """Close the failures of the session's children. Respond with `Dispatcher.failures_closed`."""
+    """Close the failures of the session's children. Respond with `FailedCalls.closed`."""
 
     handled: HandledSession
     children: Sequence[FailedChild]
 
 
 class PublishNoteEffect(NamedTuple):
-    """Publish the `failure_note` of a stored commit. Respond with `Dispatcher.note_published`."""
+    """Publish the `failure_note` of a stored commit. Respond with `FailedCalls.published`."""
 
     handled: HandledSession
     commit: HandlerCommit
 
 
 class FindChainEffect(NamedTuple):
-    """Find what is kept of the chain that the next message continues. Respond with `Dispatcher.chain_found`."""
+    """Find what is kept of the chain that the next message continues. Respond with `FailedCalls.chain_found`."""
 
     handled: HandledSession
     event: StoredEvent

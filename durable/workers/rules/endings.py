@@ -16,6 +16,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
+from trilogue.actors.protocol.caches import BoundedCache
 from trilogue.actors.protocol.errors import TerminalError
 from trilogue.actors.protocol.ids import is_imported_id
 from trilogue.commits.calls.call_messages import StoredEvent
@@ -34,16 +35,14 @@ class RefusalRates:
 
     def __init__(self, burst_max: int) -> None:
         self._burst_max = burst_max
-        self._paid_us: dict[tuple[str, ...], int] = {}  # When each kind has its whole burst again.
+        self._paid_us = BoundedCache[tuple[str, ...], int](REFUSAL_KINDS_MAX)  # When each kind has its whole burst again.
 
     def admits(self, kind: tuple[str, ...], now_us: int) -> bool:
         """Count a refusal, and return whether it is kept."""
         paid_us = max(now_us, self._paid_us.get(kind, 0)) + REFUSAL_INTERVAL_US
         if paid_us > now_us + self._burst_max * REFUSAL_INTERVAL_US:
             return False
-        if kind not in self._paid_us and len(self._paid_us) >= REFUSAL_KINDS_MAX:
-            self._paid_us.clear()
-        self._paid_us[kind] = paid_us
+        self._paid_us.put(kind, paid_us)
         return True
 
 

@@ -1,38 +1,49 @@
 """Decides what follows a failed event or a refused send: a retry, a dead letter or parking (``dispatcher``, rule 6). Pure."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 from zlib import crc32
 
-from trilogue.actors.protocol.errors import CallFailed
+from trilogue.actors.protocol.errors import CallFailed, TerminalError
 from trilogue.actors.protocol.format.handler_sessions import Results
 from trilogue.actors.protocol.format.headers import Content, unpack_headers
+from trilogue.actors.protocol.format.records import messages_of
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
 from trilogue.actors.protocol.timing.backoff import retry_after_s
 from trilogue.commits.calls.call_messages import StoredEvent
-from trilogue.commits.calls.continuations import continuable
+from trilogue.commits.calls.continuations import continuable, continuation_of
 from trilogue.commits.calls.outcomes import Cancellation, cancelled_outcome
 from trilogue.commits.commit import (
+    GroupSessionNames,
     HandlerCommit,
     Parked,
     pack,
 )
-from trilogue.commits.failures import CallError, EndedCall, ended_call, error_of
+from trilogue.commits.failures import CallError, EndedCall, FailureNote, ended_call, error_of
+from trilogue.commits.timers import without
 from trilogue.durable.replay.journal import has_done_work
 from trilogue.durable.replay.recorder import journal_of
 from trilogue.durable.retries import DEFAULT_RETRY, DeadLetter
 from trilogue.durable.workers.rules.effects import (
     CallHandlerEffect,
     CallResult,
+    Effect,
+    FindChainEffect,
     HandledSession,
+    KeepFailureEffect,
+    PublishNoteEffect,
+    SearchMessagesEffect,
     SendEffect,
+    WarnEffect,
 )
-from trilogue.durable.workers.rules.endings import RefusalRates
+from trilogue.durable.workers.rules.endings import InheritedWork, RefusalRates, RunningContinuation, inheriting, outcome_of_lost
+from trilogue.durable.workers.rules.next_commits import inherited, reporting
 from trilogue.durable.workers.rules.pending_events import failed_event, next_message, policy_of, runs_after
+from trilogue.durable.workers.rules.phases import Phase
 
 UNDO_ATTEMPTS_MIN: Final = 10
 MEMORY_DELAY_S_MAX: Final = 3  # A longer retry delay is committed instead of kept in memory.
@@ -212,3 +223,124 @@ def _answered(handled: HandledSession, commit: HandlerCommit, answers: Results, 
     assert handled.commit is not None
     results = {done: outcome for done, outcome in commit.results.items() if done > handled.commit.cursor}
     return commit.with_results(handled.commit, {**results, **answers}, handled.number + 1, limits)
+
+
+class _Commit(Protocol):
+    def __call__(self, handled: HandledSession, commit: HandlerCommit, sends: Sequence[tuple[str, Content]] = ()) -> None: ...
+
+
+class FailedCalls:
+    """The dispatcher's part that keeps failed calls and continues them (``endings``), through its `commit` and `advance`."""
+
+    def __init__(
+        self,
+        names: GroupSessionNames,
+        limits: Limits,
+        effects: list[Effect],
+        commit: _Commit,
+        advance: Callable[[HandledSession], None],
+    ) -> None:
+        self._names = names
+        self._limits = limits
+        self._effects = effects
+        self._commit = commit
+        self._advance = advance
+        self._failures = Failures(names.group, limits)
+
+    def take_failure(
+        self, handled: HandledSession, last: HandlerCommit, commit: HandlerCommit, result: CallResult, now_us: int
+    ) -> None:
+        if result.awaited_positions:  # A kept journal needs the seqs of its calls, so these leave first.
+            handled.results.insert(0, replace(result, sends=(), results={}, journal=(), awaited_positions=(), stored=None))
+            self._commit(handled, commit._replace(parked=last.parked if commit.cursor == last.cursor else None), result.sends)
+        elif following := self._failures.after_failure(handled, last, commit, result, now_us):
+            self._follow(handled, following)
+
+    def stop(self, handled: HandledSession, commit: HandlerCommit) -> None:
+        self._follow(handled, self._failures.after_stop(handled, commit, ()))
+
+    def after_deaths(self, effect: CallHandlerEffect, now_us: int) -> None:
+        self._follow(effect.handled, self._failures.after_deaths(effect, now_us))
+
+    def after_refusal(self, last_send: SendEffect, outcome: RunOutcome, now_us: int) -> None:
+        if following := self._failures.after_refusal(last_send, outcome, now_us):
+            self._follow(last_send.handled, following)
+
+    def _follow(self, handled: HandledSession, following: NextCommit) -> None:
+        """Write the commit that follows a failure, once that is kept (rule 38)."""
+        commit, sends, ended = following
+        if ended is None:
+            self._commit(handled, commit, sends)
+        else:
+            self._block(handled, Phase.KEEPING, KeepFailureEffect(handled, ended, commit, sends))
+
+    def kept(self, effect: KeepFailureEffect, note: FailureNote) -> None:
+        """Commit a failure whose work is stored."""
+        effect.handled.unblock(Phase.KEEPING)
+        self._commit(effect.handled, effect.commit._replace(failure_note=pack(note)), effect.sends)
+        self._advance(effect.handled)
+
+    def published(self, effect: PublishNoteEffect) -> None:
+        """Write the commit that drops a published note."""
+        effect.handled.unblock(Phase.PUBLISHING)
+        self._commit(effect.handled, effect.commit._replace(failure_note=None))
+        self._advance(effect.handled)
+
+    def closed(self, handled: HandledSession) -> None:
+        """The failures of the children that the call has dealt with are now marked as closed, so the session may commit."""
+        handled.unblock(Phase.CLOSING)
+        self._advance(handled)
+
+    def must_find_chain(self, handled: HandledSession, commit: HandlerCommit) -> bool:
+        """Look for the inheritance of the next message, if it is a continuation that may lack it (rule 39)."""
+        event = next_message(handled, commit.cursor)
+        if handled.handler.runner is None or (continuation := continuation_of(event)) is None:
+            return False
+        if commit.steps:
+            handled.continuing = RunningContinuation(event.seq, continuation)
+        elif handled.continuing is None or handled.continuing.seq != event.seq:
+            self._block(handled, Phase.FINDING_CHAIN, FindChainEffect(handled, event, continuation))
+        return handled.is_blocked
+
+    def chain_found(self, effect: FindChainEffect, found: InheritedWork | FailureNote | TerminalError) -> None:
+        """Handle what a continuation inherits, or the note that has settled its chain, or why it must not run."""
+        handled, commit = effect.handled, effect.handled.commit
+        assert commit is not None
+        handled.unblock(Phase.FINDING_CHAIN)
+        if isinstance(found, FailureNote):
+            self._commit(handled, passed_with(handled, commit, found.outcome, self._limits))
+        elif isinstance(found, TerminalError):
+            self._effects.append(WarnEffect(f"lost chain {handled.handler.pattern}", str(found)))
+            self._commit(handled, passed_with(handled, commit, outcome_of_lost(found, effect.continuation), self._limits))
+        elif (changed := inheriting(commit, found)) is not commit:
+            self._commit(handled, changed, reporting(self._names, handled.session, inherited(found.signals)))
+        else:
+            handled.continuing = RunningContinuation(effect.event.seq, effect.continuation)
+        self._advance(handled)
+
+    def search_cancellation(self, handled: HandledSession, commit: HandlerCommit, parked: Parked) -> None:
+        """Read the next waiting messages that were not yet searched for one that cancels the failing timer (rule 24)."""
+        if handled.searched_for_us != parked.since_us:
+            handled.searched_for_us, handled.searched_upto = parked.since_us, commit.cursor
+        if handled.searched_upto < handled.head:
+            upto = min(handled.head, handled.searched_upto + self._limits.page_messages_max)
+            self._block(handled, Phase.SEARCHING, SearchMessagesEffect(handled, handled.searched_upto, upto))
+
+    def searched(self, effect: SearchMessagesEffect, runs: Sequence[Sequence[Any]]) -> None:
+        """Skip the failing timer if one of the messages that `effect` has read cancels it (rule 24)."""
+        handled = effect.handled
+        handled.unblock(Phase.SEARCHING)
+        commit, runner, messages = handled.commit, handled.handler.runner, messages_of(runs)
+        assert commit is not None
+        assert commit.parked is not None
+        assert runner is not None
+        handled.searched_upto = messages[-1].seq if messages else effect.upto
+        if any(runner.cancels(message, commit.parked.timer) for message in messages):
+            handled.searched_for_us = 0  # The schedule's next occurrence may fail at the same time.
+            skipped, schedule = commit.skipped(), commit.parked.timer.removeprefix("!")
+            self._commit(handled, skipped._replace(sends=(), timers=without(skipped.timers, schedule)))
+        self._advance(handled)
+
+    def _block(self, handled: HandledSession, phase: Phase, effect: Effect) -> None:
+        handled.enter(phase)
+        self._effects.append(effect)

@@ -370,10 +370,10 @@ class Shell:
                 self.happen(dispatcher.logs_trimmed, handled)
             case rules.KeepFailureEffect():  # Nothing is resumed here, so only the time that keeping takes matters.
                 await Answer(None)
-                self.happen(dispatcher.failure_kept, effect, effect.ended.note)
+                self.happen(dispatcher.failed_calls.kept, effect, effect.ended.note)
             case rules.PublishNoteEffect():
                 await Answer(None)
-                self.happen(dispatcher.note_published, effect)
+                self.happen(dispatcher.failed_calls.published, effect)
             case rules.ResumeCallEffect(waiter, is_stored):
                 waiter.set(is_stored)
             case rules.DelayEffect(handled, ms):

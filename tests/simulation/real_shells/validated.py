@@ -33,6 +33,11 @@ class _ValidatedPartition(_PartitionWorker):
         "ValidatedDispatcher", (Dispatcher,), {"open_inputs": 0} | {name: _validated(name) for name in INPUTS}
     )
 
+    def __init__(self, worker: HandlerWorker, access: PartitionAccess) -> None:
+        super().__init__(worker, access)
+        failed_calls, advance = self._dispatcher.failed_calls, self._dispatcher.failed_calls._advance
+        failed_calls._advance = lambda handled: (advance(handled), self._dispatcher.validate())  # Each of its inputs ends so.
+
     def still_running(self, handled: HandledSession) -> None:
         self._calls.validate()
         super().still_running(handled)

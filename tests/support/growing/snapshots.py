@@ -5,7 +5,7 @@ from typing import Any
 from weakref import WeakSet
 
 from trilogue.commits import state_log
-from trilogue.durable.workers import worker
+from trilogue.durable.workers.partition import session_io
 
 
 def watching_snapshots(on_chunk: Callable[[int, int], None]) -> list[tuple[Any, str, Any]]:
@@ -13,7 +13,7 @@ def watching_snapshots(on_chunk: Callable[[int, int], None]) -> list[tuple[Any, 
 
     At that moment the snapshot's commit is not written yet.
     """
-    snapshot, write_chunks, snapshots = state_log.snapshot, worker.write_chunks, WeakSet()
+    snapshot, write_chunks, snapshots = state_log.snapshot, session_io.write_chunks, WeakSet()
 
     def noted(*arguments: Any) -> state_log.StateWrite:
         write = snapshot(*arguments)
@@ -31,4 +31,4 @@ def watching_snapshots(on_chunk: Callable[[int, int], None]) -> list[tuple[Any, 
                 append.chunks = watched(append.chunks, names.partition)
         return write_chunks(access, names, session, number, appends, attempts)
 
-    return [(state_log, "snapshot", noted), (worker, "write_chunks", write)]
+    return [(state_log, "snapshot", noted), (session_io, "write_chunks", write)]

@@ -12,7 +12,7 @@ from source_patches import fails_without
 from trilogue.client import CallFailed, TerminalError
 from trilogue.cluster import App, Context, RetryPolicy, read_only, retried
 from trilogue.durable.replay import once
-from trilogue.durable.replay.attempt import Attempt
+from trilogue.durable.replay.attempt import Attempt, FailureRecords
 from trilogue.durable.replay.stopping import Compensation, Stop
 from trilogue.durable.replay.waits import WaitRunner
 from trilogue.durable.workers.calls.step_work import StepWork
@@ -494,7 +494,7 @@ def test_a_task_that_is_blocked_on_a_queue_parks_the_call_at_once(system):
     assert (ran[-1], ran.count("release")) == ("release", 1)
 
 
-@fails_without(Attempt, "revoke", "self.premises.revoke(", "(")
+@fails_without(FailureRecords, "revoke", "self._attempt.premises.revoke(", "(")
 def test_a_compensation_is_retried_although_an_outer_finally_block_has_run(system):
     failures.append(ConnectionError())
     assert ending(system, stop_while_waiting(system, "locked")) == "CallCancelled"

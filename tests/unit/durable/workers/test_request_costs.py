@@ -11,7 +11,7 @@ from trilogue import App, Context, wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.session.router import MessageRouter
 from trilogue.client.calls import caller
-from trilogue.durable.replay.last_ack import LastAck
+from trilogue.durable.replay.attempt_commits import LastAck
 
 app = App("costs")
 

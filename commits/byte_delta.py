@@ -1,9 +1,7 @@
 """The difference between two serialized states. It suits a few insertions, deletions and replacements in a long string. Pure.
 
-A *delta* is a list of parts. Each is either literal bytes, or [start, length] of a range of the old string, or
-[start, length, *shift] of a *shifted* range (``byte_delta``).
-
-*Shifted* ranges of a ``byte_delta``. Pure.
+A *delta* is a list of parts. Each is either literal bytes, or [start, length] of a range of the old string, or [start, length,
+*shift] of a *shifted* range. From b"hello world" to b"hello, world", it could be [[0, 5], b",", [5, 6]].
 
 When a table loses its first rows, some of its buffers keep their contents, but none of their bytes. These are the shifts:
 
@@ -11,8 +9,8 @@ When a table loses its first rows, some of its buffers keep their contents, but 
     width, amount       the amount is added to each integer, which wraps around. This describes the offsets of texts and lists
     -width, code …      each integer is replaced by the code with that index. This describes renumbered categories
 
-The integers are unsigned and little-endian, and their width is 1, 2, 4 or 8 bytes.
-numpy is slow to load, so it is imported on first use.
+The integers are unsigned and little-endian, and their width is 1, 2, 4 or 8 bytes. numpy is slow to load, so it is imported on
+first use.
 """
 
 from bisect import bisect_left, bisect_right
@@ -188,22 +186,18 @@ def _overlap(old: bytes, source: range, new: memoryview, span: range, likely_dis
 
 
 def delta_bytes(delta: Delta) -> int:
-    """Return the approximate stored size of a delta."""
     return sum(len(part) if isinstance(part, LITERAL) else range_bytes(part[2:]) for part in delta)
 
 
 def range_bytes(shift: Sequence[int]) -> int:
-    """Return the approximate stored size of a range with this shift."""
     return PART_BYTES + 3 * len(shift)
 
 
 def shifted_bytes(delta: Delta) -> int:
-    """Return how many bytes the delta's shifted ranges have."""
     return sum(part[1] for part in delta if not isinstance(part, LITERAL) and part[2:])
 
 
 def patched(old: bytes, delta: Delta) -> bytes:
-    """Return the string that a delta describes."""
     view = memoryview(old)
     return b"".join([part if isinstance(part, LITERAL) else _range_of(view, *part) for part in delta])
 
@@ -240,7 +234,6 @@ class PatchedString:
                 self._pieces += [shifted(b"".join(taken), length, *shift)] if shift else taken
 
     def joined(self) -> bytes:
-        """Return the string."""
         whole = b"".join(self._pieces)
         self._pieces[:] = [whole]
         return whole

@@ -1,21 +1,19 @@
 """A *chunked log* lets a commit hold only what has changed. A session's state, journal and timers each may have one. Pure.
 
-1. The log is a stream of msgpack records. Its beginning is stored in *chunks*, which are the messages of the session
-   `states_of`. Retention never removes them. The rest is the log's *tail*.
-2. The commit has a `ChunkManifest`, which holds the tail and lists the chunks by their seqs. Chunks are written before the
-   commit that lists them. One that no commit lists, because its writer has crashed or lost a race, has no effect.
-3. Chunks are trimmed only when a stored commit lists none of them, and none before them. All chunks that a later commit adds
-   are written after that commit, and so have higher seqs.
+- The log is a stream of msgpack records. Its beginning is stored in *chunks*, which are the messages of the session
+  `states_of`. Retention never removes them. The rest is the log's *tail*.
+- The commit has a `ChunkManifest`, which holds the tail and lists the chunks by their seqs. Chunks are written before the
+  commit that lists them. One that no commit lists, because its writer has crashed or lost a race, has no effect.
+- Chunks are trimmed only when a stored commit lists none of them, and none before them. All chunks that a later commit adds are
+  written after that commit, and so have higher seqs.
 
-``state_log`` and ``chunked_log`` say what the records mean, and when a log begins again.
+``state_log`` says what the records of a state mean. Those of a journal and of timers are in *record logs*:
 
-The *record logs* of a session, which let a commit hold only the new records of its journal and its timers. Pure. Rules:
-
-1. A record log is a ``chunked_log`` whose `cost_bytes` is the length of its stream. Each `LogKind` has a session of its own.
-2. The *journal's* records are opaque entries of the unfinished event. The log ends with the first commit that has no steps.
-3. The *timers'* records are [name, `PlacedTimer` or nil]. The log begins with a snapshot in chunks, and begins anew once it is
-   twice as large as the timers. It ends with the first commit that holds the timers itself.
-4. A commit that ends a log lists its chunks as *spent*. Later commits repeat that until a worker has trimmed them.
+- A record log's `cost_bytes` is the length of its stream. Each `LogKind` has a session of its own.
+- The *journal's* records are opaque entries of the unfinished event. The log ends with the first commit that has no steps.
+- The *timers'* records are [name, `PlacedTimer` or nil]. The log begins with a snapshot in chunks, and begins anew once it is
+  twice as large as the timers. It ends with the first commit that holds the timers itself.
+- A commit that ends a log lists its chunks as *spent*. Later commits repeat that until a worker has trimmed them.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -33,18 +31,16 @@ from trilogue.values.value_format import BIN32, SEALED
 
 MANIFEST: Final = SEALED + SEALED
 TAIL_REWRITTEN_BYTES_MAX: Final = 32 << 10
-CHUNKS_AT_ONCE_MAX: Final = 4  # Forgetting relies on this bound, so it must not rise (``commit_io.chunk_io``, rule 2).
+CHUNKS_AT_ONCE_MAX: Final = 4  # Forgetting relies on this bound, so it must not rise (``chunk_io``, *taken numbers*).
 MISSING_TIMERS: Final = "the timers cannot be loaded: a part of their log was deleted. Restore a backup, or forget the session"
 MISSING_JOURNAL: Final = "the steps cannot be loaded: a part of their log was deleted. Restore a backup, or skip the event"
 
 
 def all_states(names: GroupSessionNames, kind: LogKind = LogKind.STATE) -> str:
-    """Return the prefix of the sessions that hold a group's chunks."""
     return f"{STATES}{names.group}{kind}/"
 
 
 def states_of(names: GroupSessionNames, session: str, kind: LogKind = LogKind.STATE) -> str:
-    """Return the name of the session that holds the chunks of `session`."""
     return name_in_partition(all_states(names, kind) + plain_name(session), names.partition, names.partitions)
 
 
@@ -59,12 +55,10 @@ class ChunkManifest(NamedTuple):
 
     @property
     def first_seq(self) -> int:
-        """The seq of the first chunk, or 0."""
         return min(map(min, self.ranges), default=0)
 
     @property
     def last_seq(self) -> int:
-        """The seq of the last chunk, or 0."""
         return max(map(max, self.ranges), default=0)
 
     @property
@@ -77,7 +71,6 @@ class ChunkManifest(NamedTuple):
         return self.cost_bytes > 2 * contents_bytes + limits.log_slack_bytes or len(self.ranges) >= limits.chunk_ranges_max
 
     def packed(self) -> bytes:
-        """Return the stored form."""
         packed: bytes = MANIFEST + pack(self)
         return packed
 
@@ -86,12 +79,10 @@ NO_LOG: Final = ChunkManifest()
 
 
 def is_manifest(packed: bytes) -> bool:
-    """Return whether a commit's `state` field is a manifest, rather than the state itself."""
     return packed.startswith(MANIFEST)
 
 
 def manifest_of(packed: bytes) -> ChunkManifest:
-    """Return the manifest that `packed` is, or else `NO_LOG`."""
     return ChunkManifest(*unpack(packed[len(MANIFEST) :])[: len(ChunkManifest._fields)]) if is_manifest(packed) else NO_LOG
 
 
@@ -242,8 +233,6 @@ def _packed(records: Iterable[Any]) -> Iterator[bytes]:
 
 
 class RecordReader(ChunkReader):
-    """Collects the `records` of a record log."""
-
     def __init__(self, packed: bytes) -> None:
         super().__init__(packed, use_list=False)
         self.records: list[Any] = []

@@ -88,7 +88,6 @@ pack = msgpack.Packer(use_bin_type=True, autoreset=True).pack
 
 
 def unpack(body: bytes) -> Any:
-    """Deserialize a body that `pack` produced."""
     return msgpack.unpackb(body, strict_map_key=False)
 
 
@@ -143,7 +142,6 @@ class Parked(NamedTuple):
 
     @property
     def needs_choice(self) -> bool:
-        """Whether the call asks for an operator's `Choice`."""
         return self.cause in (ParkCause.CHOICE, ParkCause.RECURS, ParkCause.COMPENSATION)
 
     def with_error(self, type_name: str, message: str) -> Parked:
@@ -244,12 +242,10 @@ class HandlerCommit(NamedTuple):
         return first_of(self.timers)
 
     def timer_body(self, name: str) -> bytes:
-        """Return the body of a timer's event."""
         _, body = self.timers[name]
         return bytes(body)
 
     def timer_due_us(self, name: str) -> int:
-        """Return the time at which a timer is due."""
         due_us, _ = self.timers[name]
         return int(due_us)
 
@@ -467,15 +463,12 @@ def rank_of(identity: int) -> int:
 
 
 def check_group(group: object) -> str:
-    """Return `group` if it is a valid group name, and raise `UsageError` otherwise."""
     if not isinstance(group, str) or not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}", group):
         raise UsageError(f"{group!r} cannot name an app: use up to 64 letters, digits, '-', '_' and '.'")
     return plain_text(group)
 
 
 class GroupSessionNames:
-    """The names of a group's internal `$trilogue/` sessions in one partition."""
-
     def __init__(self, group: str, partition: int, partitions: int) -> None:
         self.group = group
         self.partition = partition
@@ -495,11 +488,9 @@ class GroupSessionNames:
         self.all_kept_outcomes = f"{STATES}{group}:awaited/"  # This prefix never expires, and is divided.
 
     def commits(self, session: str) -> str:
-        """Return the name of the session that holds the commits of `session`."""
         return self._here(self.all_commits + plain_name(session))
 
     def results(self, session: str) -> str:
-        """Return the name of the session that holds the archived results of `session`."""
         return self._here(self.all_results + plain_name(session))
 
     def kept_outcomes(self, session: str) -> str:
@@ -511,7 +502,6 @@ class GroupSessionNames:
         return self._here(f"{STATES}{self.group}:signals/{plain_name(session)}")
 
     def sessions_of(self, kind: StoredKind, session: str) -> list[str]:
-        """Return the names of the sessions of this kind that describe `session`."""
         return [self._here(prefix + plain_name(session)) for prefix in kind.prefixes(self.group)]
 
     def alarms(self, span: int) -> str:
@@ -519,16 +509,13 @@ class GroupSessionNames:
         return self._here(f"{self.all_alarms}{span}")
 
     def sender(self, session: str) -> str:
-        """Return the sender name under which the handler of `session` sends."""
         return f"@{self.group}/{plain_name(session)}"
 
     def commits_and_sender(self, session: str) -> tuple[str, str]:
-        """Return both `commits` and `sender`, for which the session's name is examined once."""
         name = plain_name(session)
         return self._here(self.all_commits + name), f"@{self.group}/{name}"
 
     def has(self, session: str) -> bool:
-        """Return whether the session is in this partition."""
         return partition_of(session, self.partitions) == self.partition
 
     def renamed(self, session: str) -> str:

@@ -1,13 +1,13 @@
 """The stored form of a `HandlerCommit`. No other module knows it, apart from ``old_commits``. Pure.
 
-A commit is the msgpack array of its fields up to `taken`, and then those up to `open_waits` if needed. It differs from
-the form in memory in three ways:
+A commit is the msgpack array of its fields up to `taken`, and then those up to `open_waits` if needed. It differs from the form
+in memory in three ways:
 
-1. The manifests of record logs are among the steps and in place of the timers, under `LOG_KEY`. The field `logs` has only what
-   is spent.
-2. The signals and the suspension (``long_calls``) are among the cancelled calls, under `WAITS_KEY`. A third item marks a
-   suspension as verified.
-3. The numbers of the sends that change grants are one higher.
+- The manifests of record logs are among the steps and in place of the timers, under `LOG_KEY`. The field `logs` has only what
+  is spent.
+- The signals and the suspension (``long_calls``) are among the cancelled calls, under `WAITS_KEY`. A third item marks a
+  suspension as verified.
+- The numbers of the sends that change grants are one higher.
 """
 
 from collections.abc import Sequence
@@ -102,7 +102,6 @@ def _folded(commit: HandlerCommit) -> HandlerCommit:
 
 
 def _unfolded(stored: HandlerCommit) -> HandlerCommit:
-    """Undo `_folded`."""
     spent: Any = stored.logs or {}
     steps = dict(stored.steps)
     journal = steps.pop(LOG_KEY, b"")

@@ -1,10 +1,10 @@
-"""The stored form of call events (`Context.emit`). Rules:
+"""The stored form of call events (`Context.emit`).
 
-1. The events of all calls to an actor are in one session, `$trilogue/states/GROUP:events/SESSION~K`. Each of its messages is an
-   `EventRecord` of one call. Workers number them like commits, so a worker that has missed a record cannot add one.
-2. The events of a call have the positions 1, 2, 3 … across all its attempts. A *discard* is an event that revokes earlier ones.
-3. After a crash, an earlier call may write after a later one. The field `highest` never decreases, so it can be searched.
-4. A record that does not end with a value points to its call's last event that counts, so that one read finds that.
+- The events of all calls to an actor are in one session, `$trilogue/states/GROUP:events/SESSION~K`. Each of its messages is an
+  `EventRecord` of one call. Workers number them like commits, so a worker that has missed a record cannot add one.
+- The events of a call have the positions 1, 2, 3 … across all its attempts. A *discard* is an event that revokes earlier ones.
+- After a crash, an earlier call may write after a later one. The field `highest` never decreases, so it can be searched.
+- A record that does not end with a value points to its call's last event that counts, so that one read finds that.
 """
 
 from collections.abc import Iterator, Sequence
@@ -26,7 +26,6 @@ class EventGroup(NamedTuple):
 
     @property
     def events(self) -> int:
-        """The number of positions that the group takes."""
         return len(self.values) or 1
 
 
@@ -40,10 +39,9 @@ class EventRecord(NamedTuple):
     after: int = 0  # The position before its first event.
     groups: Sequence[EventGroup] = ()
     session: str = ""  # The actor, if the name of its events has only a digest.
-    last: Sequence[int] | None = None  # (the number of its record, its position), or () if no event counts (rule 4).
+    last: Sequence[int] | None = None  # (the number of its record, its position), or () if no event counts.
 
     def packed(self) -> bytes:
-        """Return the stored form."""
         body: bytes = pack(self[:-1] if self.last is None else self)
         return body
 
@@ -56,8 +54,6 @@ class EventRecord(NamedTuple):
 
 
 class CountingEvents:
-    """Follows the records of one call, to apply rule 4."""
-
     def __init__(self) -> None:
         self._spans: list[tuple[int, range]] = []  # The positions of values, with the numbers of their records.
         self._discarded: set[int] = set()
@@ -88,5 +84,4 @@ def record_of(body: bytes) -> EventRecord:
 
 
 def events_of(names: GroupSessionNames, session: str) -> str:
-    """Return the name of the session that holds the events of an actor's calls."""
     return states_of(names, session, LogKind.EVENTS)

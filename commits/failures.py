@@ -1,19 +1,23 @@
 """The stored forms of failed calls. All are ordinary messages in internal sessions. Pure.
 
+Say call 7 of `Order/1` raises. The worker stores its arguments and journal as its *work*, adds an entry to a list, and commits
+the error with a *note*. An operator finds the call through the list, and resumes it as message 12, which inherits that work.
+Calls 7 and 12 then form a *chain*.
+
     $trilogue/states/GROUP:kept-S/SESSION~K     the actor's `FailureNote`s
     $trilogue/states/GROUP:kept-Sd/SESSION~K    the chunks of its `FailedWork`
     $trilogue/parked/GROUP:kept-S:KIND~K        a `ListedFailure` for each failure of one class, method and error type
 
-S is a `Shelf`. These prefixes never expire. A division moves the first two with their actor, and copies the lists. Rules:
+S is a `Shelf`. These prefixes never expire. A division moves the first two with their actor, and copies the lists.
 
-1. A failure's work and its entry in the list are written before the commit that ends the call. They only point.
-2. That commit has the failure's note, which alone says that the call has failed. The note is then *published*: copied to the
-   actor's notes. No later commit drops it before that. So a reader that reads the commit first misses no note.
-3. The notes of a chain (``calls.continuations``) mean the same in any order, and may repeat.
-4. A failure is *open* until a note shows a later call of its chain that was not cancelled. Its shelf says how long it is kept.
-5. A failure is *closed* once it is *called off*, by a cancel or a stop, or once its parent has acted on it. No parent continues
-   a call that was called off. An operator may resume any closed call.
-6. Any note may have signals that the failure's work lacks. A continuation inherits them too. If one is a stop, it compensates.
+- A failure's work and its entry in the list are written before the commit that ends the call. They only point.
+- *Publishing.* That commit has the failure's note, which alone says that the call has failed. The note is then *published*:
+  copied to the actor's notes. No later commit drops it before that. So a reader that reads the commit first misses no note.
+- The notes of a chain (``calls.continuations``) mean the same in any order, and may repeat.
+- A failure is *open* until a note shows a later call of its chain that was not cancelled. Its shelf says how long it is kept.
+- *Closed failures.* A failure is *closed* once it is *called off*, by a cancel or a stop, or once its parent has acted on it.
+  No parent continues a call that was called off. An operator may resume any closed call.
+- Any note may have signals that the failure's work lacks. A continuation inherits them too. If one is a stop, it compensates.
 """
 
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
@@ -74,37 +78,30 @@ class Shelf(StrEnum):
 
     @property
     def kept_us(self) -> int:
-        """The same in microseconds."""
         return self.kept_days * 86_400 * 1_000_000
 
 
 def all_kept(names: GroupSessionNames) -> str:
-    """Return the prefix of the sessions that hold the notes and the work of a group's actors."""
     return f"{STATES}{names.group}:kept-"
 
 
 def notes_of(names: GroupSessionNames, session: str, shelf: Shelf) -> str:
-    """Return the name of the session that holds an actor's notes."""
     return name_in_partition(f"{all_kept(names)}{shelf}/{plain_name(session)}", names.partition, names.partitions)
 
 
 def work_of(names: GroupSessionNames, session: str, shelf: Shelf) -> str:
-    """Return the name of the session that holds the chunks of an actor's failed work."""
     return name_in_partition(f"{all_kept(names)}{shelf}d/{plain_name(session)}", names.partition, names.partitions)
 
 
 def kept_sessions(names: GroupSessionNames, session: str) -> list[str]:
-    """Return the names of all sessions that hold an actor's work and notes."""
     return [name for kind in STORED_KINDS if kind.is_copy for name in names.sessions_of(kind, session)]
 
 
 def all_lists(names: GroupSessionNames, shelf: Shelf | None = None) -> str:
-    """Return the prefix of a group's lists of failures."""
     return f"{PARKED}{names.group}:kept-{shelf or ''}"
 
 
 def shelf_of(names: GroupSessionNames, name: str) -> Shelf:
-    """Return the shelf of a session that holds notes, work or a list."""
     of_refusals = all_kept(names) + Shelf.REFUSALS, all_lists(names, Shelf.REFUSALS)
     return Shelf.REFUSALS if name.startswith(of_refusals) else Shelf.ERRORS
 
@@ -125,7 +122,6 @@ class ListedFailure(NamedTuple):
         return self.size_bytes + NOTE_BYTES
 
     def list_name(self, names: GroupSessionNames, shelf: Shelf) -> str:
-        """Return the name of the list that gets this entry."""
         kind = blake2b(pack((class_of(self.session), self.method, self.error_type)), digest_size=8).hexdigest()
         return name_in_partition(f"{all_lists(names, shelf)}:{kind}", names.partition, names.partitions)
 
@@ -136,8 +132,6 @@ def unpack_listed(body: bytes) -> ListedFailure:
 
 
 class NoteKind(IntEnum):
-    """What a `FailureNote` says."""
-
     FAILED = 1  # The call `continuation.failed_seq` has ended with an error, or was skipped.
     RESUMED = 2  # The call `next_seq` continues that call.
     SETTLED = 3  # The call `next_seq` has ended the chain: it has returned, or was stopped.
@@ -166,7 +160,7 @@ class FailureNote(NamedTuple):
     arguments_digest: bytes = b""  # Set if the arguments are a large value.
     has_large_outcomes: bool = False
     has_children: bool = False
-    signals: Sequence[CallSignal] = ()  # See rule 6.
+    signals: Sequence[CallSignal] = ()  # Those that the failure's work lacks.
     state_digest: bytes = b""  # Of the state from which the call began, if that is known.
     is_expected: bool = False  # Set also for the refusals that are kept among the errors: of continuations and started calls.
     is_awaited: bool = False  # Whether a parent has awaited the call, and not merely started it.
@@ -180,7 +174,6 @@ class FailureNote(NamedTuple):
 
     @property
     def shelf(self) -> Shelf:
-        """Where the note and its work are stored."""
         return Shelf.REFUSALS if self.is_refusal else Shelf.ERRORS
 
     @property
@@ -193,11 +186,10 @@ class FailureNote(NamedTuple):
         return now_us < self.continuation.failed_us + self.shelf.kept_us
 
     def resumed_by(self, seq: int) -> FailureNote:
-        """Return the note that this failure has a continuation."""
         return FailureNote(NoteKind.RESUMED, self.continuation, seq, is_refusal=self.is_refusal)
 
     def followed_by(self, kind: NoteKind, signals: Sequence[CallSignal] = ()) -> FailureNote:
-        """Return a note of rule 5 or 6 about this failure."""
+        """Return a note that closes this failure, or adds signals to it."""
         return FailureNote(kind, self.continuation, is_refusal=self.is_refusal, signals=signals)
 
 
@@ -210,7 +202,7 @@ def unpack_note(body: bytes) -> FailureNote:
 
 
 def note_in(commit: HandlerCommit) -> FailureNote | None:
-    """Return the commit's note as it is published (rule 2)."""
+    """Return the commit's note as it is published (*publishing*)."""
     if commit.failure_note is None:
         return None
     note = unpack_note(commit.failure_note)
@@ -232,7 +224,6 @@ class FailedWork(NamedTuple):
         return [ref for part in (*self.steps.values(), *self.entries) for ref in refs_of_outcomes_in(part)]
 
     def records(self) -> Iterator[bytes | memoryview]:
-        """Return the stored form in parts."""
         first = msgpack.packb(self[: self._fields.index("entries")], unicode_errors="replace")
         return chain([first], chain.from_iterable(map(packed_in_parts, self.entries)))
 
@@ -244,8 +235,6 @@ def work_in(records: Sequence[Any]) -> FailedWork:
 
 
 class CallError(NamedTuple):
-    """The error that has ended an attempt."""
-
     type_name: str
     message: str
     is_expected: bool = False
@@ -270,7 +259,6 @@ class EndedCall(NamedTuple):
     is_known_method: bool = True
 
     def listed(self, session: str, size_bytes: int) -> ListedFailure:
-        """Return the failure's entry in its list."""
         note, method = self.note, self.note.method if self.is_known_method else ""
         return ListedFailure(session, method, note.error_type, note.seq, note.continuation.failed_us, size_bytes)
 
@@ -324,8 +312,6 @@ def state_digest_of(commit: HandlerCommit) -> bytes:
 
 
 class ActorFailures:
-    """The notes of one actor."""
-
     def __init__(self, session: str) -> None:
         self.session = session
         self.read_upto = dict.fromkeys(Shelf, 0)  # The last seqs that were read.
@@ -341,7 +327,7 @@ class ActorFailures:
         self._failures: dict[Hashable, dict[int, FailureNote]] = {}  # Those of each chain, by their seqs.
 
     def add(self, notes: Iterable[FailureNote]) -> None:
-        """Take in notes (rule 3)."""
+        """Take in notes."""
         for note in notes:
             origin = note.continuation.origin
             self._next_seqs.setdefault(origin, set()).add(note.seq)
@@ -364,11 +350,10 @@ class ActorFailures:
         self.add(unpack_note(body) for body in bodies if body)
 
     def failure_of(self, seq: int) -> FailureNote | None:
-        """Return the failure of the call with this seq."""
         return self._by_seq.get(seq) if seq else None
 
     def is_closed(self, failure: FailureNote) -> bool:
-        """Return whether a note closes the failure (rule 5). ``management.failed_calls`` knows further reasons."""
+        """Return whether a note closes the failure (*closed failures*). ``management.failed_calls`` knows further reasons."""
         return (failure.seq, failure.continuation.failed_us) in self._closed
 
     def is_unattended(self, note: FailureNote) -> bool:
@@ -381,11 +366,10 @@ class ActorFailures:
         return (last := self.last_end(failure.continuation)) is not None and last.kind == NoteKind.SETTLED
 
     def is_called_off(self, failure: FailureNote) -> bool:
-        """Return whether the failed call was cancelled or stopped."""
         return NoteKind.CLOSED in self._closed.get((failure.seq, failure.continuation.failed_us), ())
 
     def signals_since(self, failure: FailureNote) -> list[CallSignal]:
-        """Return the signals that notes have for this failure, and for the later ones of its chain (rule 6)."""
+        """Return the signals that notes have for this failure, and for the later ones of its chain."""
         return [one for one in self._signals.get(failure.continuation.origin, ()) if one.seq >= failure.seq]
 
     def chain_of(self, seq: int) -> Continuation | None:
@@ -393,7 +377,6 @@ class ActorFailures:
         return self._chains[self._origins[seq]] if seq and seq in self._origins else None
 
     def newest_failure(self, continuation: Continuation) -> FailureNote | None:
-        """Return the chain's failure with the highest seq."""
         return max(self.failures_in(continuation), key=lambda failure: failure.seq, default=None)
 
     def next_seq(self, failure: FailureNote) -> int | None:
@@ -405,15 +388,12 @@ class ActorFailures:
         return [seq for seq in self._next_seqs.get(failure.continuation.origin, ()) if seq > failure.seq]
 
     def chains(self) -> list[Continuation]:
-        """Return a continuation for each chain."""
         return [*self._chains.values()]
 
     def seqs_of(self, continuation: Continuation) -> set[int]:
-        """Return the seqs of the chain's known messages."""
         return {continuation.seq, continuation.failed_seq, *self._next_seqs.get(continuation.origin, ())} - {0}
 
     def failures_in(self, continuation: Continuation) -> list[FailureNote]:
-        """Return the chain's failures."""
         return [*self._failures.get(continuation.origin, {}).values()]
 
     def last_end(self, continuation: Continuation) -> FailureNote | None:

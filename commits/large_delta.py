@@ -1,17 +1,12 @@
 """The ``byte_delta`` of a state of many megabytes, which is too long to search as a whole. Pure.
 
-Both strings are cut at their ``large_fields``. A field that the old string has too becomes one range,
-wherever it has moved. Any other is compared with the old field at its path. The cuts only guide the search, so the delta is
-correct for any bytes.
+Both strings are cut at their ``large_fields``. A field that the old string has too becomes one range, wherever it has moved.
+Any other is compared with the old field at its path. The cuts only guide the search, so the delta is correct for any bytes.
 
-The ``byte_delta`` of a state that has tables. Pure.
+In a state that has tables, each buffer of a column is compared with the same buffer of the former table. So each is searched a
+few times at most, and the work is linear in the table's size. Every match is verified, so the delta is correct for any bytes.
 
-Each buffer of a column is compared with the same buffer of the former table. So each is searched a few times at most, and the
-work is linear in the table's size. Every match is verified, so the delta is correct for any bytes.
-
-Finds the Arrow IPC streams of the tables in a serialized state, and the buffers of their columns. Pure.
-
-The results only guide a search, so bytes that merely resemble a stream do no harm. Arrow's own reader has no positions to give.
+Arrow's own reader has no positions to give, so the streams are found here. Bytes that merely resemble one do no harm.
 """
 
 import struct
@@ -122,7 +117,6 @@ def buffers_in(packed: bytes, stream: range) -> list[ColumnBuffer]:
 
 
 def _integer_pairs(flatbuffer: memoryview, table: int, index: int) -> list[tuple[int, int]]:
-    """Return a field that is a vector of pairs of integers."""
     first = target_of(flatbuffer, field_at(flatbuffer, table, index)) + 4
     return [*struct.iter_unpack("<QQ", flatbuffer[first : first + 16 * number_at("<I", flatbuffer, first - 4)])]
 
@@ -132,7 +126,6 @@ def _scalar(form: str, flatbuffer: memoryview, table: int, index: int) -> int:
 
 
 def delta_with_tables(old: bytes, new: bytes) -> Delta:
-    """Return a delta that turns `old` into `new`."""
     source, span = range(len(old)), range(len(new))
     return delta_from(old, new, matches_with_tables(old, source, new, span, SEARCHES_MAX, len(new)))
 
@@ -153,8 +146,6 @@ def _cost_bytes(matches: Sequence[ByteMatch], span: range) -> int:
 
 
 class _TableMatcher:
-    """Compares the tables of two spans."""
-
     def __init__(self, old: bytes, new: bytes, parts_per_byte: float) -> None:
         self._old = old
         self._new = new

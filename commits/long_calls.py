@@ -1,19 +1,20 @@
-"""What a commit holds for long calls: the signals that wait for them, and the wait of a suspended call. Pure. Rules:
+"""What a commit holds for long calls: the signals that wait for them, and the wait of a suspended call. Pure.
 
-1. A *signal* is a named value for one call. A *stop* is a signal without a name. An amendment appends it to the commit.
-2. The commit that records a signal in the call's journal removes it. A stop stays until its call ends. Any other signal stays
-   until it is reported (``bookkeeping.session_lists``), with its seq negated if a wait has refused its value.
-3. The token of a signal that a wait has got or refused joins the commit's *taken* tokens, so that a repeat adds nothing.
-4. A *suspended* call has no task. It runs again at its due time, or once it has a signal that it has not seen.
-5. A call whose suspension is not *verified* may have been woken or cancelled before it. So it runs again once.
-6. A name stands for one *question*: one wait may use it, and one signal answers it. Only the names of a `signal_queue` may be
-   repeated, and all names in a call whose origin lacks the mark `asks_once`.
+- A *signal* is a named value for one call. A *stop* is a signal without a name. An amendment appends it to the commit.
+- The commit that records a signal in the call's journal removes it. A stop stays until its call ends. Any other signal stays
+  until it is reported (``bookkeeping.session_lists``), with its seq negated if a wait has refused its value.
+- The token of a signal that a wait has got or refused joins the commit's *taken* tokens, so that a repeat adds nothing.
+- A *suspended* call has no task. It runs again at its due time, or once it has a signal that it has not seen.
+- *Unverified suspensions.* A call whose suspension is not *verified* may have been woken or cancelled before it. So it runs
+  again once.
+- *Questions.* A name stands for one *question*: one wait may use it, and one signal answers it. Only the names of a
+  `signal_queue` may be repeated, and all names in a call whose origin lacks the mark `asks_once`.
 
-What a claim holds while steps of its call fail and are retried under their own policies. Pure. Rules:
+A claim also lists the steps of its call that fail, and are retried under their own policies:
 
-1. A step is *failing* from its first failed run until it ends. Only a claim lists such steps, because only the claim's worker
-   counts their attempts.
-2. An operator ends their delays with an amendment that counts one more request. The call continues on top of that commit.
+- A step is *failing* from its first failed run until it ends. Only a claim lists such steps, because only the claim's worker
+  counts their attempts.
+- An operator ends their delays with an amendment that counts one more request. The call continues on top of that commit.
 """
 
 from collections.abc import Collection, Hashable, Mapping, Sequence
@@ -50,7 +51,6 @@ class CallSignal(NamedTuple):
 
     @property
     def size_bytes(self) -> int:
-        """The size of the name and the value."""
         return len(self.name.encode()) + len(self.value if isinstance(self.value, bytes) else self.value.encode())
 
 
@@ -80,7 +80,7 @@ class Suspension(NamedTuple):
 
     @property
     def is_verified(self) -> bool:
-        """Whether the call is known to have had nothing to do (rule 5)."""
+        """Whether the call is known to have had nothing to do (*unverified suspensions*)."""
         return not isinstance(self, UnverifiedSuspension)
 
 
@@ -101,12 +101,11 @@ def asks_once(origin: Sequence[object] | None) -> bool:
 
 
 def stop_of(seq: int) -> CallSignal:
-    """Return the stop of a call."""
     return CallSignal(seq, STOP, token_of(seq, STOP, ""))
 
 
 def remaining(signals: Sequence[CallSignal], cursor: int, taken: Taken) -> Sequence[CallSignal]:
-    """Return the signals that a commit with this cursor and these taken tokens keeps (rule 2)."""
+    """Return the signals that a commit with this cursor and these taken tokens keeps."""
     kept = []
     for one in signals:
         if one.seq > cursor if one.name == STOP else one.token not in taken:
@@ -149,14 +148,11 @@ class FailingStep(NamedTuple):
 
 
 class FailingSteps(NamedTuple):
-    """The steps that have been failing the longest, and the number of the others."""
-
     steps: Sequence[FailingStep]
     more: int = 0
-    requests: int = 0  # rule 2
+    requests: int = 0  # How often an operator has ended their delays.
 
     def retried(self, now_us: int) -> FailingSteps:
-        """Apply rule 2."""
         steps = [one._replace(due_us=min(one.due_us, now_us)) for one in self.steps]
         return FailingSteps(steps, self.more, self.requests + 1)
 

@@ -1,12 +1,12 @@
 """The forms of commits that only earlier releases wrote. ``commit_codec`` turns them into the present form. Pure.
 
-1. Releases up to 0.8.0 add one more send to a commit with a record log, signals or a suspension. It made release 0.3.0 park
-   the session, and is never sent.
-2. They store only the reason why a session is parked, and drop its cause and its error when they change a commit. Both are
-   then taken from the words that those releases wrote. The session's next attempt stores them.
-3. They store more than 16 timers of a trail as a first entry ``[0, "", timers]``, after which further ones may follow.
-4. Releases up to 0.7.0 do not mark a suspension as verified, and could suspend a call that had been woken or cancelled.
-   ``commit_codec`` returns an `UnverifiedSuspension` for it.
+- Releases up to 0.8.0 add one more send to a commit with a record log, signals or a suspension. It made release 0.3.0 park the
+  session, and is never sent.
+- They store only the reason why a session is parked, and drop its cause and its error when they change a commit. Both are then
+  taken from the words that those releases wrote. The session's next attempt stores them.
+- They store more than 16 timers of a trail as a first entry ``[0, "", timers]``, after which further ones may follow.
+- Releases up to 0.7.0 do not mark a suspension as verified, and could suspend a call that had been woken or cancelled.
+  ``commit_codec`` returns an `UnverifiedSuspension` for it.
 """
 
 import re

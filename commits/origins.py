@@ -1,17 +1,17 @@
-"""A commit's *trail*: what a rebuild must know about a state's past, besides the session's messages. Pure.
+"""What a commit knows about its state's past: its *trail* for a rebuild, and where an import has taken it from. Pure.
 
-The trail is copied into every commit, so it must be small and bounded. It changes only when a timer fires or an event is
-skipped.
+The trail has what a rebuild needs besides the session's messages. It is copied into every commit, so it must be small and
+bounded. It changes only when a timer fires or an event is skipped.
 
 A run of a repeating schedule fires two timers, `NAME` and then `!NAME` (``handlers.scheduled_calls``), which count as one. So a
 trail can have up to twice `TIMERS_MAX` entries.
 
-What a commit keeps after an import has placed it (``data_tools.importing.states``). Pure. Rules:
+A commit that an import has placed (``data_tools.importing.states``) keeps more:
 
-1. An imported message has the sender id and the time of its import. If it was still waiting in the old system, the commit says
-   how it had arrived there. It then runs as it would have: with its sends, its replies, its restrictions and its time.
-2. An event from the old system gets the stamp (``setbacks``) that it had there, so its keys stay the same.
-3. Workers drop all this once no waiting or failed call needs it.
+- An imported message has the sender id and the time of its import. If it was still waiting in the old system, the commit says
+  how it had arrived there. It then runs as it would have: with its sends, its replies, its restrictions and its time.
+- An event from the old system gets the stamp (``setbacks``) that it had there, so its keys stay the same.
+- Workers drop all this once no waiting or failed call needs it.
 """
 
 from collections import Counter
@@ -100,7 +100,6 @@ class SenderKind(IntEnum):
 
     @classmethod
     def of(cls, sender_id: str) -> SenderKind:
-        """Return the kind of a sender id."""
         if is_handler_id(sender_id):
             return cls.HANDLER
         return cls.MUTATION if has_epochs(sender_id) else cls.IMPORT if is_imported_id(sender_id) else cls.CLIENT
@@ -119,7 +118,7 @@ _OUTBOX_IDS: Final = {
 }
 
 type Arrivals = Sequence[Sequence[int]]
-"""[last seq, `SenderKind`, stored_at_us] for each run of the waiting messages, in order (rule 1)."""
+"""[last seq, `SenderKind`, stored_at_us] for each run of the waiting messages, in order."""
 
 
 class Moved(NamedTuple):
@@ -135,6 +134,6 @@ class Moved(NamedTuple):
     until_us: int = 0  # A failed call from the old system may be resumed until this time.
 
     def after(self, cursor: int, now_us: int) -> Moved | None:
-        """Return what a commit with this cursor still needs (rule 3)."""
+        """Return what a commit with this cursor still needs."""
         arrivals = [one for one in self.arrivals if one[0] > cursor]
         return self._replace(arrivals=arrivals) if arrivals or now_us < self.until_us else None

@@ -1,12 +1,12 @@
-"""The *change log* of a state, which is a ``chunked_log``. Pure. Rules:
+"""The *change log* of a state, which is a ``chunked_log``. Pure.
 
-1. Each record is a `Change`. Applied to an empty state, they give the state. The record [`ROOT`, delta] changes the root
-   (``byte_delta``). A log begins with a *snapshot*: the records that build the whole state.
-2. A new log begins once the old one is twice as large as the state.
-3. A state without collections stays in the commit if it is small, or if most of it has changed. A *large* root,
-   which would take over half of the commit, never does.
-4. A manifest is the commit's `state` field. It begins with bytes that are no valid value.
-5. A log may have records that replace the root by `REFUSED_ROOT`. A loader skips them.
+- Each record is a `Change`. Applied to an empty state, they give the state. The record [`ROOT`, delta] changes the root
+  (``byte_delta``). A log begins with a *snapshot*: the records that build the whole state.
+- A new log begins once the old one is twice as large as the state.
+- A state without collections stays in the commit if it is small, or if most of it has changed. A *large* root, which would take
+  over half of the commit, never does.
+- A manifest is the commit's `state` field. It begins with bytes that are no valid value.
+- A log may have records that replace the root by `REFUSED_ROOT`. A loader skips them.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -47,7 +47,6 @@ _FIELDS_BYTES_MAX: Final = 32 + 20 * FixedLimits.chunk_ranges_max
 
 
 def is_large(state: State, limits: Limits) -> bool:
-    """Return whether the state's root is large (rule 3)."""
     return len(root_of(state)) > max(INLINE_BYTES_MAX, limits.commit_bytes_max // 2)
 
 
@@ -73,7 +72,6 @@ class StoredState(NamedTuple):
 
     @property
     def size_bytes(self) -> int:
-        """The size of the state."""
         return len(self.state) if isinstance(self.state, bytes) else self.state.size_bytes
 
 
@@ -217,8 +215,6 @@ def _long_root_record(delta: Delta) -> Iterator[bytes | memoryview]:
 
 
 class StateReader(ChunkReader):
-    """Builds a state from its change log."""
-
     def __init__(self, packed: bytes) -> None:
         super().__init__(packed, use_list=True)
         self._packed = packed

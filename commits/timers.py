@@ -1,11 +1,10 @@
 """The forms of a commit's timers in memory. All are immutable. Pure.
 
-Few timers are a dict, which is stored in the commit. Many are a `TimerIndex`, which is stored in a log (``chunked_log``).
-Until that log is read, they are `UnreadTimers`.
+Few timers are a dict, which is stored in the commit. Many are a `TimerIndex`, which is stored in a log (``chunked_log``). Until
+that log is read, they are `UnreadTimers`.
 
-An immutable sorted map. A change takes logarithmic time, and its result shares all untouched nodes with the original.
-
-It is a B+ tree whose nodes are removed when they are empty, and never merged. So its height follows the number of insertions.
+The index is a sorted map whose changes take logarithmic time, and share all untouched nodes with the original: a B+ tree whose
+nodes are removed when they are empty, and never merged. So its height follows the number of insertions.
 """
 
 from bisect import bisect_left, bisect_right
@@ -40,7 +39,6 @@ class Tree(NamedTuple):
         return self.values[at] if self.keys[at] == key else None
 
     def items_from(self, key: Any) -> Iterator[tuple[Any, Any]]:
-        """Yield the items whose keys are at least `key`, in order."""
         if self.is_leaf:
             at = bisect_left(self.keys, key)
             yield from zip(self.keys[at:], self.values[at:], strict=True)
@@ -53,7 +51,6 @@ class Tree(NamedTuple):
         return _root_of(self._changed(key, value))
 
     def _changed(self, key: Any, value: Any) -> list[Tree]:
-        """Return the nodes that replace this one."""
         keys, values = self.keys[:], self.values[:]
         if self.is_leaf:
             place = slice(bisect_left(keys, key), bisect_right(keys, key))
@@ -82,7 +79,6 @@ class Tree(NamedTuple):
 
 
 def tree_of(items: dict[Any, Any]) -> Tree:
-    """Return a tree with these items."""
     keys = sorted(items)
     return _root_of(_nodes_of(keys, [items[key] for key in keys], True))
 
@@ -124,7 +120,6 @@ class TimerIndex(Timers):
 
     @classmethod
     def of(cls, timers: dict[str, PlacedTimer]) -> TimerIndex:
-        """Index these timers."""
         by_turn = tree_of({_turn_of(name, timer): name for name, timer in timers.items()})
         next_place = 1 + max((timer.place for timer in timers.values()), default=0)
         return cls(tree_of(timers), by_turn, len(timers), size_of_all(timers), next_place)
@@ -192,7 +187,6 @@ def _turn_of(name: str, timer: PlacedTimer) -> tuple[int, bool, int]:
 
 
 def placed(timers: Timers) -> dict[str, PlacedTimer]:
-    """Number the timers in their order."""
     return {name: PlacedTimer(due_us, body, place) for place, (name, (due_us, body)) in enumerate(timers.items())}
 
 
@@ -206,7 +200,6 @@ def first_of(timers: Timers) -> str:
 
 
 def first_due_us(timers: Timers) -> int:
-    """Return the time before which no timer is due, which is `NEVER_US` if there is none."""
     if type(timers) is UnreadTimers:
         return timers.first_us
     candidates: Iterable[Sequence[Any]] = [timers[timers.first]] if type(timers) is TimerIndex and timers else timers.values()
@@ -214,14 +207,12 @@ def first_due_us(timers: Timers) -> int:
 
 
 def names_from(timers: Timers, prefix: str) -> list[str]:
-    """Return the names that begin with `prefix`."""
     if type(timers) is TimerIndex:
         return [*takewhile(lambda name: name.startswith(prefix), (name for name, _ in timers.by_name.items_from(prefix)))]
     return [name for name in timers if name.startswith(prefix)]
 
 
 def without(timers: Timers, name: str) -> Timers:
-    """Return the timers without this one."""
     if type(timers) is UnreadTimers:
         return UnreadTimers(timers.first_us, (*timers.dropped, name))
     if type(timers) is TimerIndex:
@@ -230,10 +221,8 @@ def without(timers: Timers, name: str) -> Timers:
 
 
 def size_of(name: str, timer: Sequence[Any] | None) -> int:
-    """Return about how many bytes a timer takes in a commit or in a log."""
     return 0 if timer is None else len(name.encode()) + len(timer[1]) + TIMER_OVERHEAD_BYTES
 
 
 def size_of_all(timers: Timers) -> int:
-    """Return the sum of `size_of`."""
     return timers.size_bytes if type(timers) is TimerIndex else sum(map(size_of, timers, timers.values()))

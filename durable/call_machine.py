@@ -1,17 +1,17 @@
 """The state machine that owns a running call. Pure.
 
 The dispatcher creates one for each call, and gives it the signals and stops that are stored. The call's task gives it all other
-inputs. Nothing else records whether the call is claimed, waiting, stopping, suspended or over. If the call runs in a task,
-the machine has a second part, which decides about its slot, its permit and its hand-over (``task_machine``). Rules:
+inputs. Nothing else records whether the call is claimed, waiting, stopping, suspended or over. If the call runs in a task, the
+machine has a second part, which decides about its slot, its permit and its hand-over (``task_machine``).
 
-1. A signal goes to the earliest open wait with its name, at the moment at which that wait's branch gets its outcome. Nothing is
-   reserved, so signals keep their order whichever wait is cancelled.
-2. A wait times out only while no signal with its name is left. The timeout still loses to a signal that is stored before its
-   commit (``rules.next_commits``, rule 35).
-3. A call is suspended only while none of its waits is *ready* to end, and no stop is due. The suspension counts the signals
-   that this machine has left, so any other signal makes the commit due.
-4. A call gets its stop once. A call that ends without knowing of its stop runs again (``rules.next_commits``, rule 36).
-5. A claim lasts for one event. A call whose commit was not stored is over.
+- *Signal order.* A signal goes to the earliest open wait with its name, at the moment at which that wait's branch gets its
+  outcome. Nothing is reserved, so signals keep their order whichever wait is cancelled.
+- *Timeouts.* A wait times out only while no signal with its name is left. The timeout still loses to a signal that is stored
+  before its commit (``rules.next_commits``, *late signals*).
+- A call is suspended only while none of its waits is *ready* to end, and no stop is due. The suspension counts the signals that
+  this machine has left, so any other signal makes the commit due.
+- A call gets its stop once. A call that ends without knowing of its stop runs again (``rules.next_commits``, *stops*).
+- A claim lasts for one event. A call whose commit was not stored is over.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -25,8 +25,6 @@ from trilogue.durable.task_machine import ENDED, TaskInput, TaskMachine
 
 
 class CallPhase(IntEnum):
-    """Where a call is between its beginning and its last report."""
-
     RUNNING = auto()
     STOP_DUE = auto()  # The current event has a stop, which its handler has not got yet.
     STOPPING = auto()  # The handler has got the stop.
@@ -116,7 +114,7 @@ class _Waits:
     signals: list[CallSignal] = field(default_factory=list)  # The stored ones that no wait has taken, and the stops.
     open: dict[OpenWait, None] = field(default_factory=dict)
     by_name: dict[str, dict[OpenWait, None]] = field(default_factory=dict)  # Without the sleeps.
-    overdue: dict[OpenWait, None] = field(default_factory=dict)  # Those that rule 2 has kept from timing out.
+    overdue: dict[OpenWait, None] = field(default_factory=dict)  # Due, but a signal with its name is left.
     taken: dict[bytes, str] = field(default_factory=dict)
     timed_out: dict[tuple[int, str], set[bytes]] = field(default_factory=dict)
     suspension: Suspension | None = None
@@ -154,14 +152,12 @@ class CallMachine:
     # ------------------------------------------------------------------ events, commits and claims
 
     def task_started(self, *, is_capped: bool, keeps_permit: bool) -> TaskMachine:
-        """Note that the call gets a task, and return the part of the machine that takes its inputs."""
         if self.task is not None or self.is_over:
             violated("a call gets one task, before it is over")
         self.task = TaskMachine(is_capped=is_capped, keeps_permit=keeps_permit)
         return self.task
 
     def event_began(self, seq: int) -> None:
-        """Note that the handler is called for this message."""
         former, self.seq = self.seq, seq
         if self.waits is not None and seq != former:  # Without signals, no phase is possible that refuses this input.
             self._enter(CallInput.EVENT_BEGAN)
@@ -169,7 +165,7 @@ class CallMachine:
                 self.stop_stored()
 
     def commit_written(self, cursor: int, *, is_stored: bool) -> None:
-        """Note the outcome of a commit that the call has waited for. Such a commit has a claim (rule 5)."""
+        """Note the outcome of a commit that the call has waited for. Such a commit has a claim."""
         self._enter(_COMMIT_STORED if is_stored else _END)
         if is_stored:
             self._claimed_at = cursor
@@ -219,7 +215,6 @@ class CallMachine:
             self._own_waits.stop_seq = self.seq
 
     def stop_delivered(self) -> None:
-        """Note that the handler gets its stop."""
         self._enter(CallInput.STOP_DELIVERED)
         self._own_waits.taken[stop_of(self.seq).token] = ""
 
@@ -231,7 +226,6 @@ class CallMachine:
     # ------------------------------------------------------------------ waits
 
     def wait_began(self, wait: OpenWait) -> None:
-        """Open a wait."""
         self._enter(CallInput.WAIT_BEGAN)
         self._own_waits.open[wait] = None
         for name in wait.signal_names:
@@ -245,7 +239,6 @@ class CallMachine:
             self._own_waits.overdue[wait] = None
 
     def signal_taken(self, wait: OpenWait, refusal: str = "") -> None:
-        """Note that the wait has taken its `offer`, or has refused it for this reason."""
         self._enter(CallInput.WAIT_ANSWERED)
         if (signal := self.offer(wait)) is None:
             violated("a wait has taken a signal that was not offered to it")
@@ -277,12 +270,11 @@ class CallMachine:
         )
 
     def offer(self, wait: OpenWait) -> CallSignal | None:
-        """Return the signal that the wait may take now (rule 1)."""
+        """Return the signal that the wait may take now (*signal order*)."""
         signal = self._next_signal(wait)
         return signal if signal is not None and next(iter(self._own_waits.by_name[signal.name])) is wait else None
 
     def is_ready(self, wait: OpenWait) -> bool:
-        """Return whether the wait may take a signal or time out."""
         return wait.is_due if self._next_signal(wait) is None else self.offer(wait) is not None
 
     def waits_to_wake(self) -> list[OpenWait]:
@@ -293,11 +285,10 @@ class CallMachine:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether any wait is open."""
         return self.waits is not None and bool(self.waits.open)
 
     def suspend(self, now_us: int, brief_us: int) -> bool:
-        """Suspend a call whose branches all wait, unless rule 3 forbids it or a wait is due within `brief_us`."""
+        """Suspend a call whose branches all wait, unless a wait is ready or due within `brief_us`, or a stop is due."""
         waits = self._own_waits
         due_us = min((one.due_us for one in waits.open if one.due_us), default=0)
         is_idle = waits.open and not 0 < due_us <= now_us + brief_us and not any(map(self.is_ready, waits.open))

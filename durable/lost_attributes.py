@@ -1,17 +1,15 @@
 """Checks the states of one class for changes that are not stored, at its definition and after each event.
 
-Finds the attributes that a state loses, by comparing it with its copy that was saved and loaded again. Rules:
+Instance attributes are checked by comparing a state with its copy that was saved and loaded again:
 
-1. An attribute is lost if the copy lacks it, or if it was changed and the copy has another value. So one that an initializer
-   derives from the fields is not lost, even if it is out of date until the next load.
-2. An attribute is also lost if two loads of the same bytes give it different values, as a clock or a random id does.
-3. A field with `exclude=True` counts as an attribute. Those and the private attributes count only in the user's own classes.
+- An attribute is lost if the copy lacks it, or if it was changed and the copy has another value. So one that an initializer
+  derives from the fields is not lost, even if it is out of date until the next load.
+- An attribute is also lost if two loads of the same bytes give it different values, as a clock or a random id does.
+- A field with `exclude=True` counts as an attribute. Those and the private attributes count only in the user's own classes.
 
-Finds the class attributes of a state's classes that are used as if they were fields. Constants and `ClassVar`s are fine.
-
-Notices and undoes changes within a class attribute, without encoding it.
-
-Finds the clients, locks and models that an initializer creates at each load of a state. That loses nothing, but is slow.
+Class attributes must not be used as if they were fields, although constants and `ClassVar`s are fine. Changes within them are
+noticed and undone without encoding them. An initializer that creates clients, locks or models at each load loses nothing, but
+is reported as slow.
 """
 
 import contextlib
@@ -52,7 +50,7 @@ type Baseline = list[tuple[type, str, Any, Snapshot | None]]
 COMPARED_ARRAY_BYTES_MAX: Final = 1 << 20
 NEW_ITEMS_MAX: Final = 64
 _values: Final = ValueCodec()
-_is_stable: WeakKeyDictionary[type, dict[str, bool]] = WeakKeyDictionary()  # The results of rule 2, which costs a load.
+_is_stable: WeakKeyDictionary[type, dict[str, bool]] = WeakKeyDictionary()  # Whether two loads agree. Finding out costs a load.
 RESOURCE_ARRAY_BYTES_MIN: Final = 1 << 20
 """An array of this size is costly to create at every load, so outside the fields it counts as a resource."""
 _SEARCHED_ITEMS_MAX: Final = 16
@@ -137,7 +135,6 @@ def _stored(record: Any, attributes: dict[str, Any]) -> dict[str, Any]:
 
 @lru_cache(16 * CLASSES_CACHED_MAX)
 def is_managed(cls: type, name: str) -> bool:
-    """Whether a descriptor other than a slot, such as a cached property, manages this attribute."""
     found = next((vars(base)[name] for base in cls.__mro__ if name in vars(base)), None)
     return hasattr(type(found), "__get__") and not isinstance(found, MemberDescriptorType)
 
@@ -276,8 +273,6 @@ class _Before(NamedTuple):
 
 
 class AttributeSnapshot:
-    """The attributes that the instances in a state of class `kind` had when it was loaded."""
-
     def __init__(self, kind: type, state: Any = None) -> None:
         self._kind = kind
         self._before = {
@@ -466,13 +461,10 @@ class StateWatch:
         self.is_needed = self.has_initializers or bool(self.shared)
 
     def call(self) -> CallWatch:
-        """Return the watch of a call that begins now."""
         return CallWatch(self)
 
 
 class CallWatch:
-    """Watches the state during the events of one call."""
-
     def __init__(self, watch: StateWatch) -> None:
         self._kind = watch.kind
         self._shared = watch.shared
@@ -480,12 +472,10 @@ class CallWatch:
         self._snapshot: AttributeSnapshot | None = None
 
     def loaded(self, state: Any) -> None:
-        """Note the attributes of the state that the next event sees."""
         with _never_failing():
             self._snapshot = AttributeSnapshot(self._kind, state)
 
     def check_classes(self) -> None:
-        """Raise `UsageError` if the event has changed a class attribute."""
         if (text := self._shared.undo_changes(self._baseline)) is not None:
             raise UsageError(text)
 
@@ -494,9 +484,7 @@ class CallWatch:
         _refuse((self._snapshot or AttributeSnapshot(self._kind)).mistakes(state, copy, load_again))
 
     def check_items(self, view: DurableCollection) -> None:
-        """Raise `UsageError` if an item of this collection has lost an attribute."""
         _refuse(AttributeSnapshot(self._kind).mistakes_in_items(view._decoded(), view))
 
     def check_new_collections(self, state: Any, copy: Any) -> None:
-        """Like `check_items`, for the collections that the event has created."""
         _refuse(AttributeSnapshot(self._kind).mistakes_in_new_collections(state, copy))

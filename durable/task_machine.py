@@ -1,16 +1,19 @@
 """The part of the ``call_machine`` for a call that runs in a task: what it waits for, and so what it may hold. Pure.
 
 The call's *stage* alone decides whether it needs its slot and its permit (`NEEDS`). Once the call has begun, each change of its
-steps, waits, queues and uses of limits leads to one of the *activities* among the inputs. Rules:
+steps, waits, queues and uses of limits leads to one of the *activities* among the inputs.
 
-1. A call that waits only for actors, signals, times or its steps' retries needs neither, and waits for both again afterwards.
-2. A call that is only *queued*, for named limits, threads or the end of a hold, lends its slot. It reclaims that at once,
-   because a use of a limit must begin when it is granted.
-3. A queued call keeps its permit, unless it is told to lend it. It needs the permit again as soon as it has a turn.
-4. In a class whose calls keep their permits in queues, the holder of a limit's concurrency keeps its permit in spite of
-   rule 1, because the calls that queue for that limit could take all permits. It releases it only to await its own class.
-5. A call that has work which its leaving worker will not begin is handed over as soon as none of its steps is at work.
-6. A call that is suspected of killing workers is isolated until it has awaited something for a while.
+- *Awaiting.* A call that waits only for actors, signals, times or its steps' retries needs neither, and waits for both again
+  afterwards.
+- *Queued.* A call that is only *queued*, for named limits, threads or the end of a hold, lends its slot. It reclaims that at
+  once, because a use of a limit must begin when it is granted.
+- *Lending.* A queued call keeps its permit, unless it is told to lend it. It needs the permit again as soon as it has a turn.
+- *Awaiting in a limit.* In a class whose calls keep their permits in queues, the holder of a limit's concurrency keeps its
+  permit even while it is awaiting, because the calls that queue for that limit could take all permits. It releases it only to
+  await its own class.
+- *Hand-over.* A call that has work which its leaving worker will not begin is handed over as soon as none of its steps is at
+  work.
+- *Isolation.* A call that is suspected of killing workers is isolated until it has awaited something for a while.
 """
 
 import math
@@ -31,11 +34,11 @@ class TaskStage(IntEnum):
     LOADING = auto()  # It waits for its large arguments.
     HELD = auto()  # Its job is being stopped.
     WORKING = auto()
-    QUEUED = auto()  # rule 2
-    LENDING = auto()  # rule 3
+    QUEUED = auto()
+    LENDING = auto()
     RETURNING = auto()  # A queue has given it a turn.
-    AWAITING = auto()  # rule 1
-    AWAITING_IN_LIMIT = auto()  # rule 4
+    AWAITING = auto()
+    AWAITING_IN_LIMIT = auto()
     ENDED = auto()
 
 
@@ -91,16 +94,12 @@ TASK_TRANSITIONS: Final[Mapping[TaskStage, Mapping[TaskInput, TaskStage]]] = {
 
 
 class PlaceNeed(IntEnum):
-    """What a call does with its slot, or with its permit."""
-
     RELEASE = auto()
-    LEND = auto()  # Others may use it meanwhile (``rules.parties``, rule 3).
+    LEND = auto()  # Others may use it meanwhile (``rules.parties``).
     HOLD = auto()
 
 
 class StageNeeds(NamedTuple):
-    """One row of `NEEDS`."""
-
     slot: PlaceNeed
     permit: PlaceNeed
 
@@ -130,14 +129,12 @@ class QueueState(IntEnum):
 
 
 class Departure(IntEnum):
-    """Whether rule 5 applies."""
-
     STAYING = auto()
     DUE = auto()
 
 
 class Suspicion(IntEnum):
-    """Whether rule 6 applies."""
+    """Whether the call must be isolated."""
 
     CLEARED = auto()
     ISOLATED = auto()
@@ -167,7 +164,7 @@ class TaskMachine:
     departure = Departure.STAYING
     suspicion = Suspicion.CLEARED
     began_s = math.inf
-    waits = 0  # The number of those that rule 1 lists.
+    waits = 0  # The number of those for actors, signals, times and the retries of steps.
     bare_uses = 0  # The uses outside of steps since a step last began, whose requests the next worker would repeat.
     paused: Collection[Any] = ()  # The timeouts that do not run, because the call sleeps in a limit.
     _changed_s = 0.0  # When a step last ended, or a wait began or ended.
@@ -180,7 +177,7 @@ class TaskMachine:
     _recorded_requests = 0
 
     def __init__(self, *, is_capped: bool, keeps_permit: bool) -> None:
-        """`keeps_permit` says that rule 4 applies to the call's class."""
+        """`keeps_permit` says that the calls of its class keep their permits in queues."""
         self.stage = TaskStage.AT_CAP if is_capped else TaskStage.ADMITTED
         self.is_queued = is_capped  # Whether it waits only for a permit, a queue or its arguments. The scheduler bounds those.
         self.steps: dict[Any, Any] = {}  # The task of each running step's run.
@@ -204,7 +201,6 @@ class TaskMachine:
 
     @property
     def has_begun(self) -> bool:
-        """Whether the call has got `begin`."""
         return self.began_s < math.inf
 
     def _follow_activity(self) -> None:
@@ -222,21 +218,19 @@ class TaskMachine:
     # ------------------------------------------------------------------ steps and waits
 
     def step_began(self, run: object, task: object) -> None:
-        """Note that the task is about to call a step's function."""
         self.steps[run] = task
         self.bare_uses = 0
         if self.stage is not WORKING:  # A further step cannot change that stage.
             self._follow_activity()
 
     def step_ended(self, run: object, now_s: float) -> None:
-        """Undo `step_began`."""
         del self.steps[run]
         self._changed_s = now_s
         if self.waits or self.queue:  # Otherwise the call has been working, and continues to.
             self._follow_activity()
 
     def count_wait(self, change: int, now_s: float, *, is_for_own_class: bool = False) -> None:
-        """Note that a wait of rule 1 begins (+1) or ends (-1)."""
+        """Note that a wait for an actor, a signal, a time or a step's retry begins (+1) or ends (-1)."""
         self.waits += change
         self._own_class_waits += change * is_for_own_class
         self._changed_s = now_s
@@ -244,13 +238,12 @@ class TaskMachine:
             self._follow_activity()
 
     def awaited_s(self, now_s: float) -> float:
-        """Return for how long the call has done nothing but what rule 1 lists."""
+        """Return for how long the call has only been *awaiting*."""
         return now_s - self._changed_s if self.waits and not self.steps else 0.0
 
     # ------------------------------------------------------------------ queues and named limits
 
     def queue_joined(self, wait: QueueWait) -> None:
-        """Note that a wait in a queue begins."""
         self.queue[wait] = None
         self._count_queued(wait, +1)
 
@@ -268,7 +261,6 @@ class TaskMachine:
         self._follow_activity()
 
     def queue_left(self, wait: QueueWait) -> None:
-        """Undo `queue_joined`."""
         del self.queue[wait]
         self._turns -= wait.state is QueueState.HAS_TURN
         self._count_queued(wait, -1)
@@ -283,12 +275,10 @@ class TaskMachine:
         self.bare_uses = max(0, self.bare_uses + change)
 
     def use_began(self, use: object) -> None:
-        """Note that the call has a place in a limit's concurrency."""
         self.uses[use] = None
         self._follow_activity()
 
     def use_ended(self, use: object) -> None:
-        """Undo `use_began`."""
         del self.uses[use]
         if self.stage is TaskStage.AWAITING_IN_LIMIT:  # No other stage depends on an open use.
             self._follow_activity()
@@ -296,11 +286,9 @@ class TaskMachine:
     # ------------------------------------------------------------------ timeouts
 
     def sleep_began(self, task: object, timeouts: Collection[Any]) -> None:
-        """Note that a task waits for a signal or a time, within these timeouts."""
         self.sleepers[task] = timeouts
 
     def sleep_ended(self, task: object) -> Collection[Any]:
-        """Undo `sleep_began`, and return the timeouts that run again."""
         del self.sleepers[task]
         return self.resume_timeouts()
 
@@ -329,7 +317,7 @@ class TaskMachine:
 
     @property
     def may_hand_over(self) -> bool:
-        """Whether rule 5 ends the call now."""
+        """Whether a *hand-over* ends the call now."""
         return self.departure is Departure.DUE and self.is_before_work
 
     def record_requests(self, requests: int) -> bool:
@@ -343,7 +331,6 @@ class TaskMachine:
         self.suspicion, self._deaths = Suspicion.ISOLATED, deaths
 
     def clear(self) -> None:
-        """End the isolation."""
         require(self.suspicion is Suspicion.ISOLATED, "only an isolated call is cleared")
         self.suspicion = Suspicion.CLEARED
 

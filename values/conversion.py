@@ -81,7 +81,6 @@ def as_numpy(value: Any, option: Option, *, may_round: bool = False) -> Any:
 
 
 def mismatch_of(error: pydantic.ValidationError) -> Mismatch:
-    """Return the first problem that pydantic has found."""
     first = error.errors()[0]
     path, text = first["loc"], first["msg"]
     is_unexpected_field = first["type"] in ("extra_forbidden", "unexpected_keyword_argument") and bool(path)

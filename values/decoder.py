@@ -435,7 +435,6 @@ class Decoder:
         return with_overlay(value, marks[OVERLAY][1]) if OVERLAY in marks else value
 
     def _assembled(self, data: Any, detail: dict[str, Any], marks: dict[str, Mark], record: RecordSchema) -> Any:
-        """Build an instance from its stored fields."""
         _expect(data, dict)
         self._memory.draws += record.draws_for(data)
         unset = detail.get("unset", ())

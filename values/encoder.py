@@ -97,12 +97,10 @@ type Encoded = tuple[Any, Mark]
 
 
 def record_for(cls: type, option: Option) -> RecordSchema:
-    """Return the `RecordSchema` of a dataclass or model class whose declared type is `option`."""
     return record_of(cls, option.source or cls if cls is option.cls else cls, option is not UNDECLARED)
 
 
 def item_hints(cls: type, option: Option, count: int) -> Iterable[Hint]:
-    """Return the hints of the items of a sequence or a set."""
     if option.is_fixed:
         if (parts := option.fixed_parts(count)) is None:
             declared = len(option.parts) if option.repeated is None else f"at least {len(option.parts) - 1}"

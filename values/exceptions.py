@@ -42,7 +42,6 @@ def lineage_of(error: BaseException) -> list[str]:
 
 
 def text_of(error: object, characters_max: int | None, default: str = "") -> str:
-    """Return the exception's text in a form that can be stored, or `default` if its `__str__` fails."""
     try:
         text = str(error)
     except Exception:
@@ -315,7 +314,6 @@ def members_of(error: BaseException | None) -> Sequence[BaseException]:
 
 @cache
 def any_codec() -> ValueCodec:
-    """Return the codec of an exception's arguments and attributes."""
     from trilogue.values.codec import ValueCodec  # This module imports pydantic, which is slow to load.
 
     return ValueCodec(Any, "error")

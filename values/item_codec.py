@@ -16,8 +16,6 @@ from trilogue.values.value_format import PRIMITIVES, Memory, join, pack_exact, s
 
 
 class HintedItemCodec:
-    """The `ItemCodec` of a type hint."""
-
     def __init__(self, hint: Hint) -> None:
         self._hint = hint
         self._exact = hint.exact
@@ -43,17 +41,14 @@ class HintedItemCodec:
 
     @cached_property
     def has_varying_defaults(self) -> bool:
-        """See `ItemCodec`."""
         options = (one for hint in hints_within(self._hint, enters_records=True) for one in hint.options)
         return any(is_record(one.cls) and record_of(one.cls, one.source, True).varying for one in options)
 
     def may_draw(self, packed: bytes) -> bool:
-        """See `ItemCodec`."""
         data, _ = split(packed)
         return _may_draw(data, self._hint)
 
     def dump(self, value: Any, memory: Memory) -> bytes:
-        """See `ItemCodec`."""
         try:
             if type(value) in self._exact:
                 return pack_bounded(value, STATE_BOUND_BYTES)
@@ -67,7 +62,6 @@ class HintedItemCodec:
         return packed
 
     def load(self, packed: bytes, memory: Memory) -> Any:
-        """See `ItemCodec`."""
         try:
             data, mark = split(packed)
             return data if mark is None and type(data) in self._exact else self._shortcut.decode(data, mark)
@@ -75,7 +69,6 @@ class HintedItemCodec:
             return self._codec.load(packed, memory)
 
     def owners(self, value: Any, memory: Memory) -> Any:
-        """See `ItemCodec`."""
         return owners_in(value, memory) if memory.unknown or memory.has_collections else None
 
 
@@ -118,7 +111,6 @@ class HintedCodecs:
     __hash__ = None  # type: ignore[assignment]
 
     def declared(self, hints: tuple[Hint, ...]) -> HintedCodecs:
-        """See `Codecs`."""
         return _codecs_of(hints)
 
 

@@ -4,9 +4,8 @@ pydantic ignores unknown fields in JSON, and callers rely on that. But an outdat
 code has declared. So the canonical text of an argument has a space before each such key, and no other spaces outside of its
 strings. To every other reader, it is the same JSON.
 
-Finds the fields in a JSON argument that the catalogue has declared (``json_marks``), but that this code would ignore. Pure.
-
-The argument is compared with this code's own JSON Schema. So if the catalogue describes the same code, no field is found.
+A worker compares the marked fields with its own JSON Schema, to find those that it would ignore. So if the catalogue describes
+the same code, no field is found.
 """
 
 import json
@@ -20,8 +19,6 @@ _ANYTHING: Final[Schema] = {}
 
 
 class DeclaredKey(str):
-    """The key of a field that the catalogue has declared."""
-
     __slots__ = ()
 
 
@@ -50,8 +47,6 @@ def _unprefixed(value: Any) -> Any:
 
 
 class UnknownJsonFields:
-    """Searches one parsed argument."""
-
     def __init__(self, schema: Schema) -> None:
         self._definitions = schema.get("$defs", {})
         self._found: dict[tuple[int, int], str | None] = {}  # Without it, nested unions would take exponential time.

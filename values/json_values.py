@@ -1,9 +1,7 @@
 """The JSON of the values that pydantic alone gets wrong.
 
-These are results that validators would change, and *foreign* types, for which pydantic has no schema: numpy's types,
-tables, pandas' scalars, `bytearray`, and subclasses of `int`, `float`, `str` and `bytes`.
-
-Replaces the type hints that pydantic cannot use for JSON with equivalent ones.
+These are results that validators would change, and *foreign* types, for which pydantic has no schema: numpy's types, tables,
+pandas' scalars, `bytearray`, and subclasses of `int`, `float`, `str` and `bytes`.
 """
 
 import copy
@@ -171,8 +169,6 @@ def _part(data: Any, hint: Hint, path: str) -> Any:
 
 
 class JsonDecoder(Decoder):
-    """Rebuilds a value from the JSON that pydantic wrote for it, without running its validators again."""
-
     __slots__ = ()
 
     def __init__(self) -> None:

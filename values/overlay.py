@@ -16,7 +16,6 @@ from trilogue.values.value_format import PRIMITIVES
 
 
 def overlay_of(value: Any) -> Any:
-    """Return the overlay of a value."""
     cls: type = type(value)
     if is_array(cls):
         return [dtype_text(value.dtype), {}] if is_storable(value.dtype) else None

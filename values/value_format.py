@@ -1,7 +1,7 @@
 """The stored form of a value: msgpack data, plus a type annotation (a `Mark`) if the type cannot be inferred when loading.
 
-A mark is None or ``[tag, detail, {index or field: mark}]``. The tag names the type, and is None if the hint implies it.
-There are three layouts:
+A mark is None or ``[tag, detail, {index or field: mark}]``. The tag names the type, and is None if the hint implies it. There
+are three layouts:
 
     plain       msgpack of the data; there is no mark
     shadowed    a msgpack map32 whose first key occurs twice: first with the mark, then with its real value. The last value
@@ -22,12 +22,12 @@ These tags name no class. A release that does not know one of them refuses the v
     declared    the detail is ``[class, mark]``, and the data is encoded as if a hint had declared that class
     input       an argument that only its parameter's validators can convert; the detail is its mark without a hint
 
-Records where a stored value has secrets, so that a view can mask them without the value's type hint. Pure. Rules:
+A value records where it has secrets, so that a view can mask them without the value's type hint:
 
-1. A secret is stored as its plain value. Masking keeps it off screens and out of logs, and is no encryption.
-2. In the value codec, a secret that no hint declares has one of the `TAGS`. Otherwise a serializer has written it, and the mark
-   of that output has its `Places` under `SECRETS_KEY`. They are removed with the ``names``, so no digest depends on them.
-3. In JSON text, a secret stands between two `FENCE`s of white space. To every other reader, it is the same JSON.
+- A secret is stored as its plain value. Masking keeps it off screens and out of logs, and is no encryption.
+- In the value codec, a secret that no hint declares has one of the `TAGS`. Otherwise a serializer has written it, and the mark
+  of that output has its `Places` under `SECRETS_KEY`. They are removed with the ``names``, so no digest depends on them.
+- In JSON text, a secret stands between two `FENCE`s of white space. To every other reader, it is the same JSON.
 """
 
 import json
@@ -187,7 +187,6 @@ def pack_exact(data: Any) -> bytes:
 
 
 def unpack_plain(packed: bytes) -> Any:
-    """Deserialize plain msgpack, which has no type annotation."""
     return msgpack.unpackb(packed, strict_map_key=False)
 
 
@@ -224,7 +223,6 @@ def join(data: Any, mark: Mark, *, sealed: bool = False, pack: Callable[[Any], b
 
 
 def split(packed: bytes, ext_hook: Callable[[int, bytes], Any] = msgpack.ExtType) -> tuple[Any, Mark]:
-    """Return the data and the type annotation of a serialized value in any layout."""
     first = packed[:1]
     if first == SEALED:
         if packed[:3] == _SEALED_BIN32 and (array := _array_in_place(packed)) is not None:
@@ -280,7 +278,6 @@ type Places = Literal[True] | dict[int, Places]
 
 
 def is_secret_class(cls: type) -> bool:
-    """Whether this is `SecretStr`, `SecretBytes`, `Secret`, or a class like them."""
     return hasattr(cls, "get_secret_value")
 
 
@@ -293,7 +290,6 @@ def places_in(dumped: Any) -> Places:
 
 
 def marks_for(places: Places) -> dict[int, Mark]:
-    """Return the marks that keep these places."""
     return {SECRETS_KEY: [None, {PLACES: places}, None]} if places else {}
 
 
@@ -334,5 +330,4 @@ def unfenced(text: str) -> str:
 
 
 def masked_json(text: str) -> str:
-    """Return JSON text with its secrets masked."""
     return _FENCED.sub(json.dumps(MASK), text)

@@ -1,18 +1,19 @@
-"""Stores calls to durable actors through the outbox, and waits for their outcomes. Rules:
+"""Stores calls to durable actors through the outbox, and waits for their outcomes.
 
-1. A call is an ordinary message, so the outbox makes it count exactly once.
-2. Before the client submits a call on a connection, it declares there which actor classes it calls (LISTEN). The SessionActor
-   then sends each result without a further request.
-3. On a new connection, the client lists the acked calls that it still waits for (AWAIT). It also lists each call once when that
-   has waited for `REMIND_S`. It repeats the whole list only if the SessionActor has dropped a wait.
-4. A timeout or a cancellation only ends the wait. The call is still stored and run.
-5. A repeat with the same key and body joins its original, so that repeats add no load (``repeats``).
-6. After very many calls with keys have timed out together, the next such timeouts are postponed. Otherwise the repeats could
-   occupy the event loop until they time out again, and leave it no time to send the calls and read their results.
-7. Large arguments and results travel in pieces (``large_calls``, and ``large_calls`` for read-only calls).
-8. A worker writes its calls itself, and declares their classes as in rule 2 (``early_results``).
-9. A wait of `call` or `outcome` ends with `CallStalled` once its call has had a stall for `stall_patience_ms`, or at its
-   timeout if the stall `may_end` the call. Other waits go on.
+- A call is an ordinary message, so the outbox makes it count exactly once.
+- *Listening.* Before the client submits a call on a connection, it declares there which actor classes it calls (LISTEN). The
+  SessionActor then sends each result without a further request.
+- *Reminders.* On a new connection, the client lists the acked calls that it still waits for (AWAIT). It also lists each call
+  once when that has waited for `REMIND_S`. It repeats the whole list only if the SessionActor has dropped a wait.
+- A timeout or a cancellation only ends the wait. The call is still stored and run.
+- A repeat with the same key and body joins its original, so that repeats add no load (``repeats``).
+- *Bursts of timeouts.* After very many calls with keys have timed out together, the next such timeouts are postponed. Otherwise
+  the repeats could occupy the event loop until they time out again, and leave it no time to send the calls and read their
+  results.
+- Large arguments and results travel in pieces (``large_calls``).
+- A worker writes its calls itself, and declares their classes in the same way (``early_results``).
+- A wait of `call` or `outcome` ends with `CallStalled` once its call has had a stall for `stall_patience_ms`, or at its timeout
+  if the stall `may_end` the call. Other waits go on.
 """
 
 import asyncio
@@ -66,7 +67,7 @@ SWEEP_GAP_S: Final = 0.02
 BURST_TIMEOUTS_MIN: Final = 256
 BURST_PAUSE_FACTOR: Final = 3
 BURST_PAUSE_S_MAX: Final = 5.0
-"""Rule 6 postpones timeouts by `BURST_PAUSE_FACTOR` times as long as the last burst has taken, up to this duration."""
+"""After a burst, timeouts are postponed by `BURST_PAUSE_FACTOR` times as long as it has taken, up to this duration."""
 AWAIT_CALLS_MAX: Final = 2_000
 """The maximum number of calls in one AWAIT message."""
 QUERY_MS_MAX: Final = 86_400_000
@@ -151,7 +152,7 @@ class _Wait:
         self.is_repeat = False
         self.is_patient = False  # True if a stall does not end it.
         self.stall: tuple[float, Stall] | None = None  # With the time at which that ends it.
-        self.is_listed = False  # True once a reminder has listed the call (rule 3).
+        self.is_listed = False  # True once a reminder has listed the call (*reminders*).
         self.queue: SessionQueue | None = None  # Set if this client has sent the call.
         self.original: OriginalCall | None = None  # Set if the call has a key.
         self.round = 0  # Identifies the group of calls in which the `Pacer` counts this call's result as outstanding.
@@ -203,7 +204,7 @@ class Caller:
         self._timer = Timer(self._sweep)
         self._sweep_at_s = math.inf
         self._reminded_s = 0.0
-        self._postponed_until_s = -math.inf  # See rule 6.
+        self._postponed_until_s = -math.inf  # After a *burst of timeouts*.
         self._relisted_s = -math.inf  # When the awaited calls were last listed again, which omits those without a caller.
 
     async def call(
@@ -285,7 +286,7 @@ class Caller:
         return outcome
 
     def listen(self, group: str, session: str) -> Listening | None:
-        """Ask for the result of a call that is about to be written (rule 8). Return None if AWAIT must ask for it."""
+        """Ask for the result of a call that is about to be written. Return None if AWAIT must ask for it."""
         if self._links.routes.layout is None or self._outbox.rights() is not None:
             return None
         connection = self._links.link_of(session).connection
@@ -374,12 +375,10 @@ class Caller:
             raise not_exposed(label)
 
     def expect(self, wait: _Wait, seq: int) -> None:
-        """Register `wait` for the outcome of the call with this seq."""
         wait.seq = seq
         self._expected.setdefault((wait.session, seq), []).append(wait)
 
     def time_out_acked(self) -> None:
-        """End the waits for acked calls now, with `CallTimeout`."""
         for wait in self._waits:
             if wait.seq and not wait.done():
                 wait.set_exception(self._timeout(wait))
@@ -403,7 +402,7 @@ class Caller:
     # ------------------------------------------------------------------ called by the links (`ResultListener`)
 
     def opened(self, link: PartitionLink) -> None:
-        """Declare the called classes and the awaited calls on a new connection (rules 2 and 3)."""
+        """Declare the called classes and the awaited calls on a new connection."""
         if self._early is not None:  # After a restore, the seqs of these results may be used again.
             self._early.clear()
         self._send(link, wire.Listen(self._groups))
@@ -417,7 +416,6 @@ class Caller:
             self._links.link_of(session)
 
     def returned(self, results: list[Any]) -> None:
-        """Pass the outcomes to their callers."""
         for session, seq, outcome in results:
             if self.originals.kept:
                 is_taken = any(not wait.done() for wait in self._expected.get((session, seq), ()))
@@ -453,7 +451,6 @@ class Caller:
 
     @property
     def is_restricted(self) -> bool:
-        """Whether this client's calls are those of a restricted caller."""
         return self.acts_for_members or self._outbox.rights() is not None
 
     def _original(
@@ -568,7 +565,6 @@ class Caller:
         return wait
 
     def _declare(self, group: str, session: str) -> None:
-        """Apply rule 2 to the class of this actor."""
         if self._groups.get(name := session.partition("/")[0]) != group:
             if self._early is not None and name in self._groups:  # A call that is on its way may now count for that group.
                 self._early.clear()
@@ -586,7 +582,7 @@ class Caller:
             wait.future.set_result(original.outcome if wait.wants_outcome else ack._replace(duplicate=True))
             return
         wait.set_result(ack)
-        # No reminder of rule 3 covers a call whose callers each wait only briefly.
+        # No reminder covers a call whose callers each wait only briefly.
         if original.requested_s <= max(self._relisted_s, wait.began_s - REMIND_S):
             original.requested_s = self.loop.time()
             self._request(self._links.link_of(wait.session), wait)
@@ -626,7 +622,7 @@ class Caller:
         return response
 
     def _sweep(self) -> None:
-        """Fail the waits that have timed out, and repeat AWAIT (rule 3). One shared timer is cheaper than one per call."""
+        """Fail the waits that have timed out, and repeat AWAIT (*reminders*). One shared timer is cheaper than one per call."""
         now_s = self.loop.time() + 0.001  # uvloop's timers have a resolution of 1 ms
         if now_s - self._reminded_s >= REMIND_S:
             self._reminded_s = now_s

@@ -1,10 +1,10 @@
-"""Keeps the results that arrive before a worker knows the seqs of its calls. Pure. Rules:
+"""Keeps the results that arrive before a worker knows the seqs of its calls. Pure.
 
-1. A SessionActor sends the result of an awaited call that a worker has written, if the worker has declared the call's class on
-   that connection before (``result_waiters``). The worker then needs no AWAIT, and the SessionActor no lookup.
-2. Such a result can overtake the worker, which learns a call's seq only once all sends of its commit are stored.
-3. A `Listening` is taken before the call is written. It is void once the connection has changed or results were dropped, and
-   the worker must then ask with AWAIT.
+- A SessionActor sends the result of an awaited call that a worker has written, if the worker has declared the call's class on
+  that connection before (``result_waiters``). The worker then needs no AWAIT, and the SessionActor no lookup.
+- Such a result can overtake the worker, which learns a call's seq only once all sends of its commit are stored.
+- A `Listening` is taken before the call is written. It is void once the connection has changed or results were dropped, and the
+  worker must then ask with AWAIT.
 """
 
 from typing import Final, NamedTuple

@@ -72,7 +72,6 @@ class MethodInterface:
 
     @cached_property
     def values(self) -> dict[str, Parameter]:
-        """The codec of each parameter."""
         from trilogue.values.methods.parameters import Parameter  # This module imports pydantic, which is slow to load.
 
         package = self.cls.__module__.partition(".")[0]
@@ -80,7 +79,6 @@ class MethodInterface:
 
     @cached_property
     def result(self) -> TypedValue:
-        """The codec of the return value."""
         from trilogue.values.methods.typed_value import TypedValue
 
         return TypedValue(self.hints.get("return", Any), f"the result of {self.label}")
@@ -215,7 +213,6 @@ class ActorInterface:
 
     @property
     def hints(self) -> list[Any]:
-        """The type hints of all parameters and results."""
         return [hint for method in self.methods.values() for hint in method.hints.values()]
 
     def method(self, wanted: object) -> MethodInterface:

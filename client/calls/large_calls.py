@@ -1,18 +1,16 @@
-"""The caller's side of large arguments and results (``calls.large_values``). Rules:
+"""The caller's side of large arguments and results (``calls.large_values``).
 
-1. A call whose arguments do not fit a message enters the outbox at once, with a reference in its body and the value as its
-   `Attachment`. So it keeps its place in the order, and an outbox file saves both in one transaction.
-2. The value is written when the call is due to be submitted, whether or not its caller still waits. The call is submitted or
-   resubmitted only within `FRESH_US` after that. Later, the write is repeated, which renews the lease or restores the value.
-3. Calls with equal arguments share one copy of them in a process.
-4. A restricted caller cannot pass large arguments.
-5. A call's timeout does not interrupt the reading of its result, which a caller with short timeouts could never finish.
+- A call whose arguments do not fit a message enters the outbox at once, with a reference in its body and the value as its
+  `Attachment`. So it keeps its place in the order, and an outbox file saves both in one transaction.
+- The value is written when the call is due to be submitted, whether or not its caller still waits. The call is submitted or
+  resubmitted only within `FRESH_US` after that. Later, the write is repeated, which renews the lease or restores the value.
+- Calls with equal arguments share one copy of them in a process.
+- A restricted caller cannot pass large arguments.
+- A call's timeout does not interrupt the reading of its result, which a caller with short timeouts could never finish.
 
-Moves the large body or outcome of a read-only call in pieces, without storing anything.
-
-Each step is sent like a read-only call to the same actor, so it needs the same rights and reaches the same worker. That worker
-holds the value in memory under a random *token* (``workers.value_transfers``). A step is `STEP` and a `TransferStep` in
-msgpack:
+A read-only call stores nothing, so it moves its pieces in *steps*. Each is sent like a read-only call to the same actor, so it
+needs the same rights and reaches the same worker. That worker holds the value in memory under a random *token*
+(``workers.value_transfers``). A step is `STEP` and a `TransferStep` in msgpack:
 
     PUT    adds a piece to a body                   -> `VALUE`, or `BUSY` if there is no room for a new body
     RUN    runs the call with that body             -> like any read-only call
@@ -126,13 +124,10 @@ def whole_body(body: bytes, value: LargeValue) -> LargeValue:
 
 
 def whole_call(body: bytes) -> CallMessage | None:
-    """Like `unpack_call`, also for a `DetachedBody`."""
     return unpack_call(b"".join(whole_body(body, body.value).parts) if isinstance(body, DetachedBody) else body)
 
 
 class LargeCalls:
-    """Writes the large arguments of one client's calls, and reads their large results."""
-
     def __init__(self, links: Links, outbox: Outbox, values: StoredValues, tasks: Tasks) -> None:
         self.troubles: dict[str, str] = {}  # Why a call's arguments are not written yet, by session.
         self._links = links
@@ -279,8 +274,6 @@ def held_outcome(token: bytes, size_bytes: int) -> bytes:
 
 
 class Transfers:
-    """One client's transfers."""
-
     def __init__(self, limits: Limits, tasks: Tasks) -> None:
         self._limits = limits
         self._tasks = tasks

@@ -1,6 +1,6 @@
 """Calls from a handler or an actor to an actor. Each is stored exactly once, whether it is sent, started or awaited.
 
-The handle that a handler or an actor has of a call. Each use of it is recorded in the handler's journal.
+Each use of a call's handle is recorded in the handler's journal.
 """
 
 import copy
@@ -181,16 +181,13 @@ class ActorCall[R = Any](Coroutine[Any, Any, R]):
         return self._coroutine().__await__()
 
     def send(self, value: Any, /) -> Any:
-        """Resume the coroutine."""
         return self._coroutine().send(value)
 
     def throw(self, *error: Any) -> Any:
-        """Raise an exception in the coroutine."""
         self._give_up()
         return self._coroutine().throw(*error)
 
     def close(self) -> None:
-        """Close the coroutine."""
         self._give_up()
         self._coroutine().close()
 
@@ -247,7 +244,7 @@ class OneWayMethod[**P, R = Any]:
         """Call the method exactly once. Raises `InvalidArguments`, or `MessageTooLarge` if the arguments exceed 64 MiB.
 
         Await the call to get the method's result. It then leaves at once, and its effect survives a later failure of the
-        caller, as a step's does (G12). A call that is never awaited does not leave, and its event fails with `UsageError`.
+        caller, as a step's does. A call that is never awaited does not leave, and its event fails with `UsageError`.
 
         Awaiting raises `CallFailed` if the method raised, and `UsageError` if the actor already waits for this caller. It
         raises `CallTimeout` if the call has not begun within its timeout; the call then never runs.

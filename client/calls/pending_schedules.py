@@ -44,11 +44,9 @@ class PendingSchedule(NamedTuple):
 
     @property
     def name(self) -> str | None:
-        """The name that the schedule was given."""
         return schedule_name_of(self.timer)
 
     def public(self, arguments: dict[str, Any]) -> ScheduledCall:
-        """Return the schedule with its decoded arguments."""
         repeats = self.repeats
         return ScheduledCall(
             name=self.name,
@@ -80,12 +78,10 @@ def _stale_argument(method: MethodInterface, name: str, encoded: bytes | str) ->
 
 
 def method_of(timer: str) -> str:
-    """Return the method that a timer calls."""
     return timer.removeprefix("!").partition(":")[0]
 
 
 def schedule_name_of(timer: str) -> str | None:
-    """Return the name of a timer's schedule."""
     return re.split("[\t\n]", timer.partition(":")[2], maxsplit=1)[0] or None
 
 

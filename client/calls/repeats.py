@@ -1,25 +1,21 @@
-"""Lets a repeated call join its *original*: an earlier call of this client with the same sender, key and body. Rules:
+"""Lets a repeated call join its *original*: an earlier call of this client with the same sender, key and body.
 
-1. Until the original is acked, all repeats share its message, and get its ack or its refusal.
-2. An acked original is kept only if a caller has given up on it, and until a caller has got its response. A repeat then needs
-   no message, and finds a result that has arrived in between.
-3. It is kept for `original_kept_ms` after it was last given up, because the client does not learn when another process
-   frees the key.
-4. Beyond `originals_kept_max` or `originals_bytes_max`, the oldest are dropped. The outbox bounds the unacked ones.
+- Until the original is acked, all repeats share its message, and get its ack or its refusal.
+- An acked original is kept only if a caller has given up on it, and until a caller has got its response. A repeat then needs no
+  message, and finds a result that has arrived in between.
+- It is kept for `original_kept_ms` after it was last given up, because the client does not learn when another process frees the
+  key.
+- Beyond `originals_kept_max` or `originals_bytes_max`, the oldest are dropped. The outbox bounds the unacked ones.
 
-A repeat that finds no original is sent, and the SessionActor recognizes it.
+A repeat that finds no original is sent, and the SessionActor recognizes it by its digest. But the bytes may differ, as when a
+call from Python is repeated as JSON. The SessionActor then refuses the call, and the caller takes these steps:
 
-Recognizes a repeated call whose bytes differ from the original's, such as a call from Python that is repeated as JSON.
-
-A SessionActor compares bodies with the same idempotency key only by their digests. If the digests differ, it refuses the call,
-and the caller takes these steps:
-
-1. The caller reads the original call, and compares the decoded arguments. A caller that sends JSON lacks the method's type
-   hints, so it asks the actor's worker to compare them. Two JSON calls need no worker, because equal JSON calls
-   differ at most in the fields that the catalogue has declared for them (``values.json_marks``).
-2. If the arguments are equal, the caller sends the original's body with the same key. The SessionActor then recognizes it as a
-   duplicate. Because only the SessionActor makes that decision, the call counts once even if the caller's read was outdated.
-3. If the caller cannot read the original, it sends its own body without names and marks of secrets, if that differs.
+- The caller reads the original call, and compares the decoded arguments. A caller that sends JSON lacks the method's type
+  hints, so it asks the actor's worker to compare them. Two JSON calls need no worker, because equal JSON calls differ at most
+  in the fields that the catalogue has declared for them (``values.json_marks``).
+- If the arguments are equal, the caller sends the original's body with the same key. The SessionActor then recognizes it as a
+  duplicate. Because only the SessionActor makes that decision, the call counts once even if the caller's read was outdated.
+- If the caller cannot read the original, it sends its own body without names and marks of secrets, if that differs.
 """
 
 import asyncio
@@ -75,11 +71,9 @@ class OriginalCall:
         self.kept_us = 0
 
     def done(self) -> bool:
-        """Return whether the message was acked or refused."""
         return self.queue is None
 
     def set_result(self, ack: Ack, /) -> None:
-        """Pass the ack to all callers."""
         self.ack = ack
         if not (waits := self._settle()):
             self._originals.keep(self)
@@ -90,7 +84,6 @@ class OriginalCall:
                 wait.set_result(ack)
 
     def set_exception(self, error: BaseException, /) -> None:
-        """Pass the refusal to all callers."""
         for wait in self._settle():
             wait.set_exception(copy.copy(error))
 
@@ -115,7 +108,6 @@ class Originals:
         self._is_closed = False
 
     def find(self, identity: CallIdentity) -> OriginalCall | None:
-        """Return the original that a call can join."""
         if (original := self.calls.get(identity)) is None or self._is_closed:
             return None
         if (queue := original.queue) is not None:  # A message that is about to fail must not fail its repeat.
@@ -147,7 +139,6 @@ class Originals:
             self.shrink()
 
     def drop(self, session: str, seq: int) -> None:
-        """Stop keeping an acked call."""
         if (original := self.kept.pop((session, seq), None)) is not None:
             self._kept_bytes -= len(original.identity.body) + len(original.outcome)
             if self.calls.get(original.identity) is original:
@@ -159,13 +150,12 @@ class Originals:
             self.drop(session, seq)
 
     def close(self) -> None:
-        """Let no further call join."""
         self._is_closed = True
         for place in [*self.kept]:
             self.drop(*place)
 
     def shrink(self) -> None:
-        """Apply rules 3 and 4."""
+        """Drop the originals that have expired, or exceed the bounds."""
         over_us = wall_us() - self._kept_us
         while self.kept:
             place, oldest = next(iter(self.kept.items()))

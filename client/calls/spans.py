@@ -1,10 +1,10 @@
-"""Creates OpenTelemetry spans, and carries their context in the W3C headers `traceparent` and `tracestate`. Rules:
+"""Creates OpenTelemetry spans, and carries their context in the W3C headers `traceparent` and `tracestate`.
 
-1. The parent of a send's span is the current span. If there is no current span, the parent is taken from the message's headers.
-2. The parent of a handler's span is the span that sent its message, never a span that happens to be current in the worker.
-3. Tracing does not make a message too large: if the trace's headers do not fit, the message is sent without them.
-4. Attributes follow OpenTelemetry's conventions for messaging and for errors. A span's name never has a session's name, or a
-   method name that the actor's class lacks, so that the number of names is bounded.
+- The parent of a send's span is the current span. If there is no current span, the parent is taken from the message's headers.
+- The parent of a handler's span is the span that sent its message, never a span that happens to be current in the worker.
+- Tracing does not make a message too large: if the trace's headers do not fit, the message is sent without them.
+- Attributes follow OpenTelemetry's conventions for messaging and for errors. A span's name never has a session's name, or a
+  method name that the actor's class lacks, so that the number of names is bounded.
 """
 
 import time
@@ -62,8 +62,6 @@ class _Handler(Protocol):
 
 
 class Spans:
-    """Creates the spans of one process."""
-
     def __init__(self, tracer_provider: trace.TracerProvider | None) -> None:
         self._recording = trace.get_tracer("trilogue", tracer_provider=tracer_provider)
 
@@ -78,7 +76,6 @@ class Spans:
         return span, self.with_trace(span, content, bytes_max)
 
     def begin_call(self, session: str, content: Content, bytes_max: int) -> tuple[Span, Content]:
-        """Like `begin_send`, for a message that is a call to an actor."""
         call = unpack_call(body_in(content))
         operation, method = ("send", "") if call is None else (_OPERATIONS[call.kind], call.method)
         span = self._start(operation, "send", session, method, _parent_of(content))
@@ -145,7 +142,6 @@ class Spans:
             yield many
 
     def with_trace(self, span: Span, content: Content, bytes_max: int) -> Content:
-        """Return the message with the span's headers, if they fit (rule 3)."""
         if own := _headers_of(span):
             headers = unpack_headers(content.headers) if isinstance(content, HeadedBody) else {}
             others = {key: value for key, value in headers.items() if key not in _W3C.fields}
@@ -191,7 +187,6 @@ class Spans:
             return result
 
     def note_seq(self, span: Span, seq: int) -> None:
-        """Record the seq of the span's message."""
         span.set_attribute(_MESSAGE_ID, str(seq))
 
     def _start(
@@ -234,7 +229,7 @@ def _attributes(operation: str, kind: str, session: str) -> dict[str, str]:
 
 
 def _parent_of(content: Content) -> Context | None:
-    """Return the parent of a send's span, where None means the current span (rule 1)."""
+    """Return the parent of a send's span, where None means the current span."""
     if trace.get_current_span().get_span_context().is_valid or not isinstance(content, HeadedBody):
         return None
     return _W3C.extract(unpack_headers(content.headers), Context())

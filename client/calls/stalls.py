@@ -9,7 +9,6 @@ type Watcher = Callable[[tuple[str, int], Stall | None], None]
 
 
 def stalled_error(session: str, seq: int, stall: Stall) -> CallStalled:
-    """Return the error that ends a client's wait."""
     where = "it" if stall.session in ("", session) else f"a call to {stall.session!r}, which it awaits,"
     error = ": ".join(filter(None, (stall.type_name, " ".join(stall.message.split())))) or "an error"
     what = "waits for its running steps" if stall.may_end else "has done work, and is retried or parked"
@@ -25,11 +24,9 @@ class StallWatchers:
         self._by_call: dict[tuple[str, int], list[Watcher]] = {}
 
     def add(self, call: tuple[str, int], watcher: Watcher) -> None:
-        """Begin to tell the watcher."""
         self._by_call.setdefault(call, []).append(watcher)
 
     def remove(self, call: tuple[str, int], watcher: Watcher) -> None:
-        """Undo one `add`."""
         if len(watchers := self._by_call.pop(call)) > 1:
             watchers.remove(watcher)
             self._by_call[call] = watchers

@@ -70,11 +70,9 @@ class ClientExpression:
 
     @property
     def mistake(self) -> str:
-        """See `Expression`."""
         return NO_ARGUMENTS.format(".".join(self._name))
 
     def finish(self) -> None:
-        """See `Expression`."""
         self._is_finished = True
         self._expressions.open.pop(id(self), None)
 
@@ -98,8 +96,6 @@ class _Entry(ref["OpenExpression"]):
 
 
 class Expressions:
-    """The expressions of one attempt at an event."""
-
     __slots__ = ("_born", "_cancelled", "_excused_ticks", "calls", "discarded", "open", "ticks")
 
     def __init__(self) -> None:
@@ -121,7 +117,6 @@ class Expressions:
         self.open.clear()
 
     def task_began(self, task: object) -> None:
-        """Note a new task."""
         self.ticks = self._born[id(task)] = self.ticks + 1
 
     def task_cancelled(self, task: object) -> None:
@@ -158,11 +153,9 @@ class OpenExpression:
 
     @property
     def mistake(self) -> str:
-        """See `Expression`."""
         return self.entry.text.format(self.entry.label)
 
     def finish(self) -> None:
-        """See `Expression`."""
         self._expressions.open.pop(self.entry, None)
 
     def begin(self) -> None:
@@ -195,7 +188,6 @@ class Scheduler[**P, R]:
         self._schedule = schedule
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Schedule the call."""
         self._expression.finish()
         return self._schedule(*args, **kwargs)
 

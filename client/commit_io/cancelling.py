@@ -1,27 +1,27 @@
-"""Cancels stored calls that have not begun, and timers that have not fired, so that they never run. No worker is needed.
-A call that has begun can get a stop instead (``commits.long_calls``).
+"""Cancels, stops and signals stored calls, as amendments of their actors' commits (``commits.long_calls``). No worker is
+needed.
 
-The cancellation is an amendment of the actor's commit. A commit does not show that a brief call is running, so the connected
-workers are asked first (``protocol.delivery.contests``). Only what a crashed worker had begun stays unknown.
+A call that has not begun, or a timer that has not fired, is *cancelled*, and never runs. One that has begun can get a *stop*
+instead. A commit does not show that a brief call is running, so the connected workers are asked first
+(``protocol.delivery.contests``). Only what a crashed worker had begun stays unknown.
 
-Both concern the call's present run (``kept_failures``), and call off its failure (``commits.failures``, rule 5). The stop of a
-failed call with a journal is a note first. The call is then resumed, and its continuation only compensates.
+Both concern the call's present run (``kept_failures``), and call off its failure (``commits.failures``). The stop of a failed
+call with a journal is a note first. The call is then resumed, and its continuation only compensates.
 
 If a stopped call awaits others, the workers of all groups get a *notice*, and hold those back. A notice is a contest of a
 commit number that cannot exist, so each SessionActor relays it.
 
-Sends a signal or a stop to a stored call, as an amendment of its actor's commit (``commits.long_calls``). No worker is needed.
-Rules:
+Signals and stops follow these rules:
 
-1. If a worker is about to decide what becomes of the signal or the stop, its sender waits for that, for a bounded time.
-2. The signals of restricted callers may fill only half of the room, so that those of all other callers still succeed.
-3. Signals that no call wants must not block one that is needed. So the running call's first signal with a name may use another
-   half of the room, and twice the room if the call is suspended for it.
-4. A signal goes to the call's present run (``kept_failures``), and its token is the same for all runs.
-5. A handler's signal to a failed call is kept in a note, because a replay does not send it again. A continuation may have begun
-   without that note, so the present run is then looked up again.
-6. A signal is refused if its question already has an answer: a stored signal, or the end of its wait in the journal. Where that
-   cannot be seen yet, as before a continuation has inherited its journal, the signal is stored, and no wait gets it.
+- If a worker is about to decide what becomes of the signal or the stop, its sender waits for that, for a bounded time.
+- The signals of restricted callers may fill only half of the room, so that those of all other callers still succeed.
+- Signals that no call wants must not block one that is needed. So the running call's first signal with a name may use another
+  half of the room, and twice the room if the call is suspended for it.
+- A signal goes to the call's present run (``kept_failures``), and its token is the same for all runs.
+- A handler's signal to a failed call is kept in a note, because a replay does not send it again. A continuation may have begun
+  without that note, so the present run is then looked up again.
+- A signal is refused if its question already has an answer: a stored signal, or the end of its wait in the journal. Where that
+  cannot be seen yet, as before a continuation has inherited its journal, the signal is stored, and no wait gets it.
 """
 
 import asyncio
@@ -89,7 +89,7 @@ class SignalRequest(NamedTuple):
 
 
 async def signal_call(parts: ClientParts, group: str, session: str, request: SignalRequest) -> bool | None:
-    """Implement `CallHandle.signal`. Return None if the signal is kept for a failed call (rule 5)."""
+    """Implement `CallHandle.signal`. Return None if the signal is kept for a failed call."""
     limits = parts.links.limits
     _check_room(HandlerCommit(0), CallSignal(request.seq, request.name, b"", request.value), limits, request.is_restricted)
 
@@ -157,7 +157,7 @@ async def _is_answered(
 
 
 def _note_for(run: PresentRun, signal: CallSignal, limits: Limits) -> FailureNote | None:
-    """Return the note of rule 5, if the call has failed, may still want the signal, and has room for it."""
+    """Return the note that keeps a signal, if the call has failed, may still want the signal, and has room for it."""
     if run.failure is None or not run.has_failed or run.notes.is_called_off(run.failure) or _has(run.commit, signal.token):
         return None
     others = [one for one in run.notes.signals_since(run.failure) if one != signal]
@@ -185,7 +185,7 @@ def _check_room(commit: HandlerCommit, signal: CallSignal, limits: Limits, is_re
 async def poll_commit(
     parts: ClientParts, group: str, session: str, holds: Callable[[HandlerCommit], bool], patience_s: float
 ) -> HandlerCommit | None:
-    """Return the session's newest commit once `holds` is true of it, or None after `patience_s` (rule 1)."""
+    """Return the session's newest commit once `holds` is true of it, or None after `patience_s`."""
     clock, delay_s = asyncio.get_running_loop().time, POLL_FIRST_S
     end_s = clock() + patience_s
     newest = partial(with_partition_for, parts, group, session, lambda access, names: access.newest_commit(names, session))
@@ -290,7 +290,6 @@ async def _contest(access: PartitionAccess, names: GroupSessionNames, session: s
 
 
 async def check_call_exists(history: History, session: str, seq: int) -> None:
-    """Raise `UsageError` if the session has no message with this seq yet."""
     if seq > (await history.heads([session]))[session]:
         raise UsageError(f"{session!r} has no call {seq}")
 
@@ -333,7 +332,6 @@ def _closing_note(seq: int, run: PresentRun, *, stops: bool) -> FailureNote | No
 
 
 async def cancel_call(parts: ClientParts, group: str, session: str, seq: int, *, running: bool = False) -> bool:
-    """Implement `CallHandle.cancel`."""
     is_first_attempt = True
 
     async def once(access: PartitionAccess, names: GroupSessionNames) -> bool:

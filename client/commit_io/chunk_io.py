@@ -1,13 +1,11 @@
-"""Reads and writes the chunks of a ``commits.chunked_log``, and loads states from theirs. Rules:
+"""Reads and writes the chunks of a ``commits.chunked_log``, and loads states, journals and timers from them.
 
-1. Chunks are numbered like commits, so a writer knows the seq of each one that it has stored.
-2. If a writer does not know the session's last seq, or finds its number taken, it reads that seq. It continues only if its
-   commit is still the newest after that. So once forgetting has replaced the commit, and has taken as many numbers as a
-   writer sends at once, no chunk can follow. A write's first chunks go singly, so that one taken number stops them.
-3. A reader that misses a chunk has an outdated commit, unless that commit is still the newest.
-4. After a division, a writer continues in the session's new partition, as it does after an unknown outcome.
-
-Reads and trims the chunks of record logs (``commits.chunked_log``), under the rules of ``chunk_io``.
+- Chunks are numbered like commits, so a writer knows the seq of each one that it has stored.
+- *Taken numbers.* If a writer does not know the session's last seq, or finds its number taken, it reads that seq. It continues
+  only if its commit is still the newest after that. So once forgetting has replaced the commit, and has taken as many numbers
+  as a writer sends at once, no chunk can follow. A write's first chunks go singly, so that one taken number stops them.
+- A reader that misses a chunk has an outdated commit, unless that commit is still the newest.
+- After a division, a writer continues in the session's new partition, as it does after an unknown outcome.
 """
 
 import asyncio
@@ -46,7 +44,6 @@ INDEXED_IN_LOOP_RECORDS_MAX: Final = 20_000  # More are indexed in a thread, so 
 
 
 def once(request: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
-    """Run the request without retries."""
     return request()
 
 

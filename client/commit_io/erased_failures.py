@@ -1,16 +1,18 @@
-"""Erases the kept copies of calls whose messages were erased, replaced or deleted (``commits.failures``). Rules:
+"""Erases the kept copies of calls whose messages were erased, replaced or deleted (``commits.failures``).
 
-1. A chain is *withdrawn* once one of its messages is erased, deleted or replaced by another call. A trim withdraws nothing.
-   The actor's session alone shows this, so a withdrawn chain is never continued, even while its copies still exist.
-2. Its work, its `FAILED` notes and its signals are erased. The other notes keep a settled chain from running again.
-   After an edit, the messages of its continuations are erased too, because they repeat the arguments.
-3. The writer of a copy checks *afterwards* whether its chain is withdrawn or its actor forgotten. A client that removes a
-   message looks for copies afterwards. So one of the two sees the other's write.
-4. The notes are erased last, so an interrupted erasure can be repeated. Erasing works on a full disk.
-5. A chain is *forgotten*, and so withdrawn, once the commit of one of its failures is deleted. Every release's `forget` deletes
-   the commits, even one that knows no failed calls. This also covers a scheduled call, which has no message. All its notes go.
-6. A worker that dies between a failure's work and its commit leaves *stray* chunks, to which no note refers. A review of all
-   chains erases those that precede the newest commit, because no later commit can refer to them.
+- *Withdrawn chains.* A chain is *withdrawn* once one of its messages is erased, deleted or replaced by another call. A trim
+  withdraws nothing. The actor's session alone shows this, so a withdrawn chain is never continued, even while its copies still
+  exist.
+- Its work, its `FAILED` notes and its signals are erased. The other notes keep a settled chain from running again. After an
+  edit, the messages of its continuations are erased too, because they repeat the arguments.
+- *Checking afterwards.* The writer of a copy checks *afterwards* whether its chain is withdrawn or its actor forgotten. A
+  client that removes a message looks for copies afterwards. So one of the two sees the other's write.
+- The notes are erased last, so an interrupted erasure can be repeated. Erasing works on a full disk.
+- *Forgotten chains.* A chain is *forgotten*, and so withdrawn, once the commit of one of its failures is deleted. Every
+  release's `forget` deletes the commits, even one that knows no failed calls. This also covers a scheduled call, which has no
+  message. All its notes go.
+- *Stray chunks.* A worker that dies between a failure's work and its commit leaves *stray* chunks, to which no note refers. A
+  review of all chains erases those that precede the newest commit, because no later commit can refer to them.
 """
 
 from bisect import bisect_left
@@ -116,7 +118,7 @@ async def removals_of(
 async def _is_forgotten(
     access: PartitionAccess, names: GroupSessionNames, actor: ActorFailures, chain: Continuation, removals: Removals
 ) -> bool:
-    """Apply rule 5. If a scheduled call's note has no number, anything that has survived the forgetting must precede it."""
+    """Decide if it is forgotten. If a scheduled call's note has no number, all that has survived must precede it."""
     for failure in actor.failures_in(chain) if removals.deleted_commits else ():
         if 0 < failure.commit_number <= removals.deleted_commits:
             return True
@@ -135,7 +137,7 @@ async def is_withdrawn(
     chain: Continuation,
     removals: Removals | None = None,
 ) -> bool:
-    """Apply rules 1 and 5. A call that was replaced before it ran has failed with its new body, which withdraws nothing."""
+    """Decide if it is withdrawn. A call that was replaced before it ran has failed with its new body, so it is not."""
     removals = removals or await removals_of(access, names, actor.session, actor.seqs_of(chain))
     for seq in actor.seqs_of(chain):
         if not removals.touch([seq]):
@@ -154,7 +156,7 @@ async def is_withdrawn(
 async def erase_withdrawn(
     access: PartitionAccess, names: GroupSessionNames, session: str, seq: int | None = None, *, amends: bool = True
 ) -> None:
-    """Apply rule 2 to the chain of the message `seq`, or to all chains of an actor.
+    """Erase what is kept of the chain of the message `seq`, or of all chains of an actor, if that is withdrawn.
 
     Without `amends`, the caller drops the note of the actor's newest commit.
     """
@@ -205,13 +207,13 @@ async def erase_chains(
     *,
     amends: bool = True,
 ) -> None:
-    """Erase the work and the notes of rule 2, and all notes of the chains with the `forgotten` origins."""
+    """Erase the work, the `FAILED` notes and the signals, and all notes of the chains with the `forgotten` origins."""
     if not (failures := [failure for chain in chains for failure in actor.failures_in(chain)]):
         return
     for failure in failures:
         await _erase_work(access, work_of(names, actor.session, failure.shelf), failure, actor.end_before(failure))
     if amends:
-        with suppress(CommitConflict):  # A worker has published the note, and applies rule 3.
+        with suppress(CommitConflict):  # A worker has published the note, and checks afterwards.
             await amend_commit(access, names, actor.session, partial(_without_note, failures))
     await read_published(access, names, [actor])
     for chain in chains:
@@ -242,7 +244,6 @@ async def _without_note(failures: Collection[FailureNote], newest: NumberedCommi
 
 
 async def erase_notes(access: PartitionAccess, names: GroupSessionNames, session: str, notes: Collection[FailureNote]) -> None:
-    """Erase every published copy of these notes."""
     unwanted = {(note.kind, note.continuation, note.next_seq) for note in notes}
     for name, head in (await access.heads({notes_of(names, session, note.shelf) for note in notes})).items():
         seqs = []
@@ -269,7 +270,7 @@ async def erase(access: PartitionAccess, session: str, seqs: Iterable[int]) -> N
 async def check_written(
     access: PartitionAccess, names: GroupSessionNames, session: str, note: FailureNote, commit_number: int
 ) -> None:
-    """Apply rule 3 for a worker that has written a note or its work, while its newest commit had this number."""
+    """Check afterwards, for a worker that has written a note or its work while its newest commit had this number."""
     if (await access.history.extent(names.commits(session))).deleted_upto > commit_number:  # The actor was forgotten.
         ranges = manifest_of(note.work).ranges if note.work else ()
         chunks = [seq for first, last in ranges for seq in range(first, last + 1)]
@@ -278,14 +279,14 @@ async def check_written(
 
 
 async def check_published(access: PartitionAccess, names: GroupSessionNames, session: str, note: FailureNote) -> None:
-    """Apply rule 3 to the note of the newest commit, which has just been published."""
+    """Check afterwards, for the note of the newest commit, which has just been published."""
     seqs = note.continuation.seq, note.seq
     if note.kind == NoteKind.FAILED and (await removals_of(access, names, session, seqs)).touch(seqs):
         await erase_withdrawn(access, names, session, amends=False)
 
 
 async def erase_copies(parts: ClientParts, session: str, seq: int | None) -> None:
-    """Apply rule 3 after a client has edited the message `seq`, or deleted messages. With a restricted token, workers do it."""
+    """Check afterwards, when a client has edited the message `seq` or deleted messages. Workers do it for restricted ones."""
 
     async def under(_: object) -> None:
         access = access_to(parts, session)

@@ -1,11 +1,11 @@
-"""Reads the events of one call (``commits.event_log``) until that call has ended. No worker is needed. Rules:
+"""Reads the events of one call (``commits.event_log``) until that call has ended. No worker is needed.
 
-1. A reader first reads pages of what is stored, and then subscribes. A division or a trim makes it read pages again.
-2. A call's events are stored before its last commit. So the reader ends at the last record that it finds after the outcome.
-3. An event that is read together with its discard is left out.
-4. A token that may not read the actor cannot subscribe. It polls for the records of its own call (``own_calls``).
+- A reader first reads pages of what is stored, and then subscribes. A division or a trim makes it read pages again.
+- A call's events are stored before its last commit. So the reader ends at the last record that it finds after the outcome.
+- An event that is read together with its discard is left out.
+- A token that may not read the actor cannot subscribe. It polls for the records of its own call (``own_calls``).
 
-Finds out where a call is, for `CallHandle.progress`. No worker is needed, and no journal is read.
+`CallHandle.progress` is answered here too, without reading a journal.
 """
 
 import asyncio
@@ -49,7 +49,7 @@ async def record_at(history: History, name: str, number: int) -> EventRecord:
 
 
 async def last_before(history: History, name: str, seq: int, upto: int) -> tuple[int, int]:
-    """Return the number of the last record up to `upto` that precedes all records of the calls from `seq` on (rule 3).
+    """Return the number of the last record up to `upto` that precedes all records of the calls from `seq` on.
 
     Also return the `highest` of record `upto`, or 0 if that is gone.
     """
@@ -149,7 +149,6 @@ class EventReader:
         self._pause_s = 0.0  # Before the next poll.
 
     async def batch(self) -> list[CallEvent]:
-        """See `EventSource`."""
         self._parts.owner.check_loop()
         if self._reading is None:
             if self._is_over:
@@ -161,7 +160,6 @@ class EventReader:
         return [] if reading.cancelled() else reading.result()
 
     def close(self) -> None:
-        """See `EventSource`."""
         self._is_over = True
         if self._pid == ownership.pid:
             with contextlib.suppress(RuntimeError):  # The loop is closed.
@@ -205,7 +203,7 @@ class EventReader:
             await retry_forever(partial(self._parts.caller.untraced_outcome, self._group, self._session, self._seq, None))
 
     async def _read_stored(self, ending: asyncio.Task[None], layout: Layout) -> list[bytes]:
-        """Return the next stored records. If they are the last ones so far, subscribe or end (rules 1 and 2)."""
+        """Return the next stored records. If they are the last ones so far, subscribe or end."""
         if has_ended := ending.done():
             ending.result()
         access = access_to(self._parts, self._session)
@@ -249,7 +247,6 @@ class EventReader:
         return []
 
     def _events_in(self, bodies: Iterable[bytes]) -> list[CallEvent]:
-        """Return the new events in these records (rule 3)."""
         events: dict[int, CallEvent] = {}
         for record in map(record_of, bodies):
             if record.ended >= self._seq:

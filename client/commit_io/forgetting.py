@@ -1,31 +1,31 @@
-"""Forgets or deletes a session, so that the next owner of its name inherits nothing. No worker is needed. Rules:
+"""Forgets or deletes a session, so that the next owner of its name inherits nothing. No worker is needed.
 
-1. Each group's commit is first replaced by an empty, paused one, the *hold*. After the hold, no commit can build on the old
-   state. The hold also keeps workers from reading the session while its messages are deleted.
-2. Before the hold replaces a commit, that commit's sends are stored. They are committed, so they must not be lost. If the
-   commit moves results to the results session, that message is also stored first. Otherwise a slow worker could store it after
-   the deletion.
-3. Messages, results, chunks and commits are *deleted* (``protocol.sequencing.mutations``), which makes the stores erase their
-   bodies. The next chunks' numbers are taken first, so that a slow worker cannot add a chunk afterwards (``chunk_io``).
-   The messages go after the results and the state, so a session that looks deleted has neither, even after a crash.
-4. A last commit ends the hold. Its state is empty, and its cursor is the session's last deleted seq. Commit numbers do not
-   restart. The handler's sender id is derived from a commit number, so no sender id is reused.
-5. If anything else commits between the hold and the last commit, a new group appears, or the partitions are divided,
-   the forgetting is repeated.
-6. A member's grants and read positions have no handlers, but caches, which notice only new messages. So messages first remove
-   all entries, and the session is deleted only at a seq at which it has none. A cache that is behind that seq begins again.
-7. The grants of the session end before its messages are deleted, but after its committed sends, which may be grants.
-8. A refused removal (``forgetting``) changes nothing: the holds that it has written are taken back.
-9. `delete` finds no state, so it deletes only messages. It needs the holds all the same, because a worker may be about to
-   commit a state from those messages. Only a forgetting deletes all commits, by which a restore recognizes it.
+- Each group's commit is first replaced by an empty, paused one, the *hold*. After the hold, no commit can build on the old
+  state. The hold also keeps workers from reading the session while its messages are deleted.
+- Before the hold replaces a commit, that commit's sends are stored. They are committed, so they must not be lost. If the commit
+  moves results to the results session, that message is also stored first. Otherwise a slow worker could store it after the
+  deletion.
+- Messages, results, chunks and commits are *deleted* (``protocol.sequencing.mutations``), which makes the stores erase their
+  bodies. The next chunks' numbers are taken first, so that a slow worker cannot add a chunk afterwards (``chunk_io``). The
+  messages go after the results and the state, so a session that looks deleted has neither, even after a crash.
+- A last commit ends the hold. Its state is empty, and its cursor is the session's last deleted seq. Commit numbers do not
+  restart. The handler's sender id is derived from a commit number, so no sender id is reused.
+- If anything else commits between the hold and the last commit, a new group appears, or the partitions are divided, the
+  forgetting is repeated.
+- A member's grants and read positions have no handlers, but caches, which notice only new messages. So messages first remove
+  all entries, and the session is deleted only at a seq at which it has none. A cache that is behind that seq begins again.
+- The grants of the session end before its messages are deleted, but after its committed sends, which may be grants.
+- A refused removal changes nothing: the holds that it has written are taken back.
+- `delete` finds no state, so it deletes only messages. It needs the holds all the same, because a worker may be about to commit
+  a state from those messages. Only a forgetting deletes all commits, by which a restore recognizes it.
 
-Refuses to forget or delete a session whose work would continue, or would stay half done. Rules:
+Forgetting and deleting are refused if the session's work would continue, or would stay half done:
 
-1. Neither may end a call or an event that has begun, because only its own code can compensate for its steps. A handler's event
-   that is running gets a moment to end.
-2. Neither may leave an unfinished child of a failed call behind.
-3. `delete` removes only messages. So it refuses an actor, and a session for which a handler keeps a state or a timer, which the
-   next owner of the name would inherit.
+- Neither may end a call or an event that has begun, because only its own code can compensate for its steps. A handler's event
+  that is running gets a moment to end.
+- Neither may leave an unfinished child of a failed call behind.
+- `delete` removes only messages. So it refuses an actor, and a session for which a handler keeps a state or a timer, which the
+  next owner of the name would inherit.
 """
 
 import asyncio
@@ -182,7 +182,6 @@ def check_not_own_session(session: str) -> None:
 
 
 async def forget(parts: ClientParts, session: str) -> int:
-    """Implement `Client.forget`."""
     if not (check_session(session).startswith(GRANTS) and session.endswith("~")):
         check_not_own_session(check_writable(session))
     links = parts.links
@@ -324,7 +323,7 @@ class _Removal:
             await review.free_all(values_of(self._session))
 
     async def _revoke_grants(self) -> int:
-        """Return a seq at which the member has no grants (rule 6)."""
+        """Return a seq at which the member has no grants."""
         grants, member = self.access.parts.grants, self._session[len(GRANTS) : -1]
         while (table := (await grants.read(self._session, GrantTable())).table).levels:
             await grants.change(member, dict.fromkeys(table.levels))
@@ -357,7 +356,6 @@ class _Removal:
         await access.wake(names, self._session)
 
     async def _hold(self, group: str) -> Amendment:
-        """Write the group's hold, and return it."""
         access, session = self.access, self._session
         names = access.names_of(group)
         _, body = newest = await removable_commit(access, names, session, self._verb)
@@ -405,7 +403,6 @@ def _is_hold(commit: HandlerCommit) -> bool:
 
 
 async def _end_hold(group: str, hold: Amendment, upto: int, newest: NumberedCommit) -> HandlerCommit:
-    """Return the commit that follows the hold."""
     if newest.number != hold.number:
         raise Unavailable(f"{group} changed the session concurrently")
     return HandlerCommit(upto, late=hold.commit.late)

@@ -1,15 +1,15 @@
 """Writes and reads what is kept of failed calls (``commits.failures``). A call that raises `Unavailable` can be repeated.
 
-Leads from any seq of a call to its *present run*. Results, signals, stops and timeouts all concern that run. Rules:
+Any seq of a call leads to its *present run*, which its results, signals, stops and timeouts concern. If call 7 has failed, and
+an operator has resumed it as message 12, then a signal for call 7 goes to run 12.
 
-1. A call that was never resumed has one run. The runs of any other call are the messages of its chain
-   (``calls.continuations``).
-2. The present run is the one that has settled the chain, or else the first that is unfinished, or else the last that has ended.
-   Further unfinished runs only get its outcome, or continue it if it fails.
-3. A continuation is stored before any note names it, so the actor's waiting messages are searched too.
-4. If the actor has never had a failure, only its commit and the heads of its sessions are read.
+- A call that was never resumed has one run. The runs of any other call are the messages of its chain (``calls.continuations``).
+- The present run is the one that has settled the chain, or else the first that is unfinished, or else the last that has ended.
+  Further unfinished runs only get its outcome, or continue it if it fails.
+- A continuation is stored before any note names it, so the actor's waiting messages are searched too.
+- If the actor has never had a failure, only its commit and the heads of its sessions are read.
 
-Records that workers have dropped errors which could still be resumed, so that the operator hears of it.
+Errors that workers have dropped although they could still be resumed are recorded, so that the operator hears of it.
 """
 
 import asyncio
@@ -117,7 +117,6 @@ async def keep_work(
 
 
 async def publish(access: PartitionAccess, names: GroupSessionNames, session: str, note: FailureNote) -> None:
-    """Add a note to the actor's notes."""
     await append(access, notes_of(names, session, note.shelf), pack(note))
 
 
@@ -143,7 +142,7 @@ async def read_published(access: PartitionAccess, names: GroupSessionNames, acto
 
 
 async def read_failures(access: PartitionAccess, names: GroupSessionNames, actors: Sequence[ActorFailures]) -> None:
-    """Like `read_published`, but also add the notes that are only in commits (``commits.failures``, rule 2)."""
+    """Like `read_published`, but also add the notes that are only in commits (``commits.failures``)."""
     for page in batched(actors, PAGE_ACTORS, strict=False):
         for actor, (_, body) in zip(page, await access.newest([names.commits(one.session) for one in page]), strict=True):
             actor.add(filter(None, [note_in(commit_of(body))] if body else ()))
@@ -197,7 +196,7 @@ async def failures_of_all(access: PartitionAccess, names: GroupSessionNames, ses
     """Return all notes of these actors, which must be distinct. They are shared as in `published_failures`."""
     actors: list[ActorFailures] = []
     for page in batched(sessions, PAGE_ACTORS, strict=False):
-        commits = await access.newest([*map(names.commits, page)])  # ``commits.failures``, rule 2
+        commits = await access.newest([*map(names.commits, page)])  # First, so that no note is missed.
         for actor, (_, body) in zip(await published_failures(access, names, page), commits, strict=True):
             actor.add(filter(None, [note_in(commit_of(body))] if body else ()))
             actors.append(actor)
@@ -205,21 +204,17 @@ async def failures_of_all(access: PartitionAccess, names: GroupSessionNames, ses
 
 
 async def failures_of(access: PartitionAccess, names: GroupSessionNames, session: str) -> ActorFailures:
-    """Like `failures_of_all`, for one actor."""
     [actor] = await failures_of_all(access, names, [session])
     return actor
 
 
 class ListEntry(NamedTuple):
-    """A message of a list."""
-
     seq: int
     stored_at_us: int
     failure: ListedFailure
 
 
 async def entries_in(access: PartitionAccess, span: SeqRange) -> list[ListEntry]:
-    """Return the untrimmed entries in a range of a list."""
     return [
         ListEntry(seq, run.stored_at_us, unpack_listed(body))
         async for run in access.runs(span)
@@ -237,7 +232,7 @@ class PresentRun(NamedTuple):
     notes: ActorFailures
     chain: Continuation | None = None  # None if the call has never failed, or if nothing is kept of that.
     seqs: Collection[int] = ()  # Those of all runs.
-    unfinished: Sequence[int] = ()  # The runs of rule 2, in their order.
+    unfinished: Sequence[int] = ()  # In their order. The first is the present run.
     failure: FailureNote | None = None  # The newest one, unless the chain is settled.
     settled: FailureNote | None = None
     resumptions: Collection[int] = ()  # The runs that an operator has stored, and that wait for their turn.
@@ -268,7 +263,7 @@ class _Waiting(NamedTuple):
 
 async def present_run(access: PartitionAccess, names: GroupSessionNames, session: str, seq: int) -> PresentRun:
     """Return the present run of the call with this seq. Raises `UsageError` if there is no such call, and `Unavailable`."""
-    [newest] = await access.newest([names.commits(session)])  # ``commits.failures``, rule 2
+    [newest] = await access.newest([names.commits(session)])  # First, so that no note is missed.
     _, body = newest
     commit = commit_of(body) if body else HandlerCommit(0)
     shelves = [notes_of(names, session, shelf) for shelf in Shelf]
@@ -301,7 +296,6 @@ async def present_run(access: PartitionAccess, names: GroupSessionNames, session
 
 
 def _unsettled(run: PresentRun, chain: Continuation, waiting: Collection[_Waiting]) -> PresentRun:
-    """Apply rule 2 to a chain that no run has settled."""
     commit, failure, seqs = run.commit, run.notes.newest_failure(chain), {*run.seqs, *(one.seq for one in waiting)}
     unfinished = sorted(one for one in seqs if one > commit.cursor and one not in commit.cancelled)
     seq = run.seq

@@ -2,8 +2,6 @@
 
 Every call raises `Unavailable` if the system does not respond before the request deadline. It raises `Divided` once the
 partition's log has ended, because the names of its internal sessions are then outdated.
-
-Asks the partition that hosts the named limits which calls wait for them.
 """
 
 import asyncio
@@ -62,7 +60,6 @@ logger = logging.getLogger(f"{HANDLER_LOGS}.access")
 
 
 async def retry_forever[T](once: Callable[[], Awaitable[T]]) -> T:
-    """Retry a request indefinitely until the system responds."""
     return await retry_until(math.inf, once, lambda error: logger.info("a worker is retrying a request: %s", error))
 
 
@@ -81,11 +78,9 @@ class PartitionAccess:
         self._bulk = parts.bulk
 
     def names_of(self, group: str) -> GroupSessionNames:
-        """Return the group's session names in this partition."""
         return GroupSessionNames(check_group(group), self.partition, self.layout.partitions)
 
     async def heads(self, sessions: Iterable[str]) -> dict[str, int]:
-        """Return the last seq of each session."""
         return await self.history.heads(sessions)
 
     async def read(self, spans: Sequence[SeqRange]) -> list[list[Run]]:
@@ -142,7 +137,6 @@ class PartitionAccess:
         return number, commit_of(body) if body else HandlerCommit(0)
 
     async def whole(self, session: str, head: int) -> list[Run]:
-        """Return all untrimmed runs of a session up to seq `head`."""
         return [run async for run in self.runs(SeqRange(session, 0, head))]
 
     async def alarms(self, names: GroupSessionNames, first: int, last: int) -> tuple[int, list[Run]]:
@@ -235,7 +229,6 @@ class PartitionAccess:
         return len(bodies)
 
     async def note(self, session: str, body: bytes) -> int:
-        """Append a message to an internal `$trilogue/` session unconditionally, and return its seq."""
         return (await self.writes.write(session, "operator", 1, body, secrets.token_hex(16), self.layout)).seq
 
     async def write_run(self, session: str, sender_id: str, first_n: int, bodies: list[Any]) -> RunOutcome:
@@ -329,7 +322,6 @@ def partitions_of_handler(sender: str, partitions: int) -> Sequence[int]:
 
 
 async def partition_for(parts: ClientParts, group: str, session: str) -> Partition:
-    """Return the partition of `session` in the newest layout."""
     await parts.links.layout()
     access = access_to(parts, session)
     return access, access.names_of(group)

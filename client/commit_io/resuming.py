@@ -1,9 +1,9 @@
-"""Resumes failed calls, by storing their ``calls.continuations``. Rules:
+"""Resumes failed calls, by storing their ``calls.continuations``.
 
-1. A failure's continuation is message 1 of a sender id that depends only on that failure, and on its cancelled continuations.
-   So it is stored once, however many commands try, and wherever they are interrupted.
-2. A parent may continue the same failure meanwhile. The actor's worker runs the first continuation, and gives its outcome to
-   the second.
+- A failure's continuation is message 1 of a sender id that depends only on that failure, and on its cancelled continuations. So
+  it is stored once, however many commands try, and wherever they are interrupted.
+- A parent may continue the same failure meanwhile. The actor's worker runs the first continuation, and gives its outcome to the
+  second.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -91,7 +91,7 @@ async def _resume(
     ack = await access.writes.write(session, RESUMING_SENDER, 1, body, outbox_id, access.layout)
     await publish(access, names, session, note := failure.resumed_by(ack.seq))
     actor.add([note])
-    if await is_withdrawn(access, names, actor, failure.continuation):  # ``erased_failures``, rule 3
+    if await is_withdrawn(access, names, actor, failure.continuation):  # Checking afterwards (``erased_failures``).
         await erase(access, session, [ack.seq] if ack.seq > (await access.history.extent(session)).deleted_upto else [])
         await erase_withdrawn(access, names, session)
     return ack.seq

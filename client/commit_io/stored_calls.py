@@ -1,7 +1,4 @@
-"""Implements the calls of an actor reference that read or change the actor's newest commit. No worker is needed.
-
-Finds the oldest unfinished call of one method of an actor. No worker is needed.
-"""
+"""Implements the calls of an actor reference that read or change the actor's newest commit. No worker is needed."""
 
 import asyncio
 import contextlib
@@ -64,13 +61,10 @@ async def _kept_body(access: PartitionAccess, names: GroupSessionNames, session:
 
 
 class CommittedCalls:
-    """One client's `StoredCalls`."""
-
     def __init__(self, parts: ClientParts) -> None:
         self._parts = parts
 
     async def is_done(self, group: str, session: str, seq: int) -> bool:
-        """See `StoredCalls`."""
         if self._parts.links.routes.trust.rights is None:
             return (await find_present_run(self._parts, group, session, seq)).has_ended
         await check_call_is_known(self._parts, session, seq)
@@ -82,30 +76,25 @@ class CommittedCalls:
         return True
 
     async def progress(self, group: str, session: str, seq: int) -> CallProgress:
-        """See `StoredCalls`."""
         return await progress_of(self._parts, group, session, seq)
 
     async def unfinished(self, group: str, session: str, method: str) -> int:
-        """See `StoredCalls`."""
         read = partial(with_partition_for, self._parts, group, session, partial(first_unfinished, session, method))
         return await retry_until(self._parts.links.deadline(), read)
 
     async def cancel(self, group: str, session: str, seq: int, running: bool) -> bool:
-        """See `StoredCalls`."""
         self._parts.links.routes.trust.need_all_rights("cancel calls")
         return await cancel_call(self._parts, group, session, seq, running=running)
 
     async def signal(
         self, group: str, session: str, seq: int, signal: OutgoingSignal, *, is_from_handler: bool = False
     ) -> bool | None:
-        """See `StoredCalls`."""
         self._parts.links.routes.trust.need_all_rights("signal calls")
         name, value, key, is_queued = signal
         request = SignalRequest(seq, name, key or secrets.token_hex(), value, is_queued, is_from_handler=is_from_handler)
         return await signal_call(self._parts, group, session, request)
 
     async def resume(self, group: str, session: str, seq: int, choice: Choice | None) -> int:
-        """See `StoredCalls`."""
         if choice is not None:
             await check_not_parked(self._parts, group, session, seq)
         [resumed] = await resume_calls(self._parts, group, session, [lambda actor: actor.failure_of(seq)], choice)
@@ -114,22 +103,18 @@ class CommittedCalls:
         return resumed
 
     async def resumed_as(self, group: str, session: str, seq: int) -> int | None:
-        """See `StoredCalls`."""
         with contextlib.suppress(Forbidden, UsageError):  # Most tokens may not read commits.
             if (run := await find_present_run(self._parts, group, session, seq)).seq > seq:
                 return run.seq
         return None
 
     async def continuations(self, calls: Mapping[tuple[str, str], Collection[int]]) -> dict[tuple[str, int], bytes]:
-        """See `StoredCalls`."""
         return await find_continuations(self._parts, calls)
 
     def events(self, group: str, session: str, seq: int, after: int) -> EventReader:
-        """See `StoredCalls`."""
         return EventReader(self._parts, group, session, seq, after)
 
     async def schedules(self, group: str, session: str, method: str, timeout_s: float | None) -> list[PendingSchedule]:
-        """See `StoredCalls`."""
         history = self._parts.history
         head = (await history.heads([session]))[session]
         commit = await self._commit(group, session)
@@ -150,7 +135,6 @@ class CommittedCalls:
         return found
 
     async def check_schedule(self, group: str, session: str, body: bytes, method: MethodInterface) -> None:
-        """See `StoredCalls`."""
         call, links = unpack_call(body), self._parts.links
         assert call is not None
         with contextlib.suppress(Unavailable, Forbidden, TimeoutError):  # The worker checks it in any case.

@@ -1,15 +1,13 @@
 """Deletes those of an actor's large values (``value_store``) to which nothing refers. A value stays while
 
-1. a message of the actor has its reference, or an unfinished call or a schedule may have it;
-2. it is the outcome of an unfinished call, or an outcome in the newest commit, the archive or the kept outcomes;
-3. a *holder* has its reference: the handler that has yet to send the call, or that has the outcome in its journal;
-4. it has an open lease. Each call that refers to the value ends one lease, and the others expire;
-5. a kept failure has it as its arguments, a holder's kept journal has it, or it is the outcome of a settled chain.
+- a message of the actor has its reference, or an unfinished call or a schedule may have it;
+- it is the outcome of an unfinished call, or an outcome in the newest commit, the archive or the kept outcomes;
+- a *holder* has its reference: the handler that has yet to send the call, or that has the outcome in its journal;
+- it has an open lease. Each call that refers to the value ends one lease, and the others expire;
+- a kept failure has it as its arguments, a holder's kept journal has it, or it is the outcome of a settled chain.
 
 A reference moves from a holder to a message to a timer, and from a commit to the archive or a kept failure. A review reads
 these places in that order, so it cannot miss a moving reference. It writes nothing but deletions, so it works on a full disk.
-
-Finds the large values to which kept failures refer (``value_review``, rule 5).
 """
 
 import asyncio
@@ -108,7 +106,7 @@ class NotedValue(NamedTuple):
         return {note.seq for note, _ in self.notes if note.use == use}
 
     def is_leased(self, waiting: Collection[int], now_us: int) -> bool:
-        """Apply rule 4. A call does not say which lease it ends, so the longest of the concurrent ones counts."""
+        """Check the leases. A call does not say which lease it ends, so the longest of the concurrent ones counts."""
         open_leases = 0
         end_us = 0
         calls: set[int] = set()
@@ -150,7 +148,6 @@ class ValueReview:
         self.honours_leases = honours_leases
 
     async def free_all(self, prefix: str) -> None:
-        """Review all values with this prefix."""
         async with aclosing(value_pages(self.access, prefix)) as pages:
             async for page in pages:
                 await self.free(page)
@@ -250,7 +247,7 @@ class _ActorReview:
         return scheduled
 
     async def _noted_referrer(self, value: NotedValue, first_seq: int, deleted_upto: int) -> Referrer | None:
-        """Apply rules 1 and 2 to the calls that the notes name. `first_seq` is the actor's first untrimmed message."""
+        """Check the messages and outcomes of the calls that the notes name. `first_seq` is the first untrimmed message."""
         for seq in sorted(value.seqs(ValueUse.ARGUMENTS), reverse=True):
             if seq >= first_seq:
                 messages = await self._access.history.left(self._actor, seq - 1, seq)
@@ -293,7 +290,7 @@ class _ActorReview:
 
 
 async def _holder_of(access: PartitionAccess, value: NotedValue, now_us: int, failures: KeptValuesCache) -> Referrer | None:
-    """Apply rules 3 and 5. A running call commits an outcome only with its next step, so it holds a recent one in any case."""
+    """Check holders and kept failures. A running call commits an outcome only with its next step, so it holds a recent one."""
     digest = value.header.digest
     for (holder, use), at_us in {(note.holder, note.use): at_us for note, at_us in value.notes if note.holder}.items():
         group, _, session = holder.removeprefix("@").partition("/")

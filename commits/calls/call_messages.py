@@ -10,17 +10,14 @@ depends on the kind:
     SCHEDULE    a `Schedule` (``schedules``)
     UNSCHEDULE  the schedule's name, or None for all schedules of the method
 
-A call that a handler has made has a sixth item, its *cause*: a number from which its key derives (``handlers.keys``).
+A call that a handler has made has a sixth item, its *cause*: a number from which its key derives (``handlers.keys``). Causes
+are stored, so the functions that compute them must never change.
 
 A *comparison* asks a worker whether two bodies are the same call (see ``repeats``). It is the array ``[COMPARE, body, body]``,
 is sent like a read-only call, and is never stored.
 
-Who has caused a call, and how a timer remembers that.
-
-The body of an actor's timer is a call (``call_messages``) without its cause. The `Party` that has set the schedule follows, and
-then the fields of `Setting`. Only a worker writes timers. In a message, these items mean nothing.
-
-The numbers from which the keys of calls derive (``handlers.keys``). They are stored, so they must never change. Pure.
+The body of an actor's timer is a call without its cause. The `Party` that has set the schedule follows, and then the fields of
+`Setting`. Only a worker writes timers. In a message, these items mean nothing.
 """
 
 import contextlib
@@ -66,8 +63,6 @@ class ReplyTarget(NamedTuple):
 
 
 class CallMessage(NamedTuple):
-    """A decoded call."""
-
     kind: int
     method: str
     arguments: Arguments
@@ -110,7 +105,6 @@ _WITH_CAUSE: Final = bytes(_pack([0] * (CALL_ITEMS_MIN + 1))[:1])
 
 
 def pack_call(kind: int, method: str, arguments: Arguments, is_json: bool = False, detail: Any = None, cause: int = 0) -> bytes:
-    """Encode a call as a message body."""
     body: bytes = _pack(
         (kind, method, arguments, is_json, detail, cause) if cause else (kind, method, arguments, is_json, detail)
     )
@@ -145,7 +139,6 @@ def kind_and_method(body: bytes) -> bytes:
 
 
 def pack_comparison(first: bytes, second: bytes) -> bytes:
-    """Encode a comparison, which asks the worker whether two bodies are equal calls."""
     body: bytes = _pack((COMPARE, first, second))
     return body
 
@@ -207,7 +200,6 @@ class Setting(NamedTuple):
 
 
 def pack_timer(call: CallMessage, party: Party, setting: Setting) -> bytes:
-    """Encode a scheduled call as the body of its timer."""
     body: bytes = msgpack.packb((*call[:CALL_ITEMS_MIN], party, *setting))
     return body
 
@@ -221,7 +213,6 @@ def party_of_timer(body: bytes) -> Party | None:
 
 
 def setting_of_timer(body: bytes) -> Setting:
-    """Return what an actor's timer keeps of the event that has set it."""
     return Setting(*_further_items(body)[1 : 1 + len(Setting._fields)])
 
 
@@ -233,7 +224,6 @@ def cause_of_timer(body: bytes) -> int:
 
 
 def with_cause(body: bytes, cause: int) -> bytes:
-    """Return an actor's timer with another cause."""
     call = CallMessage(*msgpack.unpackb(body)[:CALL_ITEMS_MIN])
     return pack_timer(call, party_of_timer(body) or OWN, setting_of_timer(body)._replace(cause=cause))
 

@@ -1,15 +1,13 @@
-"""The forms in which a call continues a failed one, and in which an error says how. Pure. Rules:
+"""The forms in which a call continues a failed one, and in which an error says how. Pure.
 
-1. A *continuation* is a call with the extra argument `CONTINUED`. No parameter can have this name.
-2. That argument describes the *origin*, which is the first call of its chain. The method sees the origin's key, time and
-   sender, and has its restrictions.
-3. In the call of a restricted caller, the argument means nothing, and is refused like any unknown one.
-4. The error of a call that a handler awaits has the argument for its continuation as a further item. One more item says
-   that the call is *lost*: it was a continuation, and its chain has expired or was deleted.
-5. In a continuation, a reference to large arguments has a `REF_PADDING`. A parent's continuation always has such a reference,
-   if only an empty one. Repeated continuations are compared by their bytes, so this form must stay.
-
-What an operator can choose for a call whose recorded past does not fit its replay (``replay.premises``). Pure.
+- A *continuation* is a call with the extra argument `CONTINUED`. No parameter can have this name.
+- That argument describes the *origin*, which is the first call of its chain. The method sees the origin's key, time and sender,
+  and has its restrictions.
+- In the call of a restricted caller, the argument means nothing, and is refused like any unknown one.
+- The error of a call that a handler awaits has the argument for its continuation as a further item. One more item says that the
+  call is *lost*: it was a continuation, and its chain has expired or was deleted.
+- In a continuation, a reference to large arguments has a `REF_PADDING`. A parent's continuation always has such a reference, if
+  only an empty one. Repeated continuations are compared by their bytes, so this form must stay.
 """
 
 from contextlib import suppress
@@ -28,7 +26,7 @@ from trilogue.commits.calls.outcomes import ERROR, Failure, is_error
 CONTINUED: Final = "<continued call: upgrade trilogue>"
 CONTINUED_MARK: Final = CONTINUED.encode()  # A body without these bytes is no continuation.
 NOT_CONTINUABLE: Final = b""
-"""What an error has under rule 4 if its call can never be continued."""
+"""What an error has in place of that argument if its call can never be continued."""
 
 
 class Choice(IntEnum):
@@ -95,13 +93,11 @@ def continuation_of(event: StoredEvent) -> Continuation | None:
 
 
 def choice_in(call: CallMessage) -> Choice | None:
-    """Return the operator's choice for a continuation."""
     chosen = msgpack.unpackb(call.arguments[CONTINUED])[len(Continuation._fields) :]
     return Choice(chosen[0]) if chosen and chosen[0] in [*Choice] else None
 
 
 def continuing(call: CallMessage, packed: bytes) -> CallMessage:
-    """Return the call as a continuation."""
     arguments = {**without_continuation(call).arguments, CONTINUED: packed}
     if (ref := ref_of_call(call)) is not None:
         arguments[LARGE_ARGUMENTS] = ref.packed() + REF_PADDING
@@ -121,7 +117,7 @@ def without_continuation(call: CallMessage) -> CallMessage:
 
 
 def party_of(event: StoredEvent) -> Party:
-    """Return who has caused an actor's event (rule 2)."""
+    """Return who has caused an actor's event."""
     if not event.seq:
         return (unpack_call(event.body) and party_of_timer(event.body)) or OWN
     if (continuation := continuation_of(event)) is not None:
@@ -130,12 +126,11 @@ def party_of(event: StoredEvent) -> Party:
 
 
 def resumed_text(seq: int) -> str:
-    """Return the sentence that an error gets if its call has this continuation."""
     return f"It was resumed as call {seq}, so ask for that result."
 
 
 def continuable(outcome: bytes, packed: bytes, *, is_lost: bool = False) -> bytes:
-    """Return the outcome of a failed call with the argument for its continuation (rule 4)."""
+    """Return the outcome of a failed call with the argument for its continuation."""
     failure = Failure(*msgpack.unpackb(outcome[1:])[: len(Failure._fields)])
     items: bytes = msgpack.packb([*failure, packed, *[True] * is_lost])
     return ERROR + items

@@ -7,7 +7,7 @@ A *reference* is the value's SHA-256 digest and its size, so equal calls have eq
     outcome   The value is the whole outcome. In its place stands a `Failure` that begins with `LARGE` and ends with the
               reference.
 
-Splits the large value of a call (``large_values``) into its arguments while it is read, which spares a copy. Pure.
+A call's large value is split into its arguments while it is read, which spares a copy.
 """
 
 from collections.abc import Sequence
@@ -50,7 +50,6 @@ class ValueRef(NamedTuple):
 
 
 def unpack_ref(packed: bytes) -> ValueRef:
-    """Decode `ValueRef.packed`."""
     return ValueRef(packed[:DIGEST_BYTES], int.from_bytes(packed[DIGEST_BYTES:]))
 
 
@@ -70,7 +69,6 @@ class LargeValue(NamedTuple):
         return found[0] if len(found) == 1 else b"".join(found)
 
     def crc(self) -> int:
-        """Return the value's CRC-32."""
         return reduce(lambda crc, part: crc32(part, crc), self.parts, 0)
 
     def __repr__(self) -> str:
@@ -121,7 +119,6 @@ def ref_of_call(call: CallMessage) -> ValueRef | None:
 
 
 def ref_of_body(body: bytes) -> ValueRef | None:
-    """Like `ref_of_call`, for the body of any message or timer."""
     call = unpack_call(body) if PACKED_NAME in body else None
     return None if call is None else ref_of_call(call)
 
@@ -164,7 +161,6 @@ class ArrivingArguments:
         self._missing_bytes = 0
 
     def write(self, piece: bytes) -> None:
-        """Take the next bytes of the value."""
         rest = memoryview(piece)
         try:
             while rest and self._arguments is not None:

@@ -9,8 +9,6 @@ An outcome is one byte that gives its kind, followed by:
 A method may fail with an error of an *inner call*, which the method has made itself. Such an error loses the classes with which
 trilogue describes the caller's own call, such as `CallTimeout`. Otherwise the caller would, for example, fetch the result of
 the wrong seq. Likewise, the cancellation of an inner call must not look like that of the method.
-
-Why a stored call was cancelled, and the outcome that its caller then gets. Pure.
 """
 
 import contextlib
@@ -119,7 +117,6 @@ def unsent_call(text: str) -> InvalidArguments:
 
 
 def is_unsent(error: BaseException) -> bool:
-    """Return whether `unsent_call` has made this error."""
     return _IS_UNSENT in vars(error)
 
 
@@ -183,7 +180,6 @@ def _without(classes: list[str], hidden: tuple[type, ...]) -> list[str]:
 
 
 def is_error(outcome: bytes) -> bool:
-    """Return whether an outcome describes a failure."""
     return outcome[:1] == ERROR and outcome[:2] != LARGE
 
 
@@ -248,8 +244,6 @@ def _combined(original: Any) -> Any:
 
 
 class Cancellation(IntEnum):
-    """The reasons, as a commit stores them."""
-
     TIMED_OUT = 1
     REQUESTED = handler_sessions.REQUESTED
     STOPPED = 3  # It had begun. A commit has a stop for such a call instead (``commits.long_calls``).
@@ -267,7 +261,6 @@ SKIPPED_OUTCOME: Final = Failure(NoResult.__name__, "an operator has skipped the
 
 
 def cancelled_outcome(why: int) -> bytes:
-    """Return the outcome of a call that was cancelled for this reason."""
     return _OUTCOMES.get(why) or Failure(CallFailed.__name__, "the call was cancelled").to_outcome()
 
 

@@ -1,19 +1,17 @@
 """When a scheduled call is due: once, at an interval, or by a cron expression. Pure.
 
-The times of a cron expression in a time zone. Pure.
+cronsim only matches local times, because its own handling of clock changes depends on the expression's form. So:
 
-cronsim only matches local times, because its own handling of clock changes depends on the expression's form. Rules:
+- Each matching local time is due once. If the clocks go back, it is due the first time. If they skip it, it is due at the
+  change.
+- An expression that runs *around the clock* is instead due whenever the local time matches, so it keeps its rhythm through a
+  change. Such an expression matches all 24 hours, and its minute or its hour starts with `*`.
 
-1. Each matching local time is due once. If the clocks go back, it is due the first time. If they skip it, it is due at the
-   change.
-2. An expression that runs *around the clock* is instead due whenever the local time matches, so it keeps its rhythm through a
-   change. Such an expression matches all 24 hours, and its minute or its hour starts with `*`.
+A new schedule must not replace or repeat another. Workers apply these rules, and clients check them first:
 
-Keeps a new schedule from replacing or repeating another. Workers apply this, and clients check it first. Pure. Rules:
-
-1. A method has at most one repeating schedule without a name. Only the same schedule may be set again.
-2. An actor remembers the last run of each named schedule with `at`. Setting that schedule again does not run it again.
-3. That memory is bounded. If a schedule's time is so early that its run may have been dropped, it is refused.
+- A method has at most one repeating schedule without a name. Only the same schedule may be set again.
+- An actor remembers the last run of each named schedule with `at`. Setting that schedule again does not run it again.
+- That memory is bounded. If a schedule's time is so early that its run may have been dropped, it is refused.
 """
 
 import math
@@ -109,7 +107,7 @@ def _runs_around_the_clock(cron: str) -> bool:
 
 
 def _next_match_s(cron: str, zone: tzinfo, after_s: int) -> int | None:
-    """Apply rule 2."""
+    """Return the next time that matches, for an expression that runs *around the clock*."""
     now = _local_time(after_s, zone)
     due_s = _first_match_s(cron, zone, now, after_s)
     _, repeated_s = _unix_times_s(now, zone)
@@ -181,7 +179,6 @@ class Schedule(NamedTuple):
 
     @property
     def repeats(self) -> bool:
-        """Whether the call is due more than once."""
         return self.every_us > 0 or bool(self.cron)
 
     def first_us(self, stored_at_us: int) -> int | None:
@@ -263,7 +260,6 @@ def schedule_of(detail: Any) -> Schedule:
 
 
 def check_schedule_name(name: object) -> str:
-    """Return `name` if it can name a schedule, and raise `UsageError` otherwise."""
     if not isinstance(name, str) or not 0 < len(name) <= NAME_CHARACTERS_MAX or not name.isprintable():
         raise UsageError(f"name={name!r}: a schedule's name has 1 to {NAME_CHARACTERS_MAX} printable characters")
     return plain_text(name)
@@ -307,7 +303,6 @@ def is_same_schedule(old: CallMessage, new: CallMessage, have_same_arguments: Sa
 
 
 def replacing_error(session: str, method: str) -> UsageError:
-    """Return the error for a method's second repeating schedule without a name."""
     return UsageError(
         f"the method {method} of {session!r} already has another repeating schedule without a name. To keep both, pass name=… "
         "for the new one. To replace the old one, call unschedule() first"

@@ -1,25 +1,24 @@
-"""The records of a LangGraph thread. Each record is a list of `CheckpointEntry`. Rules:
+"""The records of a LangGraph thread. Each record is a list of `CheckpointEntry`.
 
-1. The latest checkpoint is the one that was stored last, regardless of timestamps.
-2. The writes of a LangGraph task belong to a checkpoint, but may be stored before that checkpoint. So each record has a `mark`:
-   the highest checkpoint id that this or any earlier record refers to. To find all writes of a checkpoint, a reader scans
-   backwards until `mark` is below that checkpoint's id.
-3. A large channel value is stored outside its checkpoint, in the same record. The checkpoint has a `Reference` to the value. A
-   later checkpoint may refer to the same copy. A reference names the record that has the bytes, never another reference.
-4. A record with references has format 2. Any other record has format 1, in which an entry has no fields after `parent`.
-5. LangGraph yields an interrupt before storing it, so the resuming graph run may start to write before the interrupt is stored.
-   An interrupt changes no state, so this race does not count as a conflict.
+- The latest checkpoint is the one that was stored last, regardless of timestamps.
+- The writes of a LangGraph task belong to a checkpoint, but may be stored before that checkpoint. So each record has a `mark`:
+  the highest checkpoint id that this or any earlier record refers to. To find all writes of a checkpoint, a reader scans
+  backwards until `mark` is below that checkpoint's id.
+- A large channel value is stored outside its checkpoint, in the same record. The checkpoint has a `Reference` to the value. A
+  later checkpoint may refer to the same copy. A reference names the record that has the bytes, never another reference.
+- A record with references has format 2. Any other record has format 1, in which an entry has no fields after `parent`.
+- LangGraph yields an interrupt before storing it, so the resuming graph run may start to write before the interrupt is stored.
+  An interrupt changes no state, so this race does not count as a conflict.
 
-Decides which channel values (fields of the graph's state) a LangGraph checkpoint stores.
+A checkpoint can *share* a channel value (a field of the graph's state), which means that it refers to its parent checkpoint's
+copy.
 
-A checkpoint can instead *share* a value, which means that it refers to its parent checkpoint's copy. Rules:
-
-1. Small values are always stored in the checkpoint.
-2. A large value is shared if its bytes are unchanged. Channel versions do not show this reliably: a node may return an equal
-   value, or change a value in place. So versions are compared only if the serializer is not deterministic, as with encryption.
-3. A shared value is older than the checkpoints that refer to it, and retention deletes it first. So a value is stored again
-   when its age reaches a small fraction of the retention period, and whenever it is found to be trimmed. Under a retention rule
-   that keeps only the last messages, nothing is shared.
+- Small values are always stored in the checkpoint.
+- A large value is shared if its bytes are unchanged. Channel versions do not show this reliably: a node may return an equal
+  value, or change a value in place. So versions are compared only if the serializer is not deterministic, as with encryption.
+- A shared value is older than the checkpoints that refer to it, and retention deletes it first. So a value is stored again when
+  its age reaches a small fraction of the retention period, and whenever it is found to be trimmed. Under a retention rule that
+  keeps only the last messages, nothing is shared.
 """
 
 import hashlib
@@ -38,7 +37,7 @@ from trilogue.client import Client, ConflictingRetry
 from trilogue.durable.agents.threads import RecordSpan, Thread, ThreadRecord, View
 
 INTERRUPT, RESUME = "__interrupt__", "__resume__"  # These are LangGraph's names of the two channels.
-FORMAT_1_FIELDS = 6  # The fields of a `CheckpointEntry` up to `parent` (rule 4).
+FORMAT_1_FIELDS = 6  # The fields of a `CheckpointEntry` up to `parent`.
 INLINE_BYTES_MAX = 1024
 CACHED_CHECKPOINTS_MAX = 4096
 SHARE_S_MAX = 24 * 3600.0  # Older values are stored again even without retention, because an operator may enable it later.
@@ -85,7 +84,7 @@ def _row_of(entry: CheckpointEntry) -> tuple[Any, ...]:
 
 
 async def append_for_run(thread: Thread, entry: CheckpointEntry, view: View | None, mark: str) -> RecordSpan | None:
-    """Store a graph run's entry, even if it races with an interrupt (rule 5).
+    """Store a graph run's entry, even if it races with an interrupt.
 
     Return None, and store nothing, if the entry is an interrupt that was already resumed.
     """
@@ -123,7 +122,6 @@ def _written_channels(entry: CheckpointEntry) -> set[str]:
 
 
 def entries_of(record: ThreadRecord) -> list[CheckpointEntry]:
-    """Decode a record."""
     entries = []
     for row in record.value:
         references, values = row[FORMAT_1_FIELDS:] or ({}, ())

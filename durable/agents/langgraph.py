@@ -4,11 +4,10 @@ To detect concurrent graph runs on one thread, each run has its own id. A graph 
 into the run's config. The `View` holds the run's id and the last message number that the run has read. LangGraph passes the
 config on to all writes of the graph run, and to its subgraphs.
 
-Lets a read of a LangGraph thread wait for this process's pending writes to that thread.
-
 LangGraph yields an interrupt while the graph run's writes are still queued, and passes checkpoints to the saver one at a time.
 If a new graph run read the thread before those writes were stored, it would miss the interrupt and then conflict with the
-writes. All savers of the process share this module's state, because programs often create one saver per request.
+writes. So a read waits for this process's pending writes to its thread. All savers of the process share this module's state,
+because programs often create one saver per request.
 """
 
 import asyncio

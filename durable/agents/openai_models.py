@@ -3,16 +3,16 @@
 Events cannot be taken back, so text is *held* while a guardrail may block it. If that lasts until the response is complete, its
 record has `is_held`, and the run emits the text outside of the step, once the guardrails have passed.
 
-A response is recorded as JSON data, so that it can be loaded by other versions of the SDK, and may have unknown fields.
-The record may also have `failures`, the usage of the SDK's failed tries before it, and a run's first has the run's `setup`.
+A response is recorded as JSON data, so that it can be loaded by other versions of the SDK, and may have unknown fields. The
+record may also have `failures`, the usage of the SDK's failed tries before it, and a run's first has the run's `setup`.
 
-Streams a model's response, with the outcome that the whole response of the SDK's `Runner.run` would have. Rules:
+A streamed response has the outcome that the whole response of the SDK's `Runner.run` would have:
 
-1. A response counts only if its stream says that it is complete.
-2. OpenAI's client repeats a request whose whole response breaks off, but never a stream. So a broken stream is requested again
-   here, as long as that client's `max_retries` allows it. The SDK sets that to zero for requests that are unsafe to repeat.
-3. If a stream ends early or with an error, the next request is for the whole response, because the server's streams may all
-   end like that. The same holds if the model or its server refuses to stream.
+- A response counts only if its stream says that it is complete.
+- OpenAI's client repeats a request whose whole response breaks off, but never a stream. So a broken stream is requested again
+  here, as long as that client's `max_retries` allows it. The SDK sets that to zero for requests that are unsafe to repeat.
+- If a stream ends early or with an error, the next request is for the whole response, because the server's streams may all end
+  like that. The same holds if the model or its server refuses to stream.
 
 The SDK's events show neither the client nor how a Chat Completions stream has ended, so two functions of those libraries are
 wrapped. That also reaches models within other models, and changes nothing outside of `StreamedCall`.
@@ -123,8 +123,6 @@ def emit_whole(response: ModelResponse, emit: Callable[[str], None]) -> None:
 
 
 class _Stream:
-    """Collects the events of one response."""
-
     def __init__(self, emit: Callable[[str], None], settings: ModelSettings) -> None:
         self.has_begun = False
         self.requests = 1  # How many OpenAI's client has made to open the stream.
@@ -329,8 +327,6 @@ class StepModel(Model):
 
 
 class StepProvider(ModelProvider):
-    """Provides the models of `provider` as `StepModel`."""
-
     def __init__(self, provider: ModelProvider) -> None:
         self._provider = provider
 

@@ -3,14 +3,12 @@
 The SDK's own loop runs, on copies of the agents whose models, tools and guardrails are durable. Tools start nested runs through
 the SDK's default runner, so that is replaced with one that does the same for them, and passes all other runs on unchanged.
 
-Describes a run of the OpenAI Agents SDK in texts that are equal in all attempts, so that ``runs`` can recognize it.
+A run is described in texts that are equal in all attempts, so that ``runs`` can recognize it. For its tools and guardrails:
 
-Makes the calls of an OpenAI Agents SDK agent's tools and guardrails durable, in copies of those objects. Rules:
-
-1. A call is a step, unless its function has `with_context` or is another agent. Those run as the handler's own code.
-2. If the SDK reports a tool's failure to the model, that failure is the step's result. Any other failure leaves the step to the
-   handler's retry policy.
-3. A `UsageError` is a mistake in the program, so it ends the run, and the model never sees it.
+- A call is a step, unless its function has `with_context` or is another agent. Those run as the handler's own code.
+- If the SDK reports a tool's failure to the model, that failure is the step's result. Any other failure leaves the step to the
+  handler's retry policy.
+- A `UsageError` is a mistake in the program, so it ends the run, and the model never sees it.
 """
 
 import asyncio
@@ -211,7 +209,6 @@ def _storable(value: object) -> object:
 
 
 def durable_guardrails[Guardrail](guardrails: list[Guardrail] | None, kind: str) -> list[Guardrail]:
-    """Return copies of an agent's, a run's or a tool's guardrails."""
     return [_durable_guardrail(one, kind) for one in guardrails or ()]
 
 
@@ -248,7 +245,6 @@ def _durable_guardrail(guardrail: Any, kind: str) -> Any:
 async def run(
     ctx: Context, agent: Agent[Any], input: Any, name: str | None, streams: bool, options: dict[str, Any]
 ) -> RunResult:
-    """Implement `run_agent`."""
     if not isinstance(agent, Agent):
         raise UsageError(f"run_agent takes a Context and then an Agent, not {type(agent).__name__}")
     if not isinstance(runner := get_default_agent_runner(), _DurableRunner):

@@ -1,9 +1,8 @@
 """A durable agent run, as its model, its tools and its guardrails see it. This module does not import the SDK.
 
-Gives each agent run of a handler an id that is equal in all attempts, and that ends the names of its steps.
-
-A run finds its recorded id as a call finds its record (``replay.matching``). Its arguments are its agent's name and its input.
-Its instructions, its context and its *setup*, such as its model and its tools, may change. They only tell equal runs apart.
+Each run has an id that is equal in all attempts, and that ends the names of its steps. A run finds its recorded id as a call
+finds its record (``replay.matching``). Its arguments are its agent's name and its input. Its instructions, its context and its
+*setup*, such as its model and its tools, may change. They only tell equal runs apart.
 
 A run takes an id only at its first step or guardrail. So a run that raises before that leaves the other runs' records alone.
 """
@@ -41,7 +40,6 @@ _TARGET: Final = "an agent's run"
 
 
 def digest(*parts: object) -> str:
-    """Return 16 hexadecimal digits that identify the parts."""
     return blake2b(repr(parts).encode(), digest_size=8).hexdigest()
 
 
@@ -55,7 +53,6 @@ class RunId(NamedTuple):
         return f"{self.inputs}-{self.turn}"
 
     def step_name(self, label: str) -> str:
-        """Return the name of the run's step with this label."""
         if len(label) > LABEL_CHARACTERS_MAX:
             label = label[:LABEL_CHARACTERS_MAX] + digest(label)
         return f"{label} [{self}]"
@@ -101,8 +98,6 @@ class RunClaim:
 
 
 class RunIds:
-    """The ids of one attempt's runs."""
-
     def __init__(self, attempt: Attempt) -> None:
         self.attempt = attempt
         self._ids: set[RunId] = set()
@@ -128,7 +123,6 @@ class RunIds:
         return Record(_as_call(id, traits), keys, subject=first_request, is_comparable=bool(traits.keys or traits.agent))
 
     def claim(self, branch: bytes, inputs: RunInputs, name: str | None) -> RunClaim:
-        """Note that a run begins."""
         series = digest(branch, inputs.prompt) if name is None else digest(name.encode(errors="surrogatepass"), name)
         self._counts[series] += 1
         unnamed = digest(inputs.prompt, inputs.details)
@@ -141,7 +135,6 @@ class RunIds:
         return RunClaim(self, own, traits, Wanted(_as_call(own, traits), [*keys, *stored]), digest(inputs.setup))
 
     def take(self, claim: RunClaim) -> RunId:
-        """Return the id of a run that has looked for its record."""
         if claim.taken is None and claim.wanted.record is not None:
             claim.taken = _id_in(claim.wanted.record.subject)
         if claim.taken is None:
@@ -191,8 +184,6 @@ def step(ctx: Context, name: str, work: OwnWork, retry: RetryPolicy | None = Non
 
 @dataclass(eq=False)
 class AgentRun:
-    """One call of the SDK's `Runner`."""
-
     ctx: Context
     claim: RunClaim
     streams: bool
@@ -207,7 +198,6 @@ class AgentRun:
 
     @classmethod
     def begin(cls, ctx: Context, inputs: RunInputs, name: str | None, *, streams: bool) -> AgentRun:
-        """Begin a run in the running branch."""
         if isinstance(ctx, _PartContext):
             ctx = ctx._part.run.ctx
         steps = ctx._call.steps()
@@ -251,7 +241,6 @@ class RunPart(NamedTuple):
 
     @contextmanager
     def entered(self) -> Iterator[None]:
-        """Make this the current part."""
         token = _part.set(self)
         try:
             yield
@@ -338,5 +327,4 @@ def _context_of(name: str) -> Context:
 
 
 def takes_context(function: object) -> bool:
-    """Return whether the function has `with_context`."""
     return getattr(function, _TAKES_CONTEXT, False) is True

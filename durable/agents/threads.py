@@ -1,22 +1,22 @@
 """An agent's conversation thread, which is a list of records in one session.
 
-Records can have any size. They are written with `Client.write`, and read newest first. Rules:
+Records can have any size. They are written with `Client.write`, and read newest first.
 
-1. A *writer* is one agent run or SDK session. A writer may append in two cases: the thread is unchanged since the writer read
-   it, or the thread ends with the writer's own message.
-2. A record consists of one or more consecutive messages. It takes effect when its last message is stored.
-3. A record may replace all earlier records. The earlier records are then trimmed. Readers stop at the replacing record, so they
-   ignore the earlier records even if a crash prevents the trim.
-4. A message's body is the msgpack array `[format, *RecordPart]`, with the lowest format version that can hold the record.
-   Messages whose sender is not `SENDER` are ignored.
-5. A record's id begins with its `AppendKey`, if it has one. The rest is random, because an attempt may leave some of its parts.
+- A *writer* is one agent run or SDK session. A writer may append in two cases: the thread is unchanged since the writer read
+  it, or the thread ends with the writer's own message.
+- A record consists of one or more consecutive messages. It takes effect when its last message is stored.
+- A record may replace all earlier records. The earlier records are then trimmed. Readers stop at the replacing record, so they
+  ignore the earlier records even if a crash prevents the trim.
+- A message's body is the msgpack array `[format, *RecordPart]`, with the lowest format version that can hold the record.
+  Messages whose sender is not `SENDER` are ignored.
+- A record's id begins with its `AppendKey`, if it has one. The rest is random, because an attempt may leave some of its parts.
 
-Reads and writes a `Thread`. In a handler's own code, these are steps. Rules:
+In a handler's own code, reads and writes are steps:
 
-1. A read records only where the thread ended, and a replay reads up to there. If that is trimmed, it gets the current records.
-2. An append has a key, so it is stored once even if its step is repeated.
-3. A recorded read cannot be brought up to date. So after the handler has failed, its next attempt appends behind other writers.
-4. A replay need not reach the reads and the replacing appends, because the SDK skips a compaction after a recorded response.
+- A read records only where the thread ended, and a replay reads up to there. If that is trimmed, it gets the current records.
+- An append has a key, so it is stored once even if its step is repeated.
+- A recorded read cannot be brought up to date. So after the handler has failed, its next attempt appends behind other writers.
+- A replay need not reach the reads and the replacing appends, because the SDK skips a compaction after a recorded response.
 """
 
 import asyncio
@@ -49,7 +49,7 @@ type Take[T] = Callable[[AsyncIterator[ThreadRecord]], Awaitable[T]]
 
 
 class View(NamedTuple):
-    """What an agent run has seen of a thread. An append uses it to detect conflicts (rule 1).
+    """What an agent run has seen of a thread. An append uses it to detect conflicts.
 
     `writer` is the run's id, and `n` is the last message number that the run has read. With `n=None` no append conflicts.
     """
@@ -166,7 +166,7 @@ class Thread:
         version: int = 1,
         key: AppendKey | None = None,
     ) -> ThreadRecord:
-        """Store a record, or raise `ConflictingRetry` (rule 1). Without a `view`, append as the previous record's writer."""
+        """Store a record, or raise `ConflictingRetry`. Without a `view`, append as the previous record's writer."""
         data = msgpack.packb(value)
         pieces = [data[at : at + PART_BYTES_MAX] for at in range(0, len(data), PART_BYTES_MAX)]
         async with self._write_lock:
@@ -277,7 +277,6 @@ class Thread:
 
 
 def new_id() -> str:
-    """Return a random id, which identifies a record or an agent run (`View.writer`)."""
     return secrets.token_hex(8)
 
 
@@ -301,8 +300,6 @@ _progress: Final = WeakKeyDictionary[Steps, dict[str, _Progress]]()
 
 
 class SteppedThread:
-    """A thread that can be used in any event loop."""
-
     def __init__(self, client: Client | SyncClient, session: str) -> None:
         self._client = client
         self._session = session

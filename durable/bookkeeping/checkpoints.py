@@ -1,12 +1,12 @@
-"""A group's checkpoint in a partition. All workers that divide the partition (``delivery.shares``) write it. Pure. Rules:
+"""A group's checkpoint in a partition. All workers that divide the partition (``delivery.shares``) write it. Pure.
 
-1. Each *part* of a checkpoint has the progress of some shares. A checkpoint without parts counts as one part for all shares.
-2. A worker replaces the parts and the busy sessions of its own shares, and copies the others from the preceding checkpoint.
-3. It may do so only if no other worker has written a part for these shares since it resumed from them. That worker may have
-   fired alarms which are now trimmed, so only its list of busy sessions still leads to their work.
-4. The checkpoint's own fields hold for all shares.
-5. A busy session may have a *bookmark* instead of an entry: an alarm for the start of the checkpoint's span. A worker
-   fires that span's alarms when it resumes.
+- Each *part* of a checkpoint has the progress of some shares. A checkpoint without parts counts as one part for all shares.
+- A worker replaces the parts and the busy sessions of its own shares, and copies the others from the preceding checkpoint.
+- It may do so only if no other worker has written a part for these shares since it resumed from them. That worker may have
+  fired alarms which are now trimmed, so only its list of busy sessions still leads to their work.
+- The checkpoint's own fields hold for all shares.
+- A busy session may have a *bookmark* instead of an entry: an alarm for the start of the checkpoint's span. A worker fires that
+  span's alarms when it resumes.
 """
 
 from collections.abc import Mapping, Sequence
@@ -60,7 +60,7 @@ class Checkpoint(NamedTuple):
         return [part for part in self.parts or [whole] if unpack_shares(part.shares) & shares]
 
     def merged(self, own: Checkpoint, shares: int, number: int) -> Checkpoint:
-        """Return the successor of this checkpoint, which has `number`, with the progress `own` for these shares (rule 2)."""
+        """Return the successor of this checkpoint, which has `number`, with the progress `own` for these shares."""
         others = ALL_SHARES & ~shares
         parts = [
             *(

@@ -1,22 +1,22 @@
-"""Bounds the space of failed calls (``commits.failures``), by *evicting* the oldest of a list. Rules:
+"""Bounds the space of failed calls (``commits.failures``), by *evicting* the oldest of a list.
 
-1. Each list has its own bound, and a share of the partition's ``failure_eviction``. It always keeps its newest failure.
-2. A trim removes the beginning of a session. So an actor loses its earlier failures on the same shelf with an evicted one.
-3. The work goes first, then the notes, and then the list's entries, so that the next eviction completes an interrupted one.
-4. Eviction stops at a recent entry whose note may still be published, because nothing else would lead to that note.
-5. A chain that began with a refusal loses that refusal before its later notes. A continuation would otherwise start from it.
-6. Besides the regular review, each worker checks a list whenever it has added a `CHECKS_PER_BOUND`th of a bound.
-7. Eviction only trims, so it works on a full disk. The errors that were still open are recorded afterwards
-   (``commit_io.kept_failures``).
+- Each list has its own bound, and a share of the partition's budget. It always keeps its newest failure.
+- A trim removes the beginning of a session. So an actor loses its earlier failures on the same shelf with an evicted one.
+- The work goes first, then the notes, and then the list's entries, so that the next eviction completes an interrupted one.
+- Eviction stops at a recent entry whose note may still be published, because nothing else would lead to that note.
+- A chain that began with a refusal loses that refusal before its later notes. A continuation would otherwise start from it.
+- Besides the regular review, each worker checks a list whenever it has added a `CHECKS_PER_BOUND`th of a bound.
+- Eviction only trims, so it works on a full disk. The errors that were still open are recorded afterwards
+  (``commit_io.kept_failures``).
 
-Finds the failed calls that do not fit a partition's size limit (`--keep-bytes`). ``failure_eviction`` drops them. Rules:
+A partition's size limit (`--keep-bytes`) evicts failures too:
 
-1. The failed calls of all groups have one *budget*, which is half of the limit. That is the share of the copies in the newest
-   bytes of a log in which every call fails.
-2. Errors come first, and refusals get the rest. The lists of a shelf share their room evenly, and a list that needs less leaves
-   the remainder to the others. So a flood of one kind takes only from itself, and from lists that are as large.
-3. A failure counts while its note exists, or may yet be written. So what was erased or discarded takes no room from others.
-4. The lists are cut to `KEPT_EIGHTHS` of the budget, so that the next failures do not cause another pass over all of them.
+- The failed calls of all groups have one *budget*, which is half of the limit. That is the share of the copies in the newest
+  bytes of a log in which every call fails.
+- Errors come first, and refusals get the rest. The lists of a shelf share their room evenly, and a list that needs less leaves
+  the remainder to the others. So a flood of one kind takes only from itself, and from lists that are as large.
+- A failure counts while its note exists, or may yet be written. So what was erased or discarded takes no room from others.
+- The lists are cut to `KEPT_EIGHTHS` of the budget, so that the next failures do not cause another pass over all of them.
 """
 
 import asyncio
@@ -96,12 +96,12 @@ class _List(NamedTuple):
 
 
 async def budget_bytes(access: PartitionAccess) -> int:
-    """Return the budget of rule 1, or 0 if there is no limit."""
+    """Return the *budget* of the failed calls, or 0 if there is no limit."""
     return (policy_in(await access.links.ask(access.log, dict, wire.Status())).keep_bytes + 1) // 2
 
 
 def even_share(sizes: Sequence[int], room: int) -> int:
-    """Return the most that each may keep, so that all fit into `room` (rule 2)."""
+    """Return the most that each may keep, so that all fit into `room`."""
     for at, size in enumerate(sorted(sizes)):
         if size > (share := room // (len(sizes) - at)):
             return share
@@ -160,7 +160,7 @@ def _last_beyond(entries: Sequence[ListEntry], share: int) -> int:
 
 
 async def _kept_entries(access: PartitionAccess, listed: _List) -> list[ListEntry]:
-    """Apply rule 3."""
+    """Count only the failures whose notes exist, or may yet be written."""
     names, (name, first_seq, last_seq) = listed
     entries = [
         one for one in await entries_in(access, SeqRange(name, first_seq - 1, last_seq)) if names.has(one.failure.session)
@@ -205,17 +205,15 @@ class _Partition:
 
 
 class FloodGuard:
-    """Evicts failures for one worker, one list at a time."""
-
     def __init__(self, warn: Warn) -> None:
         self._warn = warn
         self._growths = BoundedCache[str, _Growth](COUNTED_LISTS_MAX)
         self._partitions: defaultdict[int, _Partition] = defaultdict(_Partition)
-        self._unrecorded = 0  # The dropped errors of rule 7.
+        self._unrecorded = 0  # The evicted errors that were still open.
         self._evicting = asyncio.Lock()
 
     async def added(self, access: PartitionAccess, names: GroupSessionNames, shelf: Shelf, entry: ListedFailure) -> None:
-        """Count a new entry (rule 6). While a check is due, all that add to it wait, so that no flood outruns the eviction."""
+        """Count a new entry. While a check is due, all that add to it wait, so that no flood outruns the eviction."""
         name, partition = entry.list_name(names, shelf), self._partitions[access.log]
         self._growths.put(name, growth := self._growths.get(name, _Growth()))
         growth.failures += 1
@@ -236,7 +234,6 @@ class FloodGuard:
             logger.info("failed calls will be evicted later: %s", error)
 
     async def bound_lists(self, access: PartitionAccess, names: GroupSessionNames) -> None:
-        """Apply the bounds of each of the group's lists in one partition."""
         async with self._evicting:
             for shelf in Shelf:
                 await self._evict_under(access, names, shelf, all_lists(names, shelf))
@@ -247,7 +244,7 @@ class FloodGuard:
             await self._fit_budget(access, names)
 
     async def record(self, access: PartitionAccess, names: GroupSessionNames) -> None:
-        """Apply rule 7."""
+        """Record the evicted errors that were still open."""
         calls, self._unrecorded = self._unrecorded, 0
         try:
             if calls:
@@ -296,7 +293,7 @@ class FloodGuard:
 
 
 async def _last_excess(access: PartitionAccess, shelf: Shelf, bounds: SessionBounds) -> int:
-    """Return the seq up to which a list exceeds its bounds (rule 1)."""
+    """Return the seq up to which a list exceeds its bounds."""
     name, first_seq, last_seq = bounds
     failures_max, room_bytes = _bounds_of(shelf, access.limits)
     after = max(first_seq - 1, last_seq - failures_max)
@@ -309,7 +306,7 @@ async def _last_excess(access: PartitionAccess, shelf: Shelf, bounds: SessionBou
 
 
 async def _published(access: PartitionAccess, names: GroupSessionNames, entries: Sequence[ListEntry]) -> list[ListEntry]:
-    """Return the first entries, as far as rule 4 allows."""
+    """Return the entries before the first recent one whose note may still be published."""
     since_us = await log_time_us(access, names) - PUBLISHED_WITHIN_US
     recent = [*{one.failure.session for one in entries if one.stored_at_us > since_us and names.has(one.failure.session)}]
     progress: dict[str, tuple[int, FailureNote | None]] = {}
@@ -349,7 +346,7 @@ async def _drop(access: PartitionAccess, names: GroupSessionNames, shelf: Shelf,
 
 
 async def _drop_upto(access: PartitionAccess, names: GroupSessionNames, shelf: Shelf, ends: Mapping[str, _End]) -> int:
-    """Trim these actors' work and notes on one shelf (rules 2, 3 and 5)."""
+    """Trim these actors' work and notes on one shelf."""
     works: dict[str, int] = {}
     notes: dict[str, int] = {}
     origins: dict[str, _End] = {}

@@ -1,14 +1,12 @@
-"""Frees the space of failed calls (``commits.failures``). It only trims, so it also works on a full disk. Rules:
+"""Frees the space of failed calls (``commits.failures``). It only trims, so it also works on a full disk.
 
-1. Notes, work and lists *expire* by the log time of their messages. So does work whose commit was never written.
-2. The worker with share 0 of a partition reviews it regularly, and also applies ``failure_eviction`` and
-   ``failure_review``. Without failures, that costs five requests. It checks the size limit more often, because an
-   operator may set one on a full disk.
-3. Nothing of an actor expires while a resumed call waits for its turn there, unless only a digest of its name is known.
-4. If an unattended failure expires whose call has begun work, or was only started, that is logged and recorded
-   (``commit_io.kept_failures``).
-
-Finds the failed calls whose messages were removed over HTTP or with a restricted token (``commit_io.erased_failures``).
+- Notes, work and lists *expire* by the log time of their messages. So does work whose commit was never written.
+- The worker with share 0 of a partition reviews it regularly, applies ``failure_eviction``, and erases the calls whose messages
+  were removed over HTTP or with a restricted token (``commit_io.erased_failures``). Without failures, that costs five requests.
+  It checks the size limit more often, because an operator may set one on a full disk.
+- Nothing of an actor expires while a resumed call waits for its turn there, unless only a digest of its name is known.
+- If an unattended failure expires whose call has begun work, or was only started, that is logged and recorded
+  (``commit_io.kept_failures``).
 """
 
 import logging
@@ -39,7 +37,6 @@ PAGE_ENTRIES: Final = 1_000
 async def review_failures(
     access: PartitionAccess, names: GroupSessionNames, ages: Mapping[Shelf, timedelta] = EXPIRY_AGES
 ) -> None:
-    """Review the failed calls of a group's actors in one partition."""
     for prefix in all_kept(names), all_lists(names):
         async with aclosing(access.with_messages(prefix, PAGE_SESSIONS)) as pages:
             async for page in pages:
@@ -87,7 +84,7 @@ async def _unattended_before(access: PartitionAccess, names: GroupSessionNames, 
 
 
 async def _awaiting_continuations(access: PartitionAccess, names: GroupSessionNames, sessions: set[str]) -> set[str]:
-    """Return the actors that have yet to reach a resumed call (rule 3)."""
+    """Return the actors that have yet to reach a resumed call."""
     heads, commits = await access.heads(sessions), await commits_of(access, names, [*sessions])
     cursors = {session: commit.cursor for session, commit in commits.items() if commit.cursor < heads[session]}
     actors = [*map(ActorFailures, cursors)]

@@ -1,13 +1,13 @@
-"""Keeps the outcomes that actors and handlers await, however long they take to fetch them. Rules:
+"""Keeps the outcomes that actors and handlers await, however long they take to fetch them.
 
-1. Retention deletes archived results. So a commit that archives such outcomes also copies them to the actor's session of *kept
-   outcomes*, which never expires. Each message there is a list of `KeptOutcome`.
-2. A caller looks there only if the SessionActor has no result for its call.
-3. A worker of the called actor regularly *releases* the copies whose callers have finished the event that made the call. That
-   is certain once a caller has no unfinished event, or another one than at an earlier review.
-4. A review appends the remaining copies again before it trims, so that a parked caller holds only its own outcomes.
-5. A caller's kept failure holds the outcomes that its journal lacks, until it expires or its chain is settled.
-6. The outcome that settles a child's chain is kept too, for each earlier seq of that chain (`of_chain`).
+- Retention deletes archived results. So a commit that archives such outcomes also copies them to the actor's session of *kept
+  outcomes*, which never expires. Each message there is a list of `KeptOutcome`.
+- A caller looks there only if the SessionActor has no result for its call.
+- A worker of the called actor regularly *releases* the copies whose callers have finished the event that made the call. That is
+  certain once a caller has no unfinished event, or another one than at an earlier review.
+- A review appends the remaining copies again before it trims, so that a parked caller holds only its own outcomes.
+- A caller's kept failure holds the outcomes that its journal lacks, until it expires or its chain is settled.
+- The outcome that settles a child's chain is kept too, for each earlier seq of that chain (`of_chain`).
 """
 
 from collections.abc import AsyncGenerator, Callable, Collection
@@ -42,12 +42,11 @@ class KeptOutcome(NamedTuple):
 
 
 def of_chain(seq: int) -> int:
-    """Return what stands for the seq under rule 6. The seq itself has its own error."""
+    """Return the key under which an earlier seq of a chain has the chain's outcome. The seq itself has its own error."""
     return -seq
 
 
 async def find_kept(access: PartitionAccess, names: GroupSessionNames, session: str, seqs: Collection[int]) -> dict[int, bytes]:
-    """Return those outcomes of these calls that are kept (rule 2)."""
     name, after = names.kept_outcomes(session), 0
     found: dict[int, bytes] = {}
     # A concurrent review may move an outcome beyond the head.
@@ -60,7 +59,7 @@ async def find_kept(access: PartitionAccess, names: GroupSessionNames, session: 
 
 
 class _FailedCallers:
-    """Applies rule 5 during one review."""
+    """Finds the outcomes that the callers' kept failures hold, during one review."""
 
     def __init__(self, access: PartitionAccess, names: GroupSessionNames, awaited_calls: AwaitedCalls) -> None:
         self._access = access
@@ -103,7 +102,6 @@ class _FailedCallers:
 
 
 async def release_kept(access: PartitionAccess, names: GroupSessionNames, awaited_calls: AwaitedCalls) -> None:
-    """Review the kept outcomes of a group's actors in one partition (rules 3 to 5)."""
     failed = _FailedCallers(access, names, awaited_calls)
     async with aclosing(access.named(names.all_kept_outcomes)) as sessions:
         async for name, first_seq, last_seq in sessions:

@@ -61,15 +61,12 @@ async def commits_of(access: PartitionAccess, names: GroupSessionNames, sessions
 async def each_commit(
     access: PartitionAccess, names: GroupSessionNames, sessions: Iterable[str]
 ) -> AsyncGenerator[tuple[str, HandlerCommit]]:
-    """Yield the items of `commits_of` for any number of sessions."""
     for page in batched(sessions, PAGE_SESSIONS, strict=False):
         for item in (await commits_of(access, names, page)).items():
             yield item
 
 
 class SessionList(NamedTuple):
-    """The list in the internal session `name`."""
-
     access: PartitionAccess
     names: GroupSessionNames
     name: str
@@ -207,8 +204,6 @@ async def _retried(parked: Parked, newest: NumberedCommit) -> HandlerCommit | No
 
 
 class SuspendedList:
-    """One worker's writes to the list."""
-
     def __init__(self, access: PartitionAccess, names: GroupSessionNames) -> None:
         self._access = access
         self._names = names
@@ -279,7 +274,6 @@ class SuspendedList:
 
 
 async def _completeness(access: PartitionAccess, names: GroupSessionNames) -> tuple[Checkpoint, bool]:
-    """Return the newest checkpoint, and whether the list is complete."""
     (_, body), (_, scan) = await access.newest([names.checkpoints, names.scans])
     checkpoint = checkpoint_of(body, 0)
     return checkpoint, checkpoint.listed_since == ALWAYS_LISTED or scan == pack(checkpoint.listed_since)

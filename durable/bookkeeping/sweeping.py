@@ -1,26 +1,26 @@
-"""Frees the chunks of a large state or step result whose commit was never written (``commits.chunked_log``). Rules:
+"""Frees what retention cannot judge: stray chunks, large values and call events. A worker of the group does this regularly.
 
-1. A log's next beginning frees such chunks anyway. So the sweeper trims only logs of which the newest commit lists nothing.
-2. That commit must be stored after the last chunk, so that the chunk's writer has lost its commit number.
-3. The session must have no message or step left, because a writer tries the next number if its commit was only amended. For
-   the same reason, the commit must have no signal, cancellation or due timer.
+**The chunks** of a large state or step result are freed if their commit was never written (``commits.chunked_log``).
 
-Regularly frees the large values of a group's actors in one partition (``commit_io.value_review``). Rules:
+- A log's next beginning frees such chunks anyway. So the sweeper trims only logs of which the newest commit lists nothing.
+- That commit must be stored after the last chunk, so that the chunk's writer has lost its commit number.
+- The session must have no message or step left, because a writer tries the next number if its commit was only amended. For the
+  same reason, the commit must have no signal, cancellation or due timer.
 
-1. While the group's classes have had no large value, a round is one small request.
-2. A value is reviewed only after it has been unchanged for `value_quiet_ms`, so that a writer is not interrupted. Pieces
-   without a note, which a killed writer has left, get `value_abandoned_ms`.
-3. The collector remembers the message that keeps each value, and reviews the value again once that message is trimmed. Other
-   changes, such as an erasure over HTTP, are noticed when it drops this memory, every `REMEMBER_S`.
-4. After a round that frees nothing, the pause grows with the number of values (`IDLE_VALUES_PER_S`).
+**The large values** of a group's actors are freed once nothing refers to them (``commit_io.value_review``).
 
-Trims the call events (``event_log``) that have expired. A worker of the actors' group does this regularly. Rules:
+- While the group's classes have had no large value, a round is one small request.
+- A value is reviewed only after it has been unchanged for `value_quiet_ms`, so that a writer is not interrupted. Pieces without
+  a note, which a killed writer has left, get `value_abandoned_ms`.
+- The collector remembers the message that keeps each value, and reviews the value again once that message is trimmed. Other
+  changes, such as an erasure over HTTP, are noticed when it drops this memory, every `REMEMBER_S`.
+- After a round that frees nothing, the pause grows with the number of values (`IDLE_VALUES_PER_S`).
 
-1. Retention itself never removes events, because it cannot know whether their call is unfinished.
-2. A call's events expire once retention has removed its message, and it has ended `key_honoured_ms` ago, like a result.
-3. That it ended so long ago shows in a later record of that age, or in the age of the actor's newest commit.
+**Call events** (``commits.event_log``) are trimmed once they have expired.
 
-Trims many internal sessions, such as the commits of a removed group.
+- Retention itself never removes events, because it cannot know whether their call is unfinished.
+- A call's events expire once retention has removed its message, and it has ended `key_honoured_ms` ago, like a result.
+- That it ended so long ago shows in a later record of that age, or in the age of the actor's newest commit.
 """
 
 import asyncio
@@ -95,8 +95,6 @@ async def _run_at(access: PartitionAccess, session: str, seq: int) -> Run | None
 
 
 class ValueCollector:
-    """The collector of one partition."""
-
     def __init__(self, access: PartitionAccess, group: str, classes: Collection[str]) -> None:
         self.interval_s = access.limits.values_collect_ms / 1000
         self._access = access
@@ -130,7 +128,7 @@ class ValueCollector:
         return freed
 
     async def _due(self, page: list[SessionBounds]) -> list[SessionBounds]:
-        """Apply rules 2 and 3."""
+        """Review the values that are quiet, and that no remembered message keeps."""
         history = self._access.history
         known = {name: self._referrers[name] for name, _, _ in page if name in self._referrers}
         positions = await history.seek((one.session for one in known.values()), timedelta(0))
@@ -152,7 +150,6 @@ class ValueCollector:
 
 
 async def expire_events(access: PartitionAccess, names: GroupSessionNames) -> None:
-    """Review the events of a group's actors in one partition."""
     rules, keep_s, keep_bytes = policy_in(await access.links.ask(access.log, dict, wire.Status()))
     if not keep_s and not keep_bytes and all(rule.is_forever for rule in rules):
         return
@@ -171,7 +168,7 @@ async def _actor_of(access: PartitionAccess, name: str, head: int) -> str:
 
 
 async def _review(access: PartitionAccess, names: GroupSessionNames, actors: dict[str, str]) -> None:
-    """Apply rules 2 and 3. `actors` maps sessions of events to their actors."""
+    """Trim the expired events. `actors` maps sessions of events to their actors."""
     history, age = access.history, timedelta(milliseconds=access.limits.key_honoured_ms)
     young = await history.seek([*actors, *actors.values()], age)
     for name, actor in actors.items():
@@ -189,7 +186,6 @@ async def _review(access: PartitionAccess, names: GroupSessionNames, actors: dic
 
 
 async def trim_each(access: PartitionAccess, firsts: Mapping[str, int]) -> None:
-    """Trim each of these sessions before its seq."""
     for trims in batched([*firsts.items()], access.limits.trims_at_once_max, strict=False):
         await asyncio.gather(*(access.history.trim(*one) for one in trims))
 

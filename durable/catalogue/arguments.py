@@ -1,15 +1,15 @@
-"""Checks a call's JSON arguments against the catalogue, and encodes them for its message. Pure. Rules:
+"""Checks a call's JSON arguments against the catalogue, and encodes them for its message. Pure.
 
-1. ``schema_check`` checks the structure. pydantic checks formats, patterns, and scalars that have the keyword `SCALAR`. So
-   arguments that pass here also pass in the worker, unless a user-defined validator rejects them. Those validators run only in
-   the worker.
-2. The encoding is canonical, so a repeated call with equal JSON has an equal body.
-3. pydantic reads a JSON number with a fraction or an exponent as a float. Where that would change a `Decimal` or an `int`, the
-   number is rewritten as a string or as an integer.
-4. With `must_be_quick`, the time is linear in the size of the arguments. Where it might not be, `MayBeSlow` is raised.
-5. If a method's arguments have gained fields since it was first published, a worker may still lack them. The declared fields
-   are then marked (``values.json_marks``), so that such a worker refuses them.
-6. A value whose schema is `writeOnly` is marked as a secret (``values.value_format``).
+- ``schema_check`` checks the structure. pydantic checks formats, patterns, and scalars that have the keyword `SCALAR`. So
+  arguments that pass here also pass in the worker, unless a user-defined validator rejects them. Those validators run only in
+  the worker.
+- The encoding is canonical, so a repeated call with equal JSON has an equal body.
+- pydantic reads a JSON number with a fraction or an exponent as a float. Where that would change a `Decimal` or an `int`, the
+  number is rewritten as a string or as an integer.
+- With `must_be_quick`, the time is linear in the size of the arguments. Where it might not be, `MayBeSlow` is raised.
+- If a method's arguments have gained fields since it was first published, a worker may still lack them. The declared fields are
+  then marked (``values.json_marks``), so that such a worker refuses them.
+- A value whose schema is `writeOnly` is marked as a secret (``values.value_format``).
 """
 
 import contextlib
@@ -92,8 +92,6 @@ def _signature(described: ClassDescription, method: str) -> str:
 
 
 class _Check:
-    """The validation of one argument."""
-
     def __init__(self, described: ClassDescription, method: str, name: str, must_be_quick: bool) -> None:
         self._label = f"{described.name}.{method}: {name}"
         self._schema = described.methods[method].parameters[name]
@@ -152,7 +150,7 @@ class _Check:
             return False
         return True
 
-    # ------------------------------------------------------------------ encoding valid values (rules 2, 3, 5 and 6)
+    # ------------------------------------------------------------------ encoding valid values
 
     def _texts(self, schema: Any, values: Column) -> list[str]:
         texts = texts_by_kind(values, partial(self._column_texts, schema))

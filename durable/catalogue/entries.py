@@ -122,13 +122,11 @@ class ClassDescription(NamedTuple):
 
 
 def owner_of(entry: list[Any]) -> str:
-    """Return the group of a catalogue entry."""
     group, *_ = entry
     return str(group)
 
 
 def generation_of(entry: list[Any]) -> int:
-    """Return the generation of an entry's class, or 0 if it has none."""
     return int(entry[2]) if len(entry) > 2 else 0
 
 
@@ -198,7 +196,6 @@ async def read_catalogue(client: Client, known: Catalogue | None = None) -> Cata
 
 
 async def catalogue_of(parts: ClientParts, known: Catalogue | None = None) -> Catalogue:
-    """Like `read_catalogue`, with the parts of a client."""
     return await parts.links.across(lambda _: _read_catalogue(access_to(parts, CATALOGUE), known))
 
 

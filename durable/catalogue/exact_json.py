@@ -67,12 +67,10 @@ def canonical(value: Any) -> str:
 
 
 def canonical_texts(values: Column) -> list[str]:
-    """Return the `canonical` text of each value."""
     return texts_by_kind(values, column_texts)
 
 
 def column_texts(kind: type, column: Column) -> list[str]:
-    """Like `canonical_texts`, for values of one kind."""
     if kind is list:
         return array_texts(column, canonical_texts)
     if kind is dict:
@@ -107,13 +105,11 @@ def items_of(arrays: Column) -> Column:
 
 
 def by_kind(values: Column) -> dict[type, Column]:
-    """Split values into columns."""
     kinds = {*map(type, values)}
     return {kinds.pop(): values} if len(kinds) == 1 else grouped(map(type, values), values)
 
 
 def grouped[K](keys: Iterable[K], values: Column) -> dict[K, Column]:
-    """Group the values by their keys."""
     groups = defaultdict[K, Column](list)
     for key, value in zip(keys, values, strict=True):
         groups[key].append(value)

@@ -1,13 +1,13 @@
-"""Changes the catalogue when a worker starts, and when a group is removed. Rules:
+"""Changes the catalogue when a worker starts, and when a group is removed.
 
-1. A class name belongs to one group until that group is removed. If two groups shared a name, both would run every call in
-   `CLASS/ID`.
-2. A group's class descriptions come from its most recently started worker. Nothing is written if they are unchanged.
-3. A new version of the catalogue is stored with a conditional write. So concurrent workers cannot overwrite each other's
-   entries, or reserve the same name. Older versions are trimmed.
-4. Each partition gets a copy of the class names, by which its SessionActor recognizes actors. The copy also has each as
-   `GROUP/CLASS`, by which a store finds an actor's commits. Whoever has written a copy checks it against the catalogue again,
-   so an outdated copy does not stay.
+- A class name belongs to one group until that group is removed. If two groups shared a name, both would run every call in
+  `CLASS/ID`.
+- A group's class descriptions come from its most recently started worker. Nothing is written if they are unchanged.
+- A new version of the catalogue is stored with a conditional write. So concurrent workers cannot overwrite each other's
+  entries, or reserve the same name. Older versions are trimmed.
+- Each partition gets a copy of the class names, by which its SessionActor recognizes actors. The copy also has each as
+  `GROUP/CLASS`, by which a store finds an actor's commits. Whoever has written a copy checks it against the catalogue again, so
+  an outdated copy does not stay.
 """
 
 import asyncio
@@ -89,7 +89,6 @@ def _undeployed(entry: list[Any], retires: bool) -> list[Any]:
 
 
 async def free_class_names(client: Client, group: str) -> None:
-    """Remove the group's classes from the catalogue."""
     await _change(client, lambda entries: {name: entry for name, entry in entries.items() if owner_of(entry) != group})
 
 
@@ -125,7 +124,6 @@ async def _change_under(client: Client, changed: Callable[[Entries], Entries], l
 
 
 async def _copy_class_names(client: Client, layout: Layout) -> None:
-    """Apply rule 4."""
     parts = parts_of(client)
     count = layout.partitions
 

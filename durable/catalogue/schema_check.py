@@ -1,10 +1,10 @@
-"""Checks parsed JSON against the catalogue's schemas, in columns (``exact_json``). Pure. Rules:
+"""Checks parsed JSON against the catalogue's schemas, in columns (``exact_json``). Pure.
 
-1. Each keyword filters a column. All items of all arrays form the next column, and so does each field of all objects.
-2. An array or object is checked against each union only once. Without this, nested unions would take exponential time.
-3. A schema with a keyword that pydantic does not generate is left to jsonschema, one value at a time (``schema_errors``).
+- Each keyword filters a column. All items of all arrays form the next column, and so does each field of all objects.
+- An array or object is checked against each union only once. Without this, nested unions would take exponential time.
+- A schema with a keyword that pydantic does not generate is left to jsonschema, one value at a time (``schema_errors``).
 
-Has pydantic check a column of scalars (``exact_json``) against a `SCALAR` keyword or a `format`. Pure.
+pydantic checks a column of scalars against a `SCALAR` keyword or a `format`.
 """
 
 import contextlib
@@ -139,7 +139,7 @@ class MayBeSlow(Exception):
 class SchemaCheck:
     """Checks the parts of one parsed value, which must stay alive meanwhile, because they are known by their `id`.
 
-    `is_valid` checks a value against a rare schema (rule 3). If `must_be_quick`, the methods may raise `MayBeSlow`.
+    `is_valid` checks a value against a rare schema. If `must_be_quick`, the methods may raise `MayBeSlow`.
     """
 
     def __init__(self, definitions: dict[str, Schema], is_valid: Callable[[Any, Schema], bool], must_be_quick: bool) -> None:

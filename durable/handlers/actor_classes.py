@@ -94,7 +94,6 @@ def retried[F: Callable[..., Any]](policy: RetryPolicy) -> Callable[[F], F]:
 def add_actor_class(
     group: Group, cls: type, name: str | None, retry: RetryPolicy, concurrency: int | None, lend_permits: bool | None = None
 ) -> None:
-    """Implement `App.actor`."""
     name = _check_class(cls, name, group)
     if not isinstance(retry, RetryPolicy):
         raise UsageError(f"retry={retry!r}: pass a RetryPolicy, such as RetryPolicy(attempts=5)")

@@ -3,14 +3,15 @@
 Nothing counts that an attempt emits after its end, or that a step emits after it was cancelled. A thread that lacks the call's
 context variables, such as one of a library's pool, emits for the only running step.
 
-Decides what an attempt adds to its call's stored events (``commits.event_log``), so that each counts once. Pure. Rules:
+A *ledger* decides what the attempt adds to its call's stored events (``commits.event_log``), so that each counts once. If a
+step has streamed half an answer when its worker dies, the next attempt discards that half, and the step streams again.
 
-1. When a step's work begins, its earlier events are discarded. So are those of the steps within it that have no result.
-2. A step within a repeated step keeps its events if it has a result. They are stored again if they would be out of order.
-3. Outside of steps, each branch is expected to repeat its stored events. An equal value is not stored again, and the expected
-   events before it are discarded. While recorded work lies ahead, neither is any other value from the same place in the code.
-4. The events that are still expected are discarded before a new one is added beyond the recorded work, and when the attempt
-   ends there. That end also discards the events of each step that has no result, and that the attempt has not requested.
+- When a step's work begins, its earlier events are discarded. So are those of the steps within it that have no result.
+- A step within a repeated step keeps its events if it has a result. They are stored again if they would be out of order.
+- Outside of steps, each branch is expected to repeat its stored events. An equal value is not stored again, and the expected
+  events before it are discarded. While recorded work lies ahead, neither is any other value from the same place in the code.
+- The events that are still expected are discarded before a new one is added beyond the recorded work, and when the attempt ends
+  there. That end also discards the events of each step that has no result, and that the attempt has not requested.
 """
 
 import threading
@@ -56,8 +57,6 @@ class Emitted(NamedTuple):
 
 
 class Began(NamedTuple):
-    """A step's work has begun."""
-
     run: StepRun
 
 
@@ -99,7 +98,7 @@ class _Step:
     steps: Sequence[str]
     positions: array[int] = field(default_factory=lambda: array("q"))
     size_bytes: int = 0
-    values: list[bytes] = field(default_factory=list)  # Only within another step (rule 2).
+    values: list[bytes] = field(default_factory=list)  # Only within another step.
 
 
 class EventLedger:
@@ -167,7 +166,7 @@ class EventLedger:
             self._add_in_step(run.steps, value)
 
     def _is_repeated(self, branch: _Branch, action: Emitted) -> bool:
-        """Apply rule 3."""
+        """Take an event from outside of steps, which may repeat a stored one."""
         if branch.values[action.value]:
             passed = []
             while (first := branch.pop()).value != action.value:
@@ -192,7 +191,7 @@ class EventLedger:
     # ------------------------------------------------------------------ steps
 
     def _begin(self, run: StepRun) -> None:
-        """Apply rule 1, once for each run."""
+        """Discard the step's earlier events, once for each run."""
         if self._runs.get(run.name) is run:
             return
         if run.outer is not None:
@@ -204,7 +203,7 @@ class EventLedger:
                 self._discard_step(name)
 
     def _reuse(self, run: StepRun) -> None:
-        """Apply rule 2."""
+        """Keep the events of a step that has a result, within a repeated one."""
         assert run.outer is not None
         self._begin(run.outer)
         if (last := self._runs.get(run.name)) is not None and last.outer is run.outer:
@@ -263,8 +262,6 @@ class EventLedger:
 
 
 class EmitterHost(Protocol):
-    """The services that a handler call provides to its emitter."""
-
     session: str
 
     @property
@@ -330,15 +327,12 @@ class Emitter:
         self._steps = steps
 
     def step_began(self, run: StepRun) -> None:
-        """See `RunListener`."""
         self._add(Began(run))
 
     def step_reused(self, run: StepRun) -> None:
-        """See `RunListener`."""
         self._add(Reused(run))
 
     def end(self, *, has_returned: bool) -> None:
-        """End the attempt."""
         attempt = self._ended = self._host.begun_attempt
         is_replay = not has_returned and attempt is not None and (attempt.is_replaying or attempt.ahead is not None)
         is_stopped = attempt is not None and attempt.journal.get(Kind.STOPPED, "") is not None
@@ -362,7 +356,6 @@ class Emitter:
     # ------------------------------------------------------------------ for the worker
 
     def has_result(self, step: str) -> bool:
-        """Return whether the journal has the step's result."""
         attempt = self._ended or self._host.begun_attempt
         return attempt is not None and attempt.journal.get(Kind.RETURNED, step) is not None
 
@@ -388,7 +381,6 @@ class Emitter:
 
 
 def event_bytes_max(limits: Limits) -> int:
-    """Return the maximum size of an event's JSON."""
     return min(EVENT_BYTES_MAX, limits.body_bytes_max // BODY_SHARE)
 
 

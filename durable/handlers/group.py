@@ -1,6 +1,6 @@
 """A group of handlers, and which of them handles a session.
 
-Decides whether a parameter of an actor's method is its `Context`. The class is recognized by identity, not by its name.
+A method's `Context` parameter is recognized by the identity of that class, not by its name.
 """
 
 import builtins
@@ -140,7 +140,6 @@ class Handler(NamedTuple):
 
     @property
     def module(self) -> str:
-        """The name of the module that defines the function or the actor class."""
         return str(self.definition.__module__)
 
 
@@ -174,7 +173,6 @@ class Group:
         return copy
 
     def declared_classes(self) -> list[type]:
-        """Return the classes that the states, the arguments and the results declare."""
         from trilogue.values.type_hints.models import declared_classes
 
         hints = [hint for one in self.handlers if one.runner is not None for hint in one.runner.interface.hints]
@@ -242,7 +240,6 @@ class Group:
 
     @property
     def patterns(self) -> list[str]:
-        """The patterns of all handlers."""
         return [one.pattern for one in self.handlers]
 
     def handler_of(self, session: str) -> Handler | None:

@@ -1,14 +1,14 @@
-"""The keys of calls and steps. Other systems remember them, so no result of these functions may ever change. Pure. Rules:
+"""The keys of calls and steps. Other systems remember them, so no result of these functions may ever change. Pure.
 
-1. The key of a message or of a plain handler's timer is its *position*: its seq, or its timer and due time (``setbacks``).
-2. A call that a handler has made, and a scheduled call, have a *cause* instead. That number derives from the event that has
-   made the call, and from what identifies the call there. A restored system that makes the call again finds that number.
-   A client's call with an idempotency key has a cause too, from that use of the key, its method and its arguments.
-3. An event's *seed* stands for it in the causes of its calls, and in its draws. Seeds differ between systems: that of a
-   position has the microsecond at which the event was stored, and the *salt* of a system whose clock is virtual.
-4. An event keeps the cause and the salt of its first request, even if that has none (``running_call``).
+- The key of a message or of a plain handler's timer is its *position*: its seq, or its timer and due time (``setbacks``).
+- A call that a handler has made, and a scheduled call, have a *cause* instead. That number derives from the event that has made
+  the call, and from what identifies the call there. A restored system that makes the call again finds that number. A client's
+  call with an idempotency key has a cause too, from that use of the key, its method and its arguments.
+- An event's *seed* stands for it in the causes of its calls, and in its draws. Seeds differ between systems: that of a position
+  has the microsecond at which the event was stored, and the *salt* of a system whose clock is virtual.
+- An event keeps the cause and the salt of its first request, even if that has none (``running_call``).
 
-Lets `Context.step_key` be an argument of `Context.once`, although it is read before its step is known.
+`Context.step_key` may be an argument of `Context.once`, although it is read before its step is known.
 """
 
 from collections import Counter
@@ -59,7 +59,6 @@ class SendCauses:
         self._counts = Counter[tuple[int, str, str, str]]()
 
     def next(self, kind: int, session: str, method: str, arguments: Arguments) -> int:
-        """Return the cause of one more such call."""
         call = kind, session, method, digest_of_arguments(arguments).hex()
         self._counts[call] += 1
         return cause_of(self._seed, *call, self._counts[call])

@@ -1,36 +1,31 @@
-"""`Limit`: what `App.limit` returns. It holds only settings, and its blocks (``limit``) find their worker.
+"""Named limits: what `App.limit` returns, and its blocks, in tasks and in threads. A `Limit` holds only settings.
 
-Enters and leaves the blocks of named limits, in tasks and in threads. The rules of nested blocks:
+Blocks may be nested. In `async with tokens(900), requests:`, the wait for `requests` may outlast the period of `tokens`. The
+request would then count against a later period than its cost, so that cost is taken again.
 
-1. When a block begins, all rates around it hold at that moment (``limit``).
-2. If renewals are slow, the innermost block gives back its place in a concurrency. Then it asks again, ahead of its party.
-   It is more patient each time, so it begins in the end.
-3. A block that waits for an inner one lets its timeouts pause, unless their concurrencies are known to risk a deadlock,
-   or both have one and the inner limit has stalled (``limit``).
-4. A block whose entry is cancelled costs nothing. ``limit`` decides about the blocks around it.
+**Costs** keep counting while inner blocks wait.
 
-What the blocks of a named limit and the worker that grants them know of each other.
+- When a block begins, the costs of the blocks around it count from that moment too. A cost that has expired is *renewed*: it is
+  taken again. Of several blocks of one limit, this applies to the innermost.
+- While a block waits for its own turn, the costs around it expire as usual. They are not refunded, and their blocks keep their
+  places in a concurrency, because those blocks may already have made a request.
+- Renewals follow one global order, and only the costs earlier in that order are pinned meanwhile, so they cannot deadlock.
+  Longer periods come first, so that no wait for a long period ties up a short one. If renewals are slow, the innermost block
+  gives back its place in a concurrency, and asks again, ahead of its party. It is more patient each time, so it begins in the
+  end.
 
-Keeps the cost of an open block of a named limit counting, while blocks within it wait. Rules:
+**Refunds:** a block whose entry is cancelled costs nothing, and the blocks around it may get their costs back.
 
-1. When a block begins, the costs of the blocks around it count from that moment too. A cost that has expired is *renewed*: it
-   is taken again. Of several blocks of one limit, this applies to the innermost.
-2. While a block waits for its own turn, the costs around it expire as usual. They are not refunded, and their blocks keep their
-   places in a concurrency, because those blocks may already have made a request.
-3. Renewals follow one global order, and only the costs earlier in that order are pinned meanwhile, so they cannot deadlock.
-   Longer periods come first, so that no wait for a long period ties up a short one.
+- A block is *unused* from its `async with` until its task yields to the event loop, other than to enter an inner block.
+- A block that a plain `with` has entered is never unused, because a thread makes its requests without yielding.
+- If the cancellation of an inner block's entry ends an unused block, its cost is refunded. A block that catches the
+  cancellation may still make a request, so its cost stays spent.
 
-Decides which blocks of named limits get their cost back when the entry of an inner block is cancelled. Rules:
+**Timeouts** pause while a block waits for an inner one, unless their concurrencies are known to risk a deadlock, or both have
+one and the inner limit has stalled. The worker then warns.
 
-1. A block is *unused* from its `async with` until its task yields to the event loop, other than to enter an inner block.
-2. A block that a plain `with` has entered is never unused, because a thread makes its requests without yielding.
-3. If the cancellation of an inner block's entry ends an unused block, its cost is refunded. A block that catches the
-   cancellation may still make a request, so its cost stays spent.
-
-Notices when the concurrencies of named limits may deadlock, so that timeouts keep running and the worker warns. Rules:
-
-1. Two concurrencies are known to risk a deadlock if they are the same, or if this process has nested them in both orders.
-2. A limit has *stalled* if it has granted this process nothing for `STALLED_S` and one period.
+- Two concurrencies are known to risk a deadlock if they are the same, or if this process has nested them in both orders.
+- A limit has *stalled* if it has granted this process nothing for `STALLED_S` and one period.
 """
 
 import asyncio
@@ -153,7 +148,7 @@ def _end_use(use: GrantedUse | None, is_unused: bool) -> None:
 
 
 async def count_from_now(costs: Iterable[BlockCost], host: LimitHost) -> None:
-    """Apply rules 1 and 3 to the costs of nested blocks, of which the outermost is first."""
+    """Renew the costs of nested blocks, of which the outermost is first."""
     innermost = {one.settings.name: one for one in costs if one.units}
     with contextlib.ExitStack() as pins:
         for one in sorted(innermost.values(), key=lambda one: (-one.settings.per_ms, one.settings.name)):
@@ -181,7 +176,6 @@ class BlockRefund:
         outer._note_used()
 
     def entered_by(self, task: asyncio.Task[object] | None) -> None:
-        """Note that the running task has entered the block with `async with`."""
         self._entering_task = task
         asyncio.get_running_loop().call_soon(self._note_used)
 
@@ -217,7 +211,7 @@ class WatchedBlock(Protocol):
 
 
 def may_deadlock(inner: WatchedBlock, outer: WatchedBlock, host: LimitHost) -> bool:
-    """Note that the blocks are nested. Return whether rule 1 applies, and warn if it does."""
+    """Note that the blocks are nested. Return whether they risk a deadlock, and warn if they do."""
     if not (inner.settings.concurrency and outer.settings.concurrency):
         return False
     name, outer_name = inner.settings.name, outer.settings.name
@@ -296,7 +290,6 @@ class LimitBlock:
 
     @property
     def granted(self) -> GrantedUse | None:
-        """The worker's grant, while the block is open."""
         return self._cost.granted
 
     async def __aenter__(self) -> None:
@@ -422,7 +415,6 @@ def _waiting_within(blocks: Sequence[LimitBlock]) -> Iterator[None]:
 
 
 def open_blocks() -> list[LimitBlock]:
-    """Return the blocks of limits within which the running code is."""
     return [one for one in _entered.get() if one.granted]
 
 
@@ -481,7 +473,6 @@ class Limit:
 
 
 def limit_settings(group: str, name: str, rate: float | None, per: Duration, concurrency: int | None) -> LimitSettings:
-    """Check the arguments of `App.limit`."""
     name = check_name("limit", name)
     if rate is None and concurrency is None:
         raise UsageError(f"the limit {name!r} limits nothing: give rate=, concurrency= or both")

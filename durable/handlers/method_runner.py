@@ -1,19 +1,19 @@
-"""The handler function of an actor class: it decodes each event as a call, runs the method, and records the outcome. Rules:
+"""The handler function of an actor class: it decodes each event as a call, runs the method, and records the outcome.
 
-1. The result of an awaited call is part of the commit that contains its effects.
-2. An awaited call that raises is not retried, unless its method has a retry policy. The error of the last attempt becomes the
-   call's result, and the actor continues. A one-way call with `on_error` is treated the same way, but its error is sent to the
-   `on_error` method. But if the error leaves the call half done (``replay.journal``), and the method has no policy, the call is
-   *stalled*: it is retried as a failed event, regardless of its caller.
-3. Any other call that raises is a failed event. Its method's retry policy applies, or the class's if the method has none.
-4. A message that is not a call gets an error as its result, so it cannot block the actor.
-5. A one-way call may name *receivers*: actor methods that get its result or its error. Only calls from handlers may do so.
-   Otherwise a client could use a receiver to write to a session for which its token has no rights.
-6. A *restricted* caller (``restricted_calls``) calls only exposed methods, and only a stall of its call parks the
-   actor. Its one-way and scheduled calls fail like awaited ones. The error of a one-way call is stored as its result. A
-   scheduled call has no seq, so its error is stored as a `DeadLetter` in the actor's own session.
-7. A scheduled call has the sender and the restrictions of the party that has set the schedule.
-8. A continuation has the key, the time, the sender, the restrictions and the receivers of its origin (``calls.continuations``).
+- The result of an awaited call is part of the commit that contains its effects.
+- An awaited call that raises is not retried, unless its method has a retry policy. The error of the last attempt becomes the
+  call's result, and the actor continues. A one-way call with `on_error` is treated the same way, but its error is sent to the
+  `on_error` method. But if the error leaves the call half done (``replay.journal``), and the method has no policy, the call is
+  *stalled*: it is retried as a failed event, regardless of its caller.
+- Any other call that raises is a failed event. Its method's retry policy applies, or the class's if the method has none.
+- A message that is not a call gets an error as its result, so it cannot block the actor.
+- A one-way call may name *receivers*: actor methods that get its result or its error. Only calls from handlers may do so.
+  Otherwise a client could use a receiver to write to a session for which its token has no rights.
+- *Restricted callers.* A *restricted* caller (``restricted_calls``) calls only exposed methods, and only a stall of its call
+  parks the actor. Its one-way and scheduled calls fail like awaited ones. The error of a one-way call is stored as its result.
+  A scheduled call has no seq, so its error is stored as a `DeadLetter` in the actor's own session.
+- A scheduled call has the sender and the restrictions of the party that has set the schedule.
+- A continuation has the key, the time, the sender, the restrictions and the receivers of its origin (``calls.continuations``).
 """
 
 import asyncio
@@ -135,13 +135,11 @@ class ActorRunner:
     # ------------------------------------------------------------------ calls in the log
 
     def handle(self, event: Event, context: Context) -> None:
-        """Handle an event of a class without async methods."""
         if (begun := self._begin(event, context)) is not None:
             call, method, arguments = begun
             self._finish(event, context, call, method, _invoke(method, context, arguments))
 
     async def handle_async(self, event: Event, context: Context) -> None:
-        """Handle an event of a class with async methods."""
         if (begun := self._begin(event, context)) is not None:
             call, method, arguments = begun
             if (is_async := method.name in self.async_methods) and varying_parameters(method, call.is_json):
@@ -195,7 +193,7 @@ class ActorRunner:
         running.message = call = unpack_call(event.body)
         if call is None:
             running.is_answered = True
-            if event.own and event.body.startswith(LETTER_START):  # rule 6
+            if event.own and event.body.startswith(LETTER_START):  # The error of a restricted caller's scheduled call.
                 return None
             if not event.body:
                 raise UsageError(f"message {event.seq} of {event.session!r} is not a call: it was erased, or sent empty")
@@ -334,11 +332,10 @@ class ActorRunner:
     # ------------------------------------------------------------------ failures, for the dispatcher
 
     def cancels(self, message: StoredEvent, timer: str) -> bool:
-        """Return whether the message cancels the timer."""
         return (call := unpack_call(message.body)) is not None and scheduled_calls.cancels(call, party_of(message), timer)
 
     def sender_of(self, event: StoredEvent) -> str:
-        """Return the name of the party that has caused the event (rule 7)."""
+        """Return the name of the party that has caused the event."""
         return party_of(event).sender or sender_of(event.sender_id)
 
     def may_park(self, event: StoredEvent) -> bool:
@@ -348,11 +345,9 @@ class ActorRunner:
         return not is_awaited_by_client and not party_of(event).is_restricted
 
     def has_own_policy(self, event: StoredEvent) -> bool:
-        """Return whether the event calls a method that has a retry policy."""
         return (call := unpack_call(event.body)) is not None and call.method in self._policies
 
     def retry_of(self, event: StoredEvent, *, is_stalled: bool = False) -> RetryPolicy:
-        """Return the event's retry policy (rules 2 to 4, and 6)."""
         if (call := unpack_call(event.body)) is None:
             return ONE_ATTEMPT
         if is_stalled:
@@ -484,7 +479,7 @@ def _check_unchanged(method: MethodInterface, state: Any, committed: State) -> N
 
 
 def _continue(running: RunningCall, call: CallMessage) -> Continuation | None:
-    """Let the running event appear as the call that it continues (rule 8)."""
+    """Let the running event appear as the call that it continues."""
     origin = running.origin = unpack_continuation(call.arguments[CONTINUED]) if call.kind <= SEND else None
     if origin is not None:
         running.event = running.event._replace(sender=origin.sender, at_us=origin.at_us)
@@ -502,7 +497,7 @@ def _receivers_of(event: StoredEvent, call: CallMessage) -> _Receivers:
 
 
 def _receivers(call: CallMessage) -> _Receivers:
-    """Return the receivers of a one-way call's result and error, if its sender may name them (rule 5)."""
+    """Return the receivers of a one-way call's result and error, if its sender may name them."""
     match call.detail if call.kind == SEND else None:
         case [reply_to, on_error, *_]:
             return _Receivers(_receiver(reply_to), _receiver(on_error))

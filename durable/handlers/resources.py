@@ -24,7 +24,6 @@ test_replacements: list[Resources] = []
 
 
 def name_of(set_up: object) -> str:
-    """Return the name of a resource for messages."""
     return getattr(set_up, "__name__", f"{set_up!r:.100}")
 
 
@@ -39,7 +38,6 @@ def check_set_up(set_up: object) -> None:
 
 
 def resource_in(resources: Resources, set_up: object) -> Any:
-    """Return a resource's value, or raise `UsageError`."""
     try:
         return resources[set_up]  # type: ignore[index]
     except KeyError, TypeError:
@@ -50,7 +48,6 @@ def resource_in(resources: Resources, set_up: object) -> Any:
 
 
 def _has_same_name(first: Any, second: Any) -> bool:
-    """Whether both functions were defined under one global name."""
     names = [(getattr(one, "__module__", ""), getattr(one, "__qualname__", "<")) for one in (first, second)]
     return names[0] == names[1] and not any("<" in name for _, name in names) and inspect.isfunction(second)
 

@@ -1,9 +1,8 @@
 """The interfaces between the code of this package and the worker that runs it (``workers.calls.handler_call``).
 
-Keeps what a call has seen at its start equal in all its attempts: a new actor's defaults, and the arguments.
-
-The journal gets a `CallStart` with the call's first request. What may differ in each attempt is serialized before the method
-runs, because the method may change it. Everything else is added only with that request, so other calls pay nothing for it.
+What a call has seen at its start is equal in all its attempts: a new actor's defaults, and the arguments. The journal gets that
+`CallStart` with the call's first request. What may differ in each attempt is serialized before the method runs, because the
+method may change it. Everything else is added only with that request, so other calls pay nothing for it.
 """
 
 from collections.abc import Awaitable, Mapping, Sequence

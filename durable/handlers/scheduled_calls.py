@@ -112,7 +112,6 @@ def split_occurrence(timers: TimerTable, name: str, call: CallMessage, body: byt
 
 
 def cancels(call: CallMessage, party: Party, timer: str) -> bool:
-    """Return whether the party's message is an UNSCHEDULE that applies to this timer."""
     shared_name, _, owner = timer.removeprefix("!").partition(VARIANT)
     method, _, name = shared_name.partition("\t")[0].partition(":")
     may_cancel = not party.is_restricted or owner == party.sender

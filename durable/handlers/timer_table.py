@@ -56,7 +56,6 @@ class TimerTable:
         return self._count
 
     def names_from(self, prefix: str) -> list[str]:
-        """Return the names that begin with `prefix`."""
         names = [*names_from(self._finished, prefix), *(name for name in self._changes if name.startswith(prefix))]
         return [name for name in dict.fromkeys(names) if self.get(name) is not None]
 
@@ -95,7 +94,6 @@ class TimerTable:
             self.drop(variant)
 
     def drop(self, name: str) -> bool:
-        """Remove a timer, and return whether it existed."""
         existed = self.get(name) is not None
         if existed:
             self._change(name, _Change(None, False))
@@ -114,7 +112,6 @@ class TimerTable:
 
     @property
     def size_bytes(self) -> int:
-        """The size of the timers."""
         if self._size_bytes is None:
             self._size_bytes = size_of_all(self._finished)
         return self._size_bytes

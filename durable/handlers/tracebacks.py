@@ -60,7 +60,6 @@ def _formatted(error: BaseException, frames: TracebackType | None, part_characte
 
 
 def _without_inner_frames(frames: TracebackType | None) -> TracebackType | None:
-    """Return a copy without the worker's frames that lie between two other frames."""
     entries, frames = [*entries_of(frames)], None
     own = [at for at, one in enumerate(entries) if not _module_of(one.tb_frame).startswith(_WORKER)]
     inner = {*range(own[0], own[-1])}.difference(own) if own else set()

@@ -1,19 +1,18 @@
-"""Measures a group's *backlog*: the work that is not done. Rules:
+"""Measures a group's *backlog*: the work that is not done.
 
-1. Each unhandled message counts, whether it waits, runs or fails. Only an actor whose call is sleeping has no backlog, because
-   an actor may sleep for months by design.
-2. A timer counts while it is *overdue*: it is due, or its retry or its suspended event is, and no worker runs the session. The
-   timers of a session that waits for an operator do not count.
-3. While the partition has a worker, a timer is overdue only after `GRACE_S`.
-4. The age of an actor's call begins no earlier than the end of that actor's last sleep. A timer's age begins no earlier than
-   its session's last commit, because it may have waited for another call.
-5. Work is *delayed* if only the workers or a named limit keep it waiting, and not a call of its session that sleeps or is held
-   up. An overdue retry is delayed too. A long call is delayed only since its last progress, and no work during a sleep.
+- Each unhandled message counts, whether it waits, runs or fails. Only an actor whose call is sleeping has no backlog, because
+  an actor may sleep for months by design.
+- A timer counts while it is *overdue*: it is due, or its retry or its suspended event is, and no worker runs the session. The
+  timers of a session that waits for an operator do not count.
+- While the partition has a worker, a timer is overdue only after `GRACE_S`.
+- The age of an actor's call begins no earlier than the end of that actor's last sleep. A timer's age begins no earlier than its
+  session's last commit, because it may have waited for another call.
+- Work is *delayed* if only the workers or a named limit keep it waiting, and not a call of its session that sleeps or is held
+  up. An overdue retry is delayed too. A long call is delayed only since its last progress, and no work during a sleep.
 
-Finds the sessions whose alarms are due, but have not fired as far as the checkpoint shows. Their commits decide.
-
-A checkpoint says before which time all alarms have fired. While the workers keep up, that time is recent or in the future,
-and no span's alarms are read, however many there are. The alarms after the checkpoint's frame come from the log instead.
+Due alarms lead to the overdue timers. A checkpoint says before which time all alarms have fired. While the workers keep up,
+that time is recent or in the future, and no span's alarms are read, however many there are. The alarms after the checkpoint's
+frame come from the log instead.
 """
 
 import asyncio
@@ -59,12 +58,10 @@ class Delay(TypedDict):
 
 
 def longest(delays: Iterable[Delay | None]) -> Delay | None:
-    """Return the longest of these delays, if there is any."""
     return max(filter(None, delays), key=lambda one: one["for_s"], default=None)
 
 
 def total(*parts: BacklogStatus) -> BacklogStatus:
-    """Add up the backlogs of distinct sessions."""
     oldest_s, oldest = max([(0.0, ""), *((one["oldest_s"], one["oldest"]) for one in parts)])
     found = BacklogStatus(
         sessions=sum(one["sessions"] for one in parts),
@@ -124,7 +121,7 @@ async def stored_at(access: PartitionAccess, seqs: Mapping[str, int]) -> dict[st
 
 
 async def _due_since(access: PartitionAccess, names: GroupSessionNames, awake: Mapping[str, Observation]) -> dict[str, int]:
-    """Return since when a timer, a retry or a suspended event has been due, for the sessions that no worker runs (rule 4)."""
+    """Return since when a timer, a retry or a suspended event has been due, for the sessions that no worker runs."""
     due_us = {session: at_us for session, seen in awake.items() if (at_us := _due_us(seen)) <= seen.now_us}
     if not due_us:
         return {}
@@ -165,8 +162,6 @@ def _woken_us(seen: Observation) -> int:
 
 
 class DueAlarms:
-    """Collects about `sessions_max` sessions of one partition whose alarms were due at `due_by_us`."""
-
     def __init__(self, access: PartitionAccess, names: GroupSessionNames, due_by_us: int, sessions_max: int) -> None:
         self._access = access
         self._names = names

@@ -1,9 +1,9 @@
-"""Tries new code on all unfinished calls of a group (``trials``), and groups those that would park. No worker is needed. Rules:
+"""Tries new code on all unfinished calls of a group (``trials``), and groups those that would park. No worker is needed.
 
-1. A check only reads. It sees each call as it was at one moment, so a call that moves on meanwhile may differ later.
-2. Accepting a reason adds the operator's choice to the journal of each call that has it, whether or not that is parked yet.
-   It accepts only what the reason names. The call is then tried again.
-3. A new commit restarts the attempt that a worker is running. So a call takes no choice while it is running a step.
+- A check only reads. It sees each call as it was at one moment, so a call that moves on meanwhile may differ later.
+- Accepting a reason adds the operator's choice to the journal of each call that has it, whether or not that is parked yet. It
+  accepts only what the reason names. The call is then tried again.
+- A new commit restarts the attempt that a worker is running. So a call takes no choice while it is running a step.
 """
 
 from collections.abc import AsyncGenerator, Collection, Iterable, Sequence
@@ -102,7 +102,6 @@ class _Outdated(Exception):
 
 
 async def check(client: Client, group: Group, anyway: Iterable[str] = ()) -> CheckReport:
-    """Implement `App.check`."""
     wanted = [anyway] if isinstance(anyway, str) else anyway
     if not isinstance(wanted, list | tuple | set | frozenset) or not all(isinstance(one, str) for one in wanted):
         raise UsageError(f"anyway={anyway!r:.100}: pass the ids of the reasons to accept, which a check without it reports")

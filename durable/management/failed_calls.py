@@ -2,13 +2,14 @@
 
 The lists lead to the actors, and their notes decide. So the cost depends on the failures, and not on the number of actors.
 
-Judges a child's failure by what has become of its parent. Notes alone cannot: the child may fail last. Rules:
+A failed child needs no operator once its parent no longer wants it, as after a fallback. Notes alone cannot show that, because
+the child may fail last. So the parent is read:
 
-1. A run of the parent *holds* the child if its journal lacks the child's result. That is the parent's unfinished call, or the
-   last failure of a chain that is not settled.
-2. The child's failure is closed if that run has a stop.
-3. If the parent has asked for the child's result, it is also closed if the parent has gone on without that result, or if the
-   parent's own failure is closed or a refusal. A child that was only started stands for itself.
+- A run of the parent *holds* the child if its journal lacks the child's result. That is the parent's unfinished call, or the
+  last failure of a chain that is not settled.
+- The child's failure is closed if that run has a stop.
+- It is closed too if the parent has asked for the child's result, and has then gone on without it, refused its own call, or had
+  its own failure closed. A child that was only started stands for itself.
 """
 
 import asyncio
@@ -69,7 +70,7 @@ PAGE_ENTRIES: Final = 500
 
 
 class Holder(NamedTuple):
-    """A run that holds a child (rule 1). `failure` is None if it is unfinished, or was resumed."""
+    """A run that holds a child. `failure` is None if it is unfinished, or was resumed."""
 
     actor: ActorFailures
     failure: FailureNote | None
@@ -90,18 +91,16 @@ class Parents:
         self._holders: dict[str, _Holders | None] = {}
 
     async def read(self, failures: Sequence[FailureNote]) -> None:
-        """Read the parents of these failures side by side, which is faster than on demand."""
         senders = {one.continuation.sender for one in failures}
         await for_each(senders, self._holders_of, PARENTS_AT_ONCE_MAX, ends_at_error=False)
 
     async def holder_of(self, actor: ActorFailures, failure: FailureNote) -> Holder | None:
-        """Apply rule 1."""
         holders = await self._holders_of(failure.continuation.sender) or {}
         seqs = [*sorted(actor.seqs_of(failure.continuation), reverse=True), None]
         return next((holders[actor.session, seq] for seq in seqs if (actor.session, seq) in holders), None)
 
     async def is_closed(self, actor: ActorFailures, failure: FailureNote) -> bool:
-        """Return whether a note closes the failure, or rule 2 or 3 does."""
+        """Return whether a note closes the failure, or its parent no longer wants it."""
         for _ in range(GENERATIONS_MAX):
             if actor.is_closed(failure):
                 return True
@@ -262,8 +261,6 @@ def microseconds_of(time: datetime | timedelta, now_us: int) -> int:
 
 
 class PartitionFailures:
-    """Reads the selected failures of one group and partition."""
-
     def __init__(
         self, access: PartitionAccess, names: GroupSessionNames, query: CallQuery, now_us: int, with_settled: bool = False
     ) -> None:

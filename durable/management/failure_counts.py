@@ -1,9 +1,8 @@
-"""Counts a group's open failures by kind, for its status and its metrics. No worker is needed.
+"""Counts a group's open failures by kind, and finds when the oldest expires, for its status and its metrics. No worker is
+needed.
 
 Only the newest entries of each list are read. A limit on the open failures would not bound the cost, because a list also has
 those that were resumed.
-
-Finds when a group's oldest open error expires, so that an operator can resume it in time. No worker is needed.
 """
 
 import asyncio
@@ -80,7 +79,6 @@ async def failure_counts(client: Client, group: str, timeout_s: float = COUNT_S_
 
 
 async def classes_of_group(client: Client, group: str) -> dict[str, str]:
-    """Return `CallQuery.classes` for the group's deployed classes."""
     catalogue = await read_catalogue(client)
     return {name: group for name in catalogue.names if owner_of(catalogue.entries[name]) == group}
 

@@ -199,8 +199,6 @@ def command_names(status: GroupStatus, session: str) -> tuple[str, ...]:
 
 
 class _PartitionSurvey:
-    """Collects a group's status in one partition, a page of sessions at a time."""
-
     def __init__(self, access: PartitionAccess, names: GroupSessionNames, classes: Collection[str]) -> None:
         self._access = access
         self._actor_prefixes = tuple(f"{name}/" for name in classes)

@@ -68,7 +68,6 @@ def id_prefix_of(handler: Handler) -> str:
 
 
 async def ids(client: Client, selection: Selection) -> list[str]:
-    """Implement `App.ids`."""
     return sorted([selection.id_of(session) async for page in pages(client, selection) for session in page])
 
 

@@ -3,13 +3,11 @@
 The first of these rules that applies decides:
 
 1. A session that waits for an operator is paused or parked.
-2. A call is hung if it has made no progress for `hung_ms`, unless it sleeps or waits for the retry of a step. Nothing
-   excuses a call that blocks its worker.
+2. A call is hung if it has made no progress for `hung_ms`, unless it sleeps or waits for the retry of a step. Nothing excuses a
+   call that blocks its worker.
 3. A call with a failed attempt is retrying, also during its next attempt, so that its status does not flicker.
 4. A call that a connected worker runs is failing if one of its steps is retried, and is running otherwise.
 5. A call without a task is suspended until it is due. Any other call is waiting.
-
-Decides whether a running call counts as failing because of its steps (``failing_steps``), and describes it. Pure.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -71,7 +69,6 @@ def explains_stall(failing: FailingSteps, now_us: int, patience_s: float) -> boo
 
 
 def failing_session(session: str, status: CallStatus, commit: HandlerCommit, waiting: int, now_us: int) -> FailingSession:
-    """Describe a session that has failing steps."""
     assert commit.claim is not None
     failing = failing_steps_in(commit.claim)
     steps = [
@@ -144,7 +141,7 @@ class Observation(NamedTuple):
 
     @property
     def hung_s(self) -> float | None:
-        """For how long the call has made no progress, if it is hung (rule 2)."""
+        """For how long the call has made no progress, if it is hung."""
         claim = self.live_claim
         stalled_s = self.blocked_s if claim is None or self.sleep.wait else self.sleep.stalled_s(claim, self.now_us)
         if stalled_s is None or stalled_s < self.hung_after_s:
@@ -174,7 +171,6 @@ class PartitionWorkers(NamedTuple):
     blocking: Mapping[str, BlockingCall]
 
     def blocked_s(self, session: str) -> float | None:
-        """Return for how long the session's call has blocked its worker, if it does."""
         return self.blocking[session]["for_s"] if session in self.blocking else None
 
 

@@ -3,9 +3,8 @@
 No worker is needed. An operator changes a session by writing its next commit, as a worker does. The operator then schedules a
 wake-up, which makes the current worker reload the session. Every operation can be repeated after a failure.
 
-Applies an operator's `Choice` to the commit of a parked call. The choice for a failed call is part of its continuation.
-
-Keeps the call that an operator skips, as a worker keeps one that has failed (``commits.failures``).
+The `Choice` for a parked call joins its commit, and that for a failed call is part of its continuation. A call that is skipped
+is kept like one that has failed (``commits.failures``).
 """
 
 import asyncio
@@ -205,7 +204,6 @@ async def _remove(client: Client, group: str, partitions: list[Partition]) -> in
 
 
 async def state(client: Client, group: Group, session: str, after: int, timeout_s: float | None) -> Any:
-    """Implement `App.state`."""
     parts = parts_of(client)
     handler = group.handler_of(session := check_session(session))
     if handler is None:
@@ -352,8 +350,6 @@ def _changed(commit: HandlerCommit, what: Order, head: int) -> HandlerCommit | N
 
 
 async def forget_unparked(client: Client, group: str) -> None:
-    """Run `review_parked` in each partition."""
-
     async def review(partitions: list[Partition]) -> None:
         for one in partitions:
             await review_parked(*one)

@@ -16,8 +16,6 @@ from trilogue.durable.workers.rules.effects import CallResult, HandledSession
 
 
 class WatchedCall(HandlerCall):
-    """A handler call that keeps its error after its end."""
-
     error: BaseException | None = None
 
     def end(self, *arguments: Any, **options: Any) -> CallResult:

@@ -1,19 +1,19 @@
-"""Rebuilds states by replaying stored messages through the current handlers. No worker is needed. Rules:
+"""Rebuilds states by replaying stored messages through the current handlers. No worker is needed.
 
-1. A session that cannot be replayed faithfully (``replay``) is *refused*, and keeps its state. So is an actor whose new state
-   could contradict an answer that a caller got (``rebuilding``).
-2. The new state is written as the next commit, with all other fields unchanged. If a worker commits first, the replay continues
-   up to that commit. The rebuild waits while a handler call claims the session, because a new commit would cancel that call and
-   make its step run again.
+- A session that cannot be replayed faithfully (``replay``) is *refused*, and keeps its state. So is an actor whose new state
+  could contradict an answer that a caller got.
+- The new state is written as the next commit, with all other fields unchanged. If a worker commits first, the replay continues
+  up to that commit. The rebuild waits while a handler call claims the session, because a new commit would cancel that call and
+  make its step run again.
 
-Replays an actor, and refuses a new state that could contradict what its callers were told. Rules:
+Say `deposit` has answered 10, and would answer 12 now. That actor is refused. In detail:
 
-1. Each result and reply that is still stored must be equal in the replay. A call that failed has no effect again.
-2. If an answer is no longer stored, nothing shows which values it depended on. The new state may then only add fields.
-3. The answers of read-only calls are never stored, and a fix may change what an actor would send. Neither is compared. But a
-   value that differs between two replays, such as a random id, cannot be the original one. It is refused if the results or the
-   sends differ too, or if it replaces a stored value that a read-only method may have returned.
-4. If the replay gives the values that the state already has, there is nothing to refuse.
+- Each result and reply that is still stored must be equal in the replay. A call that failed has no effect again.
+- If an answer is no longer stored, nothing shows which values it depended on. The new state may then only add fields.
+- The answers of read-only calls are never stored, and a fix may change what an actor would send. Neither is compared. But a
+  value that differs between two replays, such as a random id, cannot be the original one. It is refused if the results or the
+  sends differ too, or if it replaces a stored value that a read-only method may have returned.
+- If the replay gives the values that the state already has, there is nothing to refuse.
 """
 
 import asyncio
@@ -94,20 +94,20 @@ class ActorReplay:
         raise Refusal(reason)
 
     def _changed_answer(self) -> str | None:
-        """Apply rule 1."""
+        """Return the refusal for a stored answer that differs in the replay."""
         if self._answers.changed is None:
             return None
         return f"{self._answers.changed}: keep the answers of past calls, and {_STABLE_VALUES}"
 
     def _lost_answer(self, stored: State, state: State) -> str | None:
-        """Apply rule 2."""
+        """Return the refusal for a changed field, if an answer is no longer stored."""
         if self._answers.lost is None or (fields := self._changed_fields(stored, state, ignores_added=True)) == []:
             return None
         change = "the stored state cannot be loaded" if fields is None else f"this one would change {fields[0]!r}"
         return f"the answer to its {self._answers.lost} is no longer stored, so a rebuild may only add fields, but {change}"
 
     async def _unstable_value(self, commit: HandlerCommit, number: int, stored: State, state: State) -> str | None:
-        """Apply rule 3."""
+        """Return the refusal for a value that differs between two replays."""
         if not (self._readers or self._answers.has_sent or self._answers.lost):
             return None
         second = await self._second_replay.advance(commit, number)
@@ -217,8 +217,6 @@ async def _rebuild(client: Client, selection: Selection) -> RebuildReport:
 
 
 class _SessionRebuild:
-    """Replaces one session's state with the result of its replay (rule 2)."""
-
     def __init__(
         self,
         access: PartitionAccess,

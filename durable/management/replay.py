@@ -1,10 +1,10 @@
-"""Replays one session's stored events through the current handler. Rules:
+"""Replays one session's stored events through the current handler.
 
-1. The commit's `Trail` determines which events are replayed. It records where the state began, which messages had no effect,
-   and when timers fired.
-2. A replay produces only a state. Its sends and timers are discarded. A step does not run: it can only return a result that an
-   old commit still holds, and only for the arguments that it had. The same holds for an awaited call.
-3. Exactly the events that originally took effect must be replayed. If that is impossible, the session is *refused*.
+- The commit's `Trail` determines which events are replayed. It records where the state began, which messages had no effect, and
+  when timers fired.
+- A replay produces only a state. Its sends and timers are discarded. A step does not run: it can only return a result that an
+  old commit still holds, and only for the arguments that it had. The same holds for an awaited call.
+- Exactly the events that originally took effect must be replayed. If that is impossible, the session is *refused*.
 """
 
 import asyncio

@@ -3,15 +3,11 @@
 An *answer* is a call's result, or its reply to a `reply_to` method. A reply does not name its call. So the one-way calls that
 the replay makes to the receiving method are paired with the stored ones, beginning with the newest.
 
-Reads the results of an actor's calls in the order of their seqs, from its newest commit and its archive.
+A reply is stored only in its receiver's session. Many actors may reply to one receiver, so a rebuild reads each receiver's
+session once, and keeps what its group has sent there.
 
-Finds the replies that actors have sent. A reply is stored only as a one-way call in its receiver's session.
-
-Many actors may reply to one receiver, so a rebuild reads each receiver's session once, and keeps what its group has sent there.
-
-Compares loaded values by their contents.
-
-`==` does not suffice: a class may lack it or leave fields out of it, NaN differs from itself, and True equals 1.
+Values are compared by their contents. `==` does not suffice: a class may lack it or leave fields out of it, NaN differs from
+itself, and True equals 1.
 """
 
 import asyncio
@@ -123,8 +119,6 @@ class _Receiver:
 
 
 class SentReplies:
-    """The messages that a group's actors have sent to the receivers of their replies."""
-
     def __init__(self, parts: ClientParts, group: str) -> None:
         self._parts = parts
         # If one receiver alone needs more, its older messages count as no longer stored.
@@ -259,7 +253,6 @@ class ReplayedAnswers:
         await self._results.follow(commit)
 
     async def has_failed(self, seq: int) -> bool:
-        """Return whether the caller of this call got an error."""
         return failure_in(await self._results.outcome_of(seq) or b"") is not None
 
     async def skipped(self, first: int, last: int) -> None:
@@ -360,8 +353,6 @@ def _replayed_value(result: CallResult, ref: ValueRef) -> bytes:
 
 
 def _receivers_of(call: CallMessage | None, sender_id: str) -> tuple[tuple[str, str] | None, tuple[str, str] | None]:
-    """Return the session and the method that get a call's result, and those that get its error."""
-
     def receiver(stored: Any) -> tuple[str, str] | None:
         match stored:
             case [str(session), str(method), str(), *_]:

@@ -1,16 +1,16 @@
-"""Resumes the calls of a listing: continues those that have failed, and retries those that are parked. Rules:
+"""Resumes the calls of a listing: continues those that have failed, and retries those that are parked.
 
-1. Closed calls and refusals are left out, unless the operator has selected them. The actor's present notes decide, because a
-   call may have been closed since it was listed.
-2. A parked call is retried only while it is the one that holds up its actor.
-3. A parent that starts afresh closes its children and makes new ones. So a child does not start afresh beside its parent.
+- Closed calls and refusals are left out, unless the operator has selected them. The actor's present notes decide, because a
+  call may have been closed since it was listed.
+- A parked call is retried only while it is the one that holds up its actor.
+- A parent that starts afresh closes its children and makes new ones. So a child does not start afresh beside its parent.
 
-Discards failed calls: removes what is kept of them, as if they had expired. Their messages and results stay. Rules:
+*Discarding* failed calls removes what is kept of them, as if they had expired. Their messages and results stay.
 
-1. A chain is discarded as a whole. One whose newest failure is not among the selected ones, or has been resumed and not ended,
-   stays.
-2. Failures at the beginning of an actor's sessions are trimmed, which takes two requests for any number. The others are erased.
-3. It writes nothing else, so it works on a full disk. The notes go last, so it can be repeated.
+- A chain is discarded as a whole. One whose newest failure is not among the selected ones, or has been resumed and not ended,
+  stays.
+- Failures at the beginning of an actor's sessions are trimmed, which takes two requests for any number. The others are erased.
+- It writes nothing else, so it works on a full disk. The notes go last, so it can be repeated.
 """
 
 import logging
@@ -51,7 +51,7 @@ type _Key = tuple[str, int, int]
 
 
 class Included(NamedTuple):
-    """Which of the failures of rule 1 the operator has selected."""
+    """Whether the operator has selected closed calls, and refusals."""
 
     closed: bool = False
     refusals: bool = False
@@ -64,7 +64,7 @@ class Included(NamedTuple):
 
 
 class LeftOut(NamedTuple):
-    """The result for a failure that rule 1 leaves out."""
+    """The result for a closed call or a refusal that is not selected."""
 
     omission: Omission
 
@@ -74,14 +74,13 @@ type Result = int | NoResult | LeftOut
 
 
 class LeftOutCounts(TypedDict):
-    """How many failures rule 1 has left out. Each counts once."""
+    """How many closed calls and refusals were left out. Each counts once."""
 
     closed: int
     refusals: int
 
 
 def left_out_counts(omissions: Iterable[Omission | None]) -> LeftOutCounts:
-    """Count the results of `Included.omission`."""
     counts = Counter(omissions)
     return LeftOutCounts(closed=counts["closed"], refusals=counts["refusals"])
 
@@ -95,7 +94,6 @@ def left_out_in_words(counts: LeftOutCounts, closed_option: str, refusals_option
 async def resume_all(
     client: Client, classes: dict[str, str], calls: Iterable[UnfinishedCall], included: Included, choice: Choice | None
 ) -> list[int | None]:
-    """Implement `App.resume`."""
     results = await resume_listed(client, classes, calls, included, choice)
     counts = left_out_counts(one.omission for one in results if isinstance(one, LeftOut))
     if text := left_out_in_words(counts, "include_closed=True", "include_refusals=True"):
@@ -140,8 +138,6 @@ async def resume_listed(
 
 
 class _Actor:
-    """Resumes the listed calls of one actor."""
-
     def __init__(self, client: Client, group: str, session: str, choice: Choice | None) -> None:
         self._client = client
         self._group = group
@@ -152,7 +148,7 @@ class _Actor:
     async def judge(
         self, calls: Sequence[UnfinishedCall], parents: Parents, included: Included, afresh: Collection[object]
     ) -> list[Omission | None]:
-        """Return which of these children their parents leave out (rules 1 and 3).
+        """Return which of these children their parents leave out.
 
         `afresh` has the session and the `failed_at` of each call that is to start afresh.
         """
@@ -177,7 +173,7 @@ class _Actor:
         return await retry_until(parts.links.deadline(), once)
 
     async def resume(self, calls: Sequence[UnfinishedCall], included: Included) -> list[Result]:
-        """Apply rule 1 by the actor's own notes."""
+        """Resume these calls, except for those that the actor's own notes leave out."""
         omissions: dict[int, Omission | None] = {}
 
         def pick(at: int, actor: ActorFailures) -> FailureNote | None:
@@ -192,7 +188,7 @@ class _Actor:
         return [LeftOut(omission) if (omission := omissions[at]) else one for at, one in enumerate(results)]
 
     async def retry(self, call: UnfinishedCall) -> int | NoResult:
-        """Apply rule 2. A scheduled call has the seq 0."""
+        """Retry a parked call, if it still holds up its actor. A scheduled call has the seq 0."""
         seq, event = call.seq or 0, call.seq or call._firing
         if event not in self._retried:
             order = partial(operator_commands.order, self._client, self._group, self._session, "retry", seq, self._choice)
@@ -218,7 +214,7 @@ def _failure_of(call: UnfinishedCall, actor: ActorFailures) -> FailureNote | Non
 
 
 async def discard(client: Client, group: str, failures: Sequence[OpenFailedCall]) -> list[OpenFailedCall]:
-    """Discard failures of this group, and return those that rule 1 has spared. Raises `Unavailable` or `Forbidden`."""
+    """Discard failures of this group, and return those whose chains stay. Raises `Unavailable` or `Forbidden`."""
     parts = parts_of(client)
     by_actor: dict[str, list[FailureNote]] = {}
     for one in failures:
@@ -263,7 +259,7 @@ async def _discard_of(
 async def _trim_first(
     access: PartitionAccess, names: GroupSessionNames, actor: LocatedFailures, shelf: Shelf, chains: Collection[Continuation]
 ) -> list[FailureNote]:
-    """Apply rule 2 to the chains that consist of one note, and return the trimmed notes."""
+    """Trim the first chains of an actor that consist of one note, and return the trimmed notes."""
     lone = {chain.origin for chain in chains if len(actor.places.get(chain.origin, ())) == 1}
     notes = sorted((seq, note) for places in actor.places.values() for (at, seq), note in places.items() if at is shelf)
     first = [*takewhile(lambda one: one[1].kind == NoteKind.FAILED and one[1].continuation.origin in lone, notes)]

@@ -98,7 +98,6 @@ def _scalar_column(cls: type) -> Column | None:
 
 
 async def table(client: Client, selection: Selection) -> pa.Table:
-    """Implement `App.table`."""
     builder = _BatchBuilder(selection)
     if builder.columns is None:  # The types are inferred from all rows together.
         parts = [builder.batch([row async for rows in _rows(client, selection) for row in rows])]
@@ -109,7 +108,6 @@ async def table(client: Client, selection: Selection) -> pa.Table:
 
 
 async def batches(client: Client, selection: Selection) -> AsyncGenerator[pa.RecordBatch]:
-    """Implement `App.batches`."""
     builder = _BatchBuilder(selection)
     async with aclosing(_rows(client, selection)) as found:
         async for rows in found:

@@ -1,9 +1,9 @@
-"""Tries this program's code on one unfinished event, and finds out whether a worker would park it. Rules:
+"""Tries this program's code on one unfinished event, and finds out whether a worker would park it.
 
-1. A *trial* is the worker's own attempt at the event, on a host that only reads. It passes once the attempt asks that host to
-   run a step, to send a call or to go on waiting, because the replay has been judged by then.
-2. An event without a journal is only decoded, with its state. Its method does not run, because that may act without steps.
-3. If the attempt fails, the worker's own rules say whether its last retry would park the session.
+- A *trial* is the worker's own attempt at the event, on a host that only reads. It passes once the attempt asks that host to
+  run a step, to send a call or to go on waiting, because the replay has been judged by then.
+- An event without a journal is only decoded, with its state. Its method does not run, because that may act without steps.
+- If the attempt fails, the worker's own rules say whether its last retry would park the session.
 """
 
 import asyncio
@@ -90,13 +90,10 @@ class _FreeUse:
     refund = unpin = __call__
 
     def pin(self) -> bool:
-        """See `GrantedUse`."""
         return True
 
 
 class _TriedCall(WatchedCall):
-    """A handler call that also keeps its journal after its end."""
-
     journal: CallJournal | None = None
 
     def __init__(self, effect: CallHandlerEffect, host: ReplayTrial) -> None:

@@ -175,8 +175,6 @@ def calls_report(calls: Sequence[UnfinishedCall], limit: int) -> dict[str, Any]:
 
 
 class _PartitionCalls:
-    """Reads the selected calls of one group and partition, a page of sessions at a time."""
-
     def __init__(self, access: PartitionAccess, names: GroupSessionNames, query: CallQuery) -> None:
         self._access = access
         self._names = names

@@ -26,8 +26,6 @@ _failed_in_process: list[str] | None = None
 
 
 class _Trial:
-    """The branches of one trial."""
-
     def __init__(self) -> None:
         self.creators: dict[asyncio.Task[Any], str] = {}  # The module that has created each task.
         self.branches = Scope(asyncio.current_task(), self._note).enter().own_branches()

@@ -3,7 +3,7 @@
 Whatever a branch waits for that is not recognized here counts as busy. These inferences are released behaviour, and are frozen:
 a case that they cannot decide gets an error that asks for a name, and not another inference. ``assumptions`` tries them out.
 
-Gives a handler's tasks one order in every attempt. Python orders a set of tasks by their addresses in memory.
+Python orders a set of tasks by their addresses in memory, but a handler's tasks need one order in every attempt:
 
 - A task's hash derives from its *rank*: its parent, and the number of tasks that this has created before. So each set that the
   handler builds from tasks has the same order in every attempt.
@@ -98,8 +98,6 @@ def in_one_order(given: Iterable[Any], arguments_of: Callable[[Any], Iterable[An
 
 
 class Waiting(Enum):
-    """What a branch waits for."""
-
     JOURNAL = auto()
     BRANCHES = auto()
     LOCK = auto()  # Or a semaphore. Like a queue, it may be shared with other calls.
@@ -129,7 +127,6 @@ def is_blocked(branch: Branch) -> bool:
 
 
 def waiting_of(branch: Branch, branches: Branches) -> Waiting:
-    """Return what the branch waits for."""
     return _waiting(branch, branches, branch.timers, (one.cr_frame for one in _coroutines_of(branch.task)))
 
 
@@ -322,7 +319,6 @@ def is_unseen(task: asyncio.Task[Any]) -> bool:
 
 
 def frames_of(task: asyncio.Task[Any] | None) -> list[FrameType]:
-    """Return the frames of a suspended task, outermost first."""
     return [one.cr_frame for one in _coroutines_of(task)]
 
 
@@ -418,7 +414,6 @@ def _uncancel(weak: ref[asyncio.Task[Any]], notify: _Notify, /) -> int:
 
 
 def task_creator() -> str:
-    """In a task factory, return the module that is creating the task."""
     frame = sys._getframe(2)
     while frame.f_back is not None and frame.f_globals.get("__package__") == "asyncio":
         frame = frame.f_back

@@ -1,22 +1,23 @@
-"""One attempt at an event that makes requests: what steps, awaited calls and waits have in common. Rules:
+"""One attempt at an event that makes requests: what steps, awaited calls and waits have in common.
 
-1. A request first replays the recorded failures of its subject, one for each time that it is made. It then gets the recorded
-   result. If there is none, its work runs.
-2. A failure is recorded when another request acts on it (``caught``). Repeating the failed step does not count as that
-   until a repetition succeeds. So if all repetitions fail, the next attempt has them all again.
-3. Whatever a branch has got is committed before further work begins, or else within `UNSAVED_S_MAX`.
-4. A recorded cancellation waits to recur. If a timeout does not recur, the request raises `TimeoutError`. If another
-   cancellation does not, its cause was a failure that is now retried, so the work runs. In a branch that is not fully
-   followed, the cause may also have been an unseen timeout, so the attempt fails instead.
-5. A step's function may absorb a cancellation. A replay, which skips the function, ignores that cancellation too.
-6. A request is committed with the next outcome. It is committed before its work only after a pause of
-   `unrecorded_pause_ms`, or if it handles an error.
-7. If a step fails after the stop, and its error ends the handler, it is retried even if a `finally` block has acted on that.
-8. If the journal is full, the event fails with that error and without a retry, whatever the handler makes of it.
-9. Work begins only once a commit or a check has shown that no other worker has taken over. A fresh ack counts (``last_ack``).
-10. If this code cannot continue the journal, the attempt begins no new work, whatever the handler makes of that error.
-11. A closed attempt begins no work, and its steps end with it (``step_runs``).
-12. A branch gets a failure as a replay will get it (``recorded_errors``).
+Say a method runs `a = await ctx.once("a", f)` and then `await ctx.once("b", g)`, and its worker dies in `g`. The next attempt
+runs the method from its start. The *request* for `a` finds its result in the journal, and that for `b` finds none, so `g` runs.
+
+- A request first replays the recorded failures of its subject, one for each time that it is made. It then gets the recorded
+  result. If there is none, its work runs.
+- A failure is recorded when another request acts on it (``caught``). Repeating the failed step does not count as that until a
+  repetition succeeds. So if all repetitions fail, the next attempt has them all again.
+- A recorded cancellation waits to recur. If a timeout does not recur, the request raises `TimeoutError`. If another
+  cancellation does not, its cause was a failure that is now retried, so the work runs. In a branch that is not fully followed,
+  the cause may also have been an unseen timeout, so the attempt fails instead.
+- *Absorbed cancellations.* A step's function may absorb a cancellation. A replay, which skips the function, ignores that
+  cancellation too.
+- A request is committed with the next outcome. It is committed before its work only after a pause of `unrecorded_pause_ms`, or
+  if it handles an error.
+- *Full journal.* If the journal is full, the event fails with that error and without a retry, whatever the handler makes of it.
+- *Obstacle.* If this code cannot continue the journal, the attempt begins no new work, whatever the handler makes of that
+  error.
+- A closed attempt begins no work, and its steps end with it (``step_runs``).
 
 An attempt is *straight* while its journal began empty, and the handler's own task has only run new steps, one after the other,
 without a failure or a timer. There is then nothing to order, to match or to doubt, so the parts that do this are built on first
@@ -80,8 +81,6 @@ class Superseded(BaseException):
 
 
 class AttemptHost(CommitHost, Protocol):
-    """The services that a handler call provides to its attempt."""
-
     session: str
 
     def retry_listener(self) -> RetryListener:
@@ -108,8 +107,6 @@ class Undoing(Protocol):
 
 
 class _OpenRequest:
-    """Ends a request with its `with` block."""
-
     __slots__ = ("_attempt", "_request")
 
     def __init__(self, attempt: Attempt, request: BranchRequest) -> None:
@@ -131,7 +128,7 @@ class Attempt:
     compensation: Undoing | None = None  # Set once the handler has got its stop.
     on_caught: Callable[[], None] | None = None  # Is called when a request has acted on failures.
     must_restart = False  # True if the next attempt is due at once, and this one does not count.
-    obstacle: CannotContinue | None = None  # rule 10
+    obstacle: CannotContinue | None = None  # *obstacle*
     ahead: LookAhead | None = None  # Set once the attempt only looks ahead.
     patches: PatchRecords | None = None  # Set if the code or the journal has any.
 
@@ -149,7 +146,7 @@ class Attempt:
         self.advanced: dict[bytes, None] = {}  # The branches that have got an outcome which no earlier attempt has had.
         self.notes: list[JournalEntry] = []  # They are recorded with the next work, because only then is the code trusted.
         self.is_closed = False
-        self.overflow = ""  # The text of rule 8's error.
+        self.overflow = ""  # The text of the error of a *full journal*.
         self.host = host
         self._open_requests = 0
         self._straight_step: BranchRequest | None = None  # The open request, while the attempt is straight.
@@ -191,7 +188,6 @@ class Attempt:
 
     @cached_property
     def premises(self) -> Premises:
-        """Whether the recorded past fits the attempt."""
         return self.build_parts().premises
 
     @cached_property
@@ -231,7 +227,7 @@ class Attempt:
         return self._mistake
 
     def cannot_continue(self, text: str) -> UsageError:
-        """Like `mistake`, for a journal that other code may be able to continue (rule 10)."""
+        """Like `mistake`, for a journal that other code may be able to continue (*obstacle*)."""
         self._mistake = self.obstacle = self.obstacle or self.premises.obstacle() or CannotContinue(text)
         return self._mistake
 
@@ -273,7 +269,6 @@ class Attempt:
             raise self.cannot_continue(f"the recorded failure of {label} cannot be loaded: {reason}")
 
     def obstacle_to_failed(self, error: BaseException, *, is_retried: bool) -> CannotContinue | None:
-        """Return why this code cannot continue the event, whose handler has raised this error."""
         if self.ahead is not None:
             self.end_look_ahead(f"the method raises {type(error).__name__}", is_cut=True)
         if self.obstacle is None and self.has_past:
@@ -298,7 +293,7 @@ class Attempt:
             raise self.lacks_room(what, error) from None
 
     def lacks_room(self, what: str, error: CallTooLong) -> UsageError:
-        """Like `mistake`, for something that cannot be recorded (rule 8)."""
+        """Like `mistake`, for something that cannot be recorded (*full journal*)."""
         if not self.overflow:
             self.overflow = f"{what}: {error}"
             if self.branches.root.task is not None:
@@ -410,7 +405,6 @@ class Attempt:
         self.failures.record_sleeps()
 
     def end_request(self, request: BranchRequest, error: BaseException | None) -> None:
-        """Note that the branch gets the request's result, or this error."""
         branches, branch = self.branches, request.branch
         if error is not None:
             self.build_parts()
@@ -436,7 +430,6 @@ class Attempt:
             self._record_timers()
 
     def identify(self, request: BranchRequest, subject: Subject) -> None:
-        """Note the request's subject."""
         request.subject = subject
         request.branch.requests(subject)
         if self.is_straight:
@@ -445,7 +438,6 @@ class Attempt:
         self.reach(subject, request.branch)
 
     def reach(self, subject: Subject, branch: Branch) -> None:
-        """Note that a branch has come to this request."""
         if (place := self.premises.reached(subject, branch)) and self.ahead is not None:
             self.ahead.reached(branch, place)
         self.order.drop(self.journal.requested.get(subject))
@@ -477,7 +469,7 @@ class Attempt:
             self.compensations.work_requested(handled)
 
     async def replay_failure(self, request: BranchRequest, label: str) -> None:
-        """Raise the next recorded failure of the request's subject, if there is one (rules 1 and 4)."""
+        """Raise the next recorded failure of the request's subject, if there is one."""
         assert request.subject is not None
         failures = self.journal.failures.get(request.subject, ())
         while failures and (position := self.failures.replayed.get(request.subject, 0)) < len(failures):
@@ -561,7 +553,6 @@ class Attempt:
             interrupt(self.branches.root.task)
 
     def begin(self, request: BranchRequest) -> None:
-        """Record that the request's work begins."""
         assert request.subject is not None
         if self.patches is not None:
             self.patches.work_begins(self, request)
@@ -578,7 +569,7 @@ class Attempt:
             self._record_timers()
 
     def record_request(self, request: BranchRequest, place: int) -> None:
-        """Add the request to the journal, unless it is recorded (rule 6)."""
+        """Add the request to the journal, unless it is recorded."""
         assert request.subject is not None
         if request.subject not in self.journal.requested:
             branch = request.branch
@@ -607,7 +598,7 @@ class Attempt:
         """Wait until the branch may have this outcome."""
         is_absorbing = entry in self.order.recorded and entry.kind in (RETURNED, Kind.FAILED)
         absorbed = self.journal.get(Kind.ABSORBED, entry.subject) if is_absorbing else None
-        for _ in range(0 if absorbed is None else absorbed.value):  # rule 5
+        for _ in range(0 if absorbed is None else absorbed.value):  # *absorbed cancellations*
             with contextlib.suppress(asyncio.CancelledError):
                 await self.order.turn(request, entry)
         await self.order.turn(request, entry)
@@ -673,7 +664,6 @@ class FailureRecords(OpenFailures):
         self._last_caught: tuple[BaseException, JournalEntry] | None = None  # The last one after the stop.
 
     def failed(self, failure: OpenFailure, branch: Branch) -> None:
-        """Note that the branch gets a new failure."""
         if failure.error is not None:
             stand_in(failure.error)
         failure.follows_stop |= failure.error is not None and self._attempt.machine.phase is CallPhase.STOPPING

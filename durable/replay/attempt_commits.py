@@ -34,7 +34,6 @@ class LastAck:
     _returned_s = -math.inf
 
     def stored(self, begun_us: int, doubts: int) -> None:
-        """Note an ack, with the time and the `CallMachine.doubts` at the beginning of its commit."""
         self._begun_us = begun_us
         self._doubts = doubts
 

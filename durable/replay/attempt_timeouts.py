@@ -24,7 +24,6 @@ class AttemptTimeout:
         self.count(0, 0)
 
     def cancel(self) -> None:
-        """Keep the timeout from expiring."""
         self._is_over = True
         self._expire = lambda: None  # It refers to the work, which refers to this timeout.
         if self._handle is not None:

@@ -66,14 +66,12 @@ class Branch:
     slept_s: float = 0
 
     def lineage(self) -> Iterator[Branch]:
-        """Yield this branch and its ancestors."""
         one: Branch | None = self
         while one is not None:
             yield one
             one = one.parent
 
     def requests(self, subject: Subject) -> None:
-        """Note a request."""
         self.expired = None
         if subject != self.subject:
             self.subject = subject
@@ -113,7 +111,6 @@ class BranchTimer:
         return self.is_done
 
     def cancel(self) -> None:
-        """Keep the timer from firing."""
         if not self.is_done:
             self.is_done = True
             self._handle.cancel()
@@ -166,8 +163,6 @@ class TaskFailure(NamedTuple):
 
 
 class Listener(Protocol):
-    """Follows the branches of an attempt that has a journal."""
-
     def branch_began(self) -> None: ...
     def branch_ended(self, branch: Branch) -> None: ...
     def timer_set(self, timer: BranchTimer) -> None: ...
@@ -215,7 +210,6 @@ class Branches:
         return running.handled_error if (error := sys.exception()) is None or error is self._outer_error else error
 
     def note_cancellation(self, task: asyncio.Task[Any]) -> None:
-        """Note that a branch's task is about to be cancelled."""
         if (branch := self.by_task[task]).parent is not None and branch not in self.cancelled:
             self.cancelled[branch] = CancelledAt(self.ticks, asyncio.Event())
 
@@ -225,7 +219,6 @@ class Branches:
             cancellation.ended.set()
 
     def note_failure(self, ended: Branch, error: BaseException | None) -> None:
-        """Note that a branch has ended with this error, or was cancelled."""
         guardian = next((one for one in ended.lineage() if one.task in self.by_task), None)
         if guardian is not None and guardian.running:
             earlier = self.failed.get(guardian)
@@ -238,7 +231,6 @@ class Branches:
         return self._by_id[id]
 
     def spawn(self, parent: Branch, task: asyncio.Task[Any], name: str) -> Branch:
-        """Add the branch of a task whose coroutine has this name."""
         parent.children = parent.children or Counter()
         parent.children[name] += 1
         self.ticks += 1
@@ -254,7 +246,6 @@ class Branches:
         return branch
 
     def add_timer(self, timer: BranchTimer) -> None:
-        """Follow a new timer."""
         timer.branch.timers.append(timer)
         timer.branch.expired = None
         self.new_timers[timer] = None

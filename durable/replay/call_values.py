@@ -1,9 +1,9 @@
-"""The large values (``calls.large_values``) that one handler call receives and produces. Pure. Rules:
+"""The large values (``calls.large_values``) that one handler call receives and produces. Pure.
 
-1. What fits into its commit stays there. Arguments that no commit could hold are *detached* at once: a reference replaces them.
-2. If an event would overfill its commit, the largest results and calls are detached until the rest fits. If that
-   is not enough, the state moves to its change log.
-3. A value is written before the commit that has its reference. The value of a call that never leaves is not written.
+- What fits into its commit stays there. Arguments that no commit could hold are *detached* at once: a reference replaces them.
+- *Making room.* If an event would overfill its commit, the largest results and calls are detached until the rest fits. If that
+  is not enough, the state moves to its change log.
+- A value is written before the commit that has its reference. The value of a call that never leaves is not written.
 """
 
 from collections import Counter
@@ -51,12 +51,10 @@ def check_arguments(session: str, method: str, arguments: Arguments) -> None:
 
 
 class CallValues:
-    """The values of a call of the handler of `session`."""
-
     def __init__(self, session: str) -> None:
         self.loaded: Arguments | None = None  # Those to which the first event refers, until they are decoded.
         self.argument_names: Sequence[str] = ()  # Those that were in `loaded`.
-        self.logs_state = False  # rule 2
+        self.logs_state = False  # True if the state must move to its change log to make room.
         self._session = session
         self._unwritten: dict[ValueRef, LargeValue] = {}  # Calls with equal arguments share one copy.
         self._uses = Counter[ValueRef]()
@@ -94,7 +92,7 @@ class CallValues:
         return session, HeadedBody(body, content.headers) if isinstance(content, HeadedBody) else body
 
     def make_room(self, excess_bytes: int, results: dict[int, bytes], *sends: list[Send]) -> int:
-        """Apply rule 2 in place, as far as possible, and return how many bytes that saves. Raises `MessageTooLarge`."""
+        """Detach values in place, as far as possible, and return how many bytes that saves. Raises `MessageTooLarge`."""
         found = [(len(outcome), partial(self._detach_result, results, seq)) for seq, outcome in results.items()]
         for some in sends:
             found += [(len(content), partial(self._detach_at, some, at)) for at, (_, content) in enumerate(some)]
@@ -125,7 +123,7 @@ class CallValues:
         self._unwritten.setdefault(value.ref, value)
         self._uses[value.ref] += 1
 
-    # ------------------------------------------------------------------ writing (rule 3)
+    # ------------------------------------------------------------------ writing
 
     def discard(self, reference: Arguments) -> None:
         """Free the `detached` arguments of a call that will not leave."""

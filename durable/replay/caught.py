@@ -1,13 +1,16 @@
 """Decides which failures an attempt has acted on. Only those recur in later attempts, and all others are retried.
 
-Cancellations and expired timeouts count as failures. A failure is *held* by the branch that got it. If that branch ends with an
-exception, its parent holds the failure. A request acts on a failure if:
+In `try: await pay() except Declined: await notify()`, the request `notify` acts on the failure of `pay`. A replay must take the
+same path, so `pay` fails again without running. Without that `except`, the attempt fails, and the next one runs `pay` again.
 
-1. its branch holds the failure, or was created by the holder after that, unless nothing has retrieved the exception;
-2. the failure was caught in any branch: its holder has returned, or has got the exception and is no longer handling any.
-   So is a cancellation that ends an unfollowed task while no error is open, because its cause may be an unseen timeout; or
-3. it acts on a cancellation, and the failure has reached a task that is ending with it, as in a `TaskGroup`. Without its
-   cause, the cancellation would not recur.
+Cancellations and expired timeouts count as failures. A failure has a *holder*: the branch that got it, or that branch's parent
+if it ends with an exception. A request acts on a failure if:
+
+- its branch holds the failure, or was created by the holder after that, unless nothing has retrieved the exception;
+- the failure was caught in any branch: its holder has returned, or has got the exception and is no longer handling any. So is a
+  cancellation that ends an unfollowed task while no error is open, because its cause may be an unseen timeout; or
+- it acts on a cancellation, and the failure has reached a task that is ending with it, as in a `TaskGroup`. Without its cause,
+  the cancellation would not recur.
 """
 
 import asyncio
@@ -22,7 +25,7 @@ from trilogue.durable.replay.branches import Branch, Branches
 from trilogue.durable.replay.inputs import StoredInputs
 from trilogue.durable.replay.journal import JournalEntry, Kind, Subject
 
-INSPECTED_FAILURES_MAX: Final = 64  # Rule 2 inspects the running holders of the newest failures only, which bounds its cost.
+INSPECTED_FAILURES_MAX: Final = 64  # Only the holders of the newest failures are asked whether they have caught them.
 
 
 @dataclass(slots=True, eq=False)
@@ -51,15 +54,12 @@ class OpenFailure:
 
 
 class OpenFailures:
-    """The open failures of one attempt."""
-
     def __init__(self, branches: Branches) -> None:
         self._branches = branches
         self._all: dict[OpenFailure, None] = {}
         self._by_holder: dict[Branch | None, dict[OpenFailure, None]] = {}
 
     def add(self, failure: OpenFailure, holder: Branch | None) -> None:
-        """Let the branch hold the failure."""
         failure.holder = holder
         failure.since = self._branches.ticks
         self._all[failure] = None
@@ -78,7 +78,6 @@ class OpenFailures:
         return iter(self._all)
 
     def clear(self) -> None:
-        """Forget all failures."""
         self._all.clear()
         self._by_holder.clear()
 
@@ -87,7 +86,6 @@ class OpenFailures:
         return [failure for holder in branch.lineage() for failure in self._by_holder.get(holder, ())]
 
     def branch_ended(self, branch: Branch) -> None:
-        """Pass on the failures that the branch holds."""
         for failure in self._by_holder.pop(branch, ()):
             assert branch.task is not None
             is_unfollowed_cancellation = not branch.is_followed and failure.entry.kind == Kind.CANCELLED

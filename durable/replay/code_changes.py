@@ -1,17 +1,20 @@
-"""Answers `Context.patched`, once for each call and name. Rules:
+"""Lets a call continue its journal under changed code: `Context.patched`, and the former names of steps and waits.
 
-1. The answer is false if an earlier attempt has passed the point: the journal goes on, or the call was suspended there.
-2. An attempt that has died may have begun work that the journal lacks, and the new branch could repeat that work under another
-   key. So the answer is false at the journal's end too, unless that attempt's code had the patch. The *stamp* of the
-   functions that ask for patches shows that, and is recorded before any work.
-3. A true answer is recorded at once. A false one is recorded with the next work, so that a parked replay leaves no trace.
-4. Code that begins new work without having asked, as after a rollback, makes the journal forget a true answer.
+**A patch** is answered once for each call and name. In `if ctx.patched("tax"): await add_tax()`, a call that had passed that
+point before the deploy gets False, and any other gets True.
 
-Finds the records of renamed steps and waits (``formerly=``). Rules:
+- An attempt has passed the point if the journal goes on, or if the call was suspended there.
+- An attempt that has died may have begun work that the journal lacks, and the new branch could repeat that work under another
+  key. So the answer is false at the journal's end too, unless that attempt's code had the patch. The *stamp* of the functions
+  that ask for patches shows that, and is recorded before any work.
+- A true answer is recorded at once. A false one is recorded with the next work, so that a parked replay leaves no trace.
+- Code that begins new work without having asked, as after a rollback, makes the journal forget a true answer.
 
-1. A renamed operation is recorded under its oldest name, from which a step's key derives. So both releases find the record,
-   and a run that no journal shows had the same key.
-2. The journal also notes the later names, with the call's next work. From then on, the code need not name the former ones.
+**A renamed step or wait** lists its former names in `formerly=`.
+
+- A renamed operation is recorded under its oldest name, from which a step's key derives. So both releases find the record, and
+  a run that no journal shows had the same key.
+- The journal also notes the later names, with the call's next work. From then on, the code need not name the former ones.
 """
 
 import dis
@@ -43,7 +46,6 @@ class PatchingCode(NamedTuple):
     functions: frozenset[CodeType]
 
     def names(self) -> set[str]:
-        """Return the names of the patches that are written as constants."""
         listings = ([*dis.get_instructions(code)] for code in self.functions)
         calls = (
             three for one in listings for three in zip(one, one[1:], one[2:], strict=False) if three[0].argval == "patched"
@@ -84,7 +86,6 @@ class Patches:
         self._unasked = {name: None for name, answer in self._recorded.items() if answer}
 
     def answer(self, attempt: Attempt, name: str, asker: CodeType) -> bool:
-        """Implement `Context.patched`, which this code has called."""
         if name in self.answers:
             return self.answers[name]
         attempt.check_room(f"the patch {name!r} cannot be recorded", len(name), requests=1)
@@ -137,8 +138,6 @@ def names_in(keyword: str, given: object) -> tuple[str, ...]:
 
 
 class FormerNames:
-    """The renamed operations of one attempt."""
-
     def __init__(self, attempt: Attempt) -> None:
         self._attempt = attempt
         self._recorded_as = dict(attempt.journal.renamed)
@@ -158,7 +157,6 @@ class FormerNames:
         return [*names, *(self._recorded_as[kind, one] for one in names if (kind, one) in self._recorded_as)]
 
     def note(self, kind: str, names: Sequence[str], recorded: str) -> None:
-        """Note that the operation with these names is recorded under that one."""
         for name in names:
             if name != recorded and self._recorded_as.get((kind, name)) != recorded:
                 self._recorded_as[kind, name] = recorded

@@ -1,18 +1,19 @@
-"""Lets a later attempt continue the calls whose failures the handler has not acted on (``calls.continuations``). Rules:
+"""Lets a later attempt continue the calls whose failures the handler has not acted on (``calls.continuations``), and turns the
+journal of a failed call into that of its continuation.
 
-1. The record of such a call is *void*, and has the argument for its continuation.
-2. The call that finds that record (``matching``) leaves again, with that argument.
-3. A failed attempt ends the journal with an *interruption*. The next attempt first voids the calls that have failed since.
-   Otherwise each child of a `gather` could end one more attempt with an old error.
-4. If a continuation has failed without running, the next one continues the same failure.
+- The record of such a call is *void*, and has the argument for its continuation.
+- The call that finds that record (``matching``) leaves again, with that argument.
+- *Interruptions.* A failed attempt ends the journal with an *interruption*. The next attempt first voids the calls that have
+  failed since. Otherwise each child of a `gather` could end one more attempt with an old error.
+- If a continuation has failed without running, the next one continues the same failure.
 
-Turns the journal of a failed call into that of its continuation, and applies an operator's `Choice`. Pure. Rules:
+The journal of a continuation differs from that of the failed call, and has the operator's `Choice`:
 
-1. The copy of the former message is dropped, because the continuation has a message of its own.
-2. A parent may pass other arguments. What the journal has of the former ones is dropped too.
-3. The journal ends with an interruption (``continuing``), even if the call was skipped while it was waiting.
-4. It notes whether the actor's state has changed since the failure, and whether the call is to go on anyway (``premises``).
-5. A call that starts afresh keeps only the time of that choice, which gives it a new key. A stopped call never does.
+- The copy of the former message is dropped, because the continuation has a message of its own.
+- A parent may pass other arguments. What the journal has of the former ones is dropped too.
+- The journal ends with an interruption, even if the call was skipped while it was waiting.
+- It notes whether the actor's state has changed since the failure, and whether the call is to go on anyway (``premises``).
+- A call that starts afresh keeps only the time of that choice, which gives it a new key. A stopped call never does.
 """
 
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
@@ -32,7 +33,6 @@ type FindContinuations = Callable[[Mapping[tuple[str, str], Collection[int]]], A
 
 
 def argument_of(journal: CallJournal, index: int) -> bytes | None:
-    """Return the argument for the continuation of a void record, if it has one."""
     entry = journal.get(Kind.RETRIED, index)
     return None if entry is None else entry.value or None
 
@@ -44,7 +44,7 @@ def as_recorded(journal: CallJournal, index: int, call: OutgoingCall) -> Outgoin
 
 
 def voiding(journal: CallJournal, index: int, outcome: bytes) -> JournalEntry:
-    """Return the entry that voids a call with this outcome (rules 1 and 4)."""
+    """Return the entry that voids a call with this outcome."""
     argument, earlier = continuation_in(outcome), journal.get(Kind.CONTINUES, index)
     if argument is None and earlier is not None and outcome != STOPPED_OUTCOME:
         argument = argument_of(journal, earlier.value)
@@ -77,7 +77,7 @@ def note_interruption(recorder: Recorder, groups: Mapping[str, str]) -> None:
 
 
 async def void_failed_since(recorder: Recorder, call_seqs: Sequence[Any], own_group: str, find: FindContinuations) -> None:
-    """Apply rule 3 before an attempt begins. `call_seqs` is as in the commit."""
+    """Void the calls that have failed since the journal's last interruption. `call_seqs` is as in the commit."""
     journal = recorder.journal
     if not journal.entries or (interruption := journal.entries[-1]).kind != Kind.INTERRUPTED:
         return
@@ -106,7 +106,6 @@ def unsuccessful_children(journal: CallJournal, call_seqs: Sequence[Any]) -> Ite
 def continued(
     journal: CallJournal, former: Arguments, arguments: Arguments, has_state_changed: bool, choice: Choice | None
 ) -> list[JournalEntry]:
-    """Return the entries of a continuation, given the arguments of both calls."""
     changed = {name for name in (*former, *arguments) if former.get(name) != arguments.get(name)}
     entries = [one for one in journal.entries if one.kind != Kind.MESSAGE]
     if changed and (start := journal.get(Kind.STARTED, "")) is not None:
@@ -134,18 +133,16 @@ def going_on(journal: CallJournal) -> list[JournalEntry]:
 
 
 def may_start_afresh(journal: CallJournal) -> bool:
-    """Return whether the call has a past to drop, and has not got a stop (rule 5)."""
+    """Return whether the call has a past to drop, and has not got a stop."""
     return bool(journal.entries) and journal.get(Kind.STOPPED, "") is None
 
 
 def afresh(journal: CallJournal, now_us: int, *, keeps_message: bool) -> list[JournalEntry]:
-    """Return the entries of a call that starts afresh (rule 5)."""
     message = journal.get(Kind.MESSAGE, "") if keeps_message else None
     return [JournalEntry(Kind.STARTED, "", 0, (b"", {}, now_us)), *filter(None, [message])]
 
 
 def stored_form(entries: Sequence[JournalEntry], *, is_logged: bool = False) -> tuple[Mapping[str, bytes], Sequence[bytes]]:
-    """Return a commit's `steps`, and the entries for its log."""
     if not entries:
         return {}, ()
     if is_logged:

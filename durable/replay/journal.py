@@ -1,22 +1,21 @@
 """The *journal* of an unfinished event: what its attempts have requested, and the outcomes in the order of their arrival. Pure.
 
 A *request* is a step, an awaited call or a wait. The journal is a list of entries that only grows. Each is stored as the
-msgpack array ``[kind, subject, place, value]``. The *subject* is a step's name, an awaited call's index, or the id of a
-wait or an asyncio timer.
-Later attempts repeat the entries that have a *place*, in the order of their places (``replay_order``). An entry may be added
-long after it got its place, as when a failure turns out to have been caught.
+msgpack array ``[kind, subject, place, value]``. The *subject* is a step's name, an awaited call's index, or the id of a wait or
+an asyncio timer. Later attempts repeat the entries that have a *place*, in the order of their places (``replay_order``). An
+entry may be added long after it got its place, as when a failure turns out to have been caught.
 
 A small journal is stored in the commit (``recorder``), and a large one in a log.
 
-Decides whether an error leaves a call *half done*, so that it must be retried or parked, and not ended. Pure. Rules:
+The journal also decides whether an error leaves a call *half done*, so that it must be retried or parked, and not ended:
 
-1. A call has *done work* once a step has finished, or a call has left that has not failed and was not given up.
-2. An error is *compensated* once the method has made a step or a call while it handled that error, or after it had caught the
-   failed request that raised it. So is an error that is raised `from` a compensated one, and a group of only such errors.
-   The error of a compensation itself is not, although its context is.
-3. A refusal or a compensated error ends a call that has done work, and any other error does not.
-4. If that call also has changes to commit, its end would discard those and keep the work. Then only its *own refusal* ends it:
-   a `TerminalError` that comes neither from a step nor from a child. A step in a `finally` block may have undone nothing.
+- A call has *done work* once a step has finished, or a call has left that has not failed and was not given up.
+- An error is *compensated* once the method has made a step or a call while it handled that error, or after it had caught the
+  failed request that raised it. So is an error that is raised `from` a compensated one, and a group of only such errors. The
+  error of a compensation itself is not, although its context is.
+- A refusal or a compensated error ends a call that has done work, and any other error does not.
+- If that call also has changes to commit, its end would discard those and keep the work. Then only its *own refusal* ends it: a
+  `TerminalError` that comes neither from a step nor from a child. A step in a `finally` block may have undone nothing.
 """
 
 from collections.abc import Container, Iterable, Sequence
@@ -52,8 +51,6 @@ class CallTooLong(MessageTooLarge):
 
 
 class Kind(IntEnum):
-    """The kinds of entries, and their values."""
-
     REQUESTED = REQUEST_KIND  # A `RequestOrigin`.
     RETURNED = 2  # A `StepResult`, or a call's outcome. None if only the called actor has that outcome.
     FAILED = 3  # A step's exception (``recorded_errors``).
@@ -162,7 +159,6 @@ class JournalEntry:
     recorded_form: bytes | None = None  # The `Recorder` keeps the stored form of a small new entry here, until a log has it.
 
     def packed(self) -> bytes:
-        """Return the stored form."""
         return self.packed_if_small() or b"".join(self.result_parts())
 
     def packed_if_small(self) -> bytes | None:
@@ -185,8 +181,6 @@ def entry_of(packed: bytes) -> JournalEntry:
 
 
 class CallJournal:
-    """The entries, indexed by their subjects."""
-
     added: frozenset[str] | None = None  # What the `ADDED` entries in force name, or None if there are none.
     limits = DEFAULT_LIMITS  # A `Recorder` sets those of its worker.
 
@@ -212,16 +206,13 @@ class CallJournal:
             self.add(entry)
 
     def get(self, kind: Kind, subject: Subject) -> JournalEntry | None:
-        """Return the subject's entry of a kind of which it has at most one."""
         return self._single.get((kind, subject))
 
     def next_place(self) -> int:
-        """Return a place after all others."""
         self._last_place += 1
         return self._last_place
 
     def add(self, entry: JournalEntry, size_bytes: int = 0) -> None:
-        """Append an entry."""
         self.entries.append(entry)
         self.size_bytes += size_bytes
         if entry.place > self._last_place:
@@ -271,7 +262,6 @@ class CallJournal:
             )
 
     def origin_of(self, subject: Subject) -> RequestOrigin:
-        """Return the origin of a request, or the handler's own branch if that is unknown."""
         entry = self.get(Kind.REQUESTED, subject)
         return RequestOrigin(b"", 0) if entry is None else RequestOrigin(*entry.value[: len(RequestOrigin._fields)])
 
@@ -360,7 +350,6 @@ class Compensations:
         return copy
 
     def covers(self, error: BaseException | None, depth: int = 0) -> bool:
-        """Return whether the error is compensated."""
         if error is None or depth > CAUSES_MAX:
             return False
         if id(error) in self._compensated:

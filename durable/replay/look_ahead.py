@@ -122,7 +122,6 @@ class LookAhead:
         return None
 
     async def halt(self) -> None:
-        """Wait until the look-ahead has ended."""
         if not self.has_ended:
             if not self._halted:
                 self._loop.call_soon(self._tick, context=Context())
@@ -137,7 +136,6 @@ class LookAhead:
             self._loop.call_soon(self._tick)
 
     def close(self) -> None:
-        """Wake the halted branches."""
         self.has_ended = True
         self._timer.cancel()
         for halted in self._halted:

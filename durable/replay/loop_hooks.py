@@ -65,20 +65,16 @@ class Scope:
 
     @property
     def has_task(self) -> bool:
-        """Whether the handler is running in a task."""
         return self._task is not None
 
     def enter(self) -> Scope:
-        """Observe the tasks and timers of the current context."""
         _scope.set(self)
         return self
 
     def leave(self) -> None:
-        """Stop following branches."""
         self._task = self.context = self.branches = None
 
     def own_branches(self) -> Branches:
-        """Return the current event's branches."""
         if self.branches is None:
             self.branches = Branches(self._task, self._began_s, self.outer_error)
             if self._task is not None:
@@ -86,7 +82,6 @@ class Scope:
         return self.branches
 
     def cancelling(self, task: asyncio.Task[Any]) -> None:
-        """Note that a task of the handler is about to be cancelled."""
         if self.branches is not None and task in self.branches.by_task:
             if task is self._task:
                 self.branches.excuse()
@@ -101,7 +96,6 @@ class Scope:
             self.branches.passed_cancellation(branch)
 
     def branch_ended(self, branch: Branch, task: asyncio.Task[Any]) -> None:
-        """Note that a task of the handler has ended."""
         if self.branches is not None and not has_returned(task):
             self.branches.note_failure(branch, error_of(task))
             if not task.cancelled():
@@ -114,13 +108,11 @@ class Scope:
         return self.context is not None
 
     def check_write(self, what: str) -> None:
-        """See `RunningHandler`."""
         if self.is_handling and current_run.get() is None:
             advice = "use ctx.actor or ctx.send, or use the client within `ctx.once`"
             raise UsageError(f"a client's {what} outside of a step would be repeated by each attempt: {advice}")
 
     def running_branch(self) -> Branch | None:
-        """Return the branch whose own code is running, if any."""
         if self._task is None or (task := current_task()) is None:
             return None
         branches = self.own_branches() if task is self._task else self.branches

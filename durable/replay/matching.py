@@ -1,21 +1,23 @@
-"""Gives a call, a one-way send, a use of a handle or an agent's run its record, among those with its target. Rules:
+"""Finds the records that earlier attempts have left of an attempt's requests, unless those are steps. Pure.
 
-1. A request takes the record with its name, or else the first one with equal arguments. Each is taken once, and for good.
-2. It takes the record of its own branch at once. Any other must wait until the replay cannot proceed without it, because the
-   record's own branch may yet come. That covers pools, which move work between branches, and names that a deploy has added.
-3. If no record has its arguments, and the replay is stalled, the request *replaces* one with its target. This is a
-   difference (``premises``). Once an operator has accepted it, the record goes to its branch's next request from then on.
-4. If a request with a name has replaced a record whose own request has come too, it is *added*, and takes none without a name.
+**A call,** a one-way send, a use of a handle or an agent's run looks among the records with its target, which describe the
+arguments by digests. So `gather(bank.pay(1), bank.pay(2))` gets the right results even if a replay makes the calls in the other
+order.
 
-Describes a call by digests of its arguments, so that a later attempt can recognize it. Pure.
+- A request takes the record with its name, or else the first one with equal arguments. Each is taken once, and for good.
+- It takes the record of its own branch at once. Any other must wait until the replay cannot proceed without it, because the
+  record's own branch may yet come. That covers pools, which move work between branches, and names that a deploy has added.
+- If no record has its arguments, and the replay is stalled, the request *replaces* one with its target. This is a difference
+  (``premises``). Once an operator has accepted it, the record goes to its branch's next request from then on.
+- If a request with a name has replaced a record whose own request has come too, it is *added*, and takes none without a name.
 
-Finds the records that earlier attempts have left of an attempt's waits. Pure. Each record is taken once. Rules:
+**A wait** looks among the records with its name. Each is taken once.
 
-1. A wait's subject has its kind, its branch, its number among that branch's waits with its name, and the name. So a loop may
-   repeat a name, and branches that share a name keep their outcomes in whatever order they arrive.
-2. A wait without a record of its own takes the first record with its name that no other branch comes for, because pools and
-   changed code move waits between branches.
-3. A renamed wait may have records under several names, as in a loop that has seen two releases. The oldest record comes first.
+- A wait's subject has its kind, its branch, its number among that branch's waits with its name, and the name. So a loop may
+  repeat a name, and branches that share a name keep their outcomes in whatever order they arrive.
+- A wait without a record of its own takes the first record with its name that no other branch comes for, because pools and
+  changed code move waits between branches.
+- A renamed wait may have records under several names, as in a loop that has seen two releases. The oldest record comes first.
 """
 
 import re
@@ -46,12 +48,10 @@ WaitName = tuple[bytes, bytes]
 
 
 def digest_of(data: bytes) -> bytes:
-    """Return a short digest."""
     return blake2b(data, digest_size=8).digest()
 
 
 def call_record(session: str, method: str, arguments: Arguments, branch: bytes, name: str = "") -> CallRecord:
-    """Describe a call that a branch makes."""
     canonical, text = b"", ""
     for parameter, value in arguments.items():
         if len(value) > _NUMBER_BYTES_MAX or value[:1] not in _NUMBER_STARTS:
@@ -66,7 +66,6 @@ def call_record(session: str, method: str, arguments: Arguments, branch: bytes, 
 
 
 def message_record(session: str, body: bytes, branch: bytes) -> CallRecord:
-    """Describe a message that is no call."""
     return CallRecord(session, "", digest := digest_of(body), branch, digest, "", f"{len(body):,} bytes", None, b"")
 
 
@@ -84,7 +83,6 @@ def arguments_in(preview: str) -> dict[str, str]:
 
 
 def label_of(call: CallRecord) -> str:
-    """Name a call, a message or an agent's run for an error."""
     if not call.session:
         return call.preview
     if not call.method:
@@ -109,8 +107,6 @@ class Described:
 
 @dataclass(slots=True, eq=False)
 class Record(Described):
-    """A recorded request."""
-
     subject: Subject = ""
     is_comparable: bool = True  # False if other `keys` say nothing about the arguments.
     taker: Wanted | None = None
@@ -121,11 +117,9 @@ class Record(Described):
         return self.taker is None and self.target == wanted.target and not is_renamed
 
     def equals(self, wanted: Wanted) -> bool:
-        """Return whether the request has the record's target and arguments."""
         return self.target == wanted.target and not {*self.keys}.isdisjoint(wanted.keys)
 
     def differs_from(self, wanted: Wanted) -> bool:
-        """Return whether the request is known to have other arguments."""
         if not self.is_comparable or self.equals(wanted):
             return False
         return not self.call.digest or same_arguments(self.call, wanted.call) is False
@@ -144,19 +138,15 @@ class Wanted(Described):
 
 
 def wanted_for(call: CallRecord, *, is_one_way: bool = False) -> Wanted:
-    """Return the request that a call or a send makes."""
     return Wanted(call, [*filter(None, (call.canonical, call.digest))], is_one_way)
 
 
 def record_for(subject: Subject, call: CallRecord, *, is_one_way: bool = False) -> Record:
-    """Return the record of a call or a send."""
     call = call._replace(branch=None) if is_one_way else call
     return Record(call, [call.canonical or call.digest], is_one_way, subject, bool(call.digest))
 
 
 class Lookup:
-    """The records of one attempt."""
-
     def __init__(self, journal: CallJournal) -> None:
         self.records: dict[Subject, Record] = {}
         self._journal = journal
@@ -168,7 +158,6 @@ class Lookup:
             self.add(record)
 
     def add(self, record: Record) -> None:
-        """Append a record."""
         self.records[record.subject] = record
         call = record.call
         traits: list[Hashable] = ["any", ("name", call.name)]
@@ -232,25 +221,20 @@ def _calls_in_order(journal: CallJournal) -> list[int]:
 
 
 def wait_name(kind: bytes, name: str) -> WaitName:
-    """Return a wait's name as its subject has it."""
     return kind, name.encode(errors="surrogatepass")
 
 
 def name_of(subject: bytes) -> WaitName:
-    """Return the kind and the name in a wait's subject."""
     kind, _, name = subject.split(b" ", 2)
     return kind, name
 
 
 def wait_named_by(subject: bytes) -> tuple[bool, str]:
-    """Return whether the wait with this subject is a sleep, and its name (rule 1)."""
     kind, name = name_of(subject)
     return kind == SLEEP, name.decode(errors="replace")
 
 
 class WaitMatcher:
-    """Gives the waits of one attempt their subjects."""
-
     def __init__(self, journal: CallJournal) -> None:
         self._journal = journal
         self._counts = Counter[tuple[WaitName, bytes]]()
@@ -261,12 +245,11 @@ class WaitMatcher:
                 self._untaken.setdefault(name_of(entry.subject), OrderedDict())[entry.subject] = at
 
     def oldest_among(self, kind: bytes, names: Iterable[str]) -> str | None:
-        """Return the name that has the oldest record left, if any has one (rule 3)."""
+        """Return the name that has the oldest record left, if any has one."""
         left = ((self._untaken.get(wait_name(kind, name)), name) for name in names)
         return min(((next(iter(records.values())), name) for records, name in left if records), default=(0, None))[1]
 
     def own_subject(self, name: WaitName, branch: bytes) -> bytes:
-        """Return the subject of the branch's next wait with this name (rule 1)."""
         kind, text = name
         while True:
             self._counts[name, branch] += 1
@@ -280,7 +263,7 @@ class WaitMatcher:
         return bool(untaken) and subject not in untaken
 
     def moved(self, name: WaitName, is_ahead: Callable[[JournalEntry], bool], next_entry: JournalEntry | None) -> bytes | None:
-        """Apply rule 2. The replay has reached `next_entry`, and `is_ahead` says whether it has yet to pass an entry."""
+        """Take another branch's record. The replay has reached `next_entry`, and `is_ahead` says if it has yet to pass one."""
         for subject in self._untaken.get(name, ()):
             requested = self._journal.get(Kind.REQUESTED, subject)
             if requested is None or requested is next_entry:
@@ -292,7 +275,6 @@ class WaitMatcher:
         return None
 
     def take(self, subject: bytes) -> None:
-        """Note that a wait has this subject."""
         self._taken.add(subject)
         if untaken := self._untaken.get(name_of(subject)):
             untaken.pop(subject, None)

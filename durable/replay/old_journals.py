@@ -1,14 +1,14 @@
-"""What only earlier releases wrote into journals and call events. Pure. Rules:
+"""What only earlier releases wrote into journals and call events. Pure.
 
-1. The first releases store a small journal without entries, or let its entries become outdated (``recorder``). The
-   entries are then derived from the results, which keeps only the order of the steps.
-2. Releases up to 0.8.0 identify a point in the code by its line within the function (``code_positions``). Such a digest cannot
-   be converted, so it is compared with the one that those releases would compute now.
-3. Release 0.8.0 keeps one checksum of a step's inputs, which also covers clients' attributes and the variables outside the
-   call. It is compared only if the step has nothing but plain values. Its upper bits say which inputs it leaves out.
-4. Releases up to 0.8.0 leave dates and times out of the digest of an agent's prompt.
-5. Releases up to 0.8.0 give records to calls with other arguments, pass over the records of removed calls, and note both. That
-   counts as accepted (``premises``).
+- The first releases store a small journal without entries, or let its entries become outdated (``recorder``). The entries are
+  then derived from the results, which keeps only the order of the steps.
+- Releases up to 0.8.0 identify a point in the code by its line within the function (``code_positions``). Such a digest cannot
+  be converted, so it is compared with the one that those releases would compute now.
+- Release 0.8.0 keeps one checksum of a step's inputs, which also covers clients' attributes and the variables outside the call.
+  It is compared only if the step has nothing but plain values. Its upper bits say which inputs it leaves out.
+- Releases up to 0.8.0 leave dates and times out of the digest of an agent's prompt.
+- Releases up to 0.8.0 give records to calls with other arguments, pass over the records of removed calls, and note both. That
+  counts as accepted (``premises``).
 """
 
 import dataclasses

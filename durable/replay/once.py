@@ -1,16 +1,14 @@
-"""The steps of one attempt (`Context.once`). Rules:
+"""The steps of one attempt (`Context.once`).
 
-1. A step's result is committed before the handler sees it. The step then never runs again. If the result cannot be stored, an
-   error is committed in its place, and every attempt at the event fails.
-2. The name of a step that has a result or is running cannot be used again, except by another run of the step around it.
-3. A step within another step's work is recorded like any other, but has no place in the order.
-4. A replay skips a step, so what the step does to its context variables does not reach the handler.
-5. A recorded outcome stands only for the inputs that it was recorded with (``premises``).
-6. A step ends with its attempt (``step_runs``). If it is cancelled for that reason, what it returns is not recorded.
-7. A step ends only with its threads and its Ray work. A result that its thread returns after a cancellation is *late*.
-   It is recorded, and the branch gets it, and is cancelled at its next `await` instead. But a stop is raised in its place.
-
-Repeats a step under its own retry policy, within one attempt at its event.
+- A step's result is committed before the handler sees it. The step then never runs again. If the result cannot be stored, an
+  error is committed in its place, and every attempt at the event fails.
+- The name of a step that has a result or is running cannot be used again, except by another run of the step around it.
+- A step within another step's work is recorded like any other, but has no place in the order.
+- A replay skips a step, so what the step does to its context variables does not reach the handler.
+- A recorded outcome stands only for the inputs that it was recorded with (``premises``).
+- A step ends with its attempt (``step_runs``). If it is cancelled for that reason, what it returns is not recorded.
+- A step ends only with its threads and its Ray work. A result that its thread returns after a cancellation is *late*. It is
+  recorded, and the branch gets it, and is cancelled at its next `await` instead. But a stop is raised in its place.
 """
 
 import asyncio
@@ -130,8 +128,6 @@ async def perform(work: OwnWork) -> Any:
 
 
 class _Use:
-    """The state of one step name within an attempt."""
-
     is_running = has_returned = False
     exempt = NO_EXEMPTIONS
     outer: StepRun | None = None  # The run of the step around it.
@@ -189,7 +185,6 @@ class Steps:
         retry: RetryPolicy | None = None,
         exempt: Exemptions = NO_EXEMPTIONS,
     ) -> Awaitable[Any]:
-        """Implement `Context.once`."""
         if not callable(function):
             text = f"step {name!r} needs a function, but got a value of type {type(function).__name__}"
             raise TypeError(f"{text}: write ctx.once({name!r}, work, argument), and not ctx.once({name!r}, work(argument))")
@@ -202,12 +197,10 @@ class Steps:
         return expression.awaits(running)
 
     def has_begun(self, name: str) -> bool:
-        """Return whether this or an earlier attempt has begun the step."""
         return any(self.attempt.journal.get(kind, name) is not None for kind in (REQUESTED, RETURNED))
 
     @property
     def requested(self) -> Container[str]:
-        """The names of the steps that the attempt has requested."""
         return self._uses
 
     async def _run(
@@ -262,7 +255,6 @@ class Steps:
             self._note_refusals(member)
 
     def _use_of(self, name: str, work: partial[Any]) -> _Use:
-        """Note a request with this name."""
         self.attempt.check()
         outer = current_run.get()
         if (use := self._uses.get(name)) is None:
@@ -490,7 +482,6 @@ def _results() -> ValueCodec:
 
 
 def is_storable(result: Any) -> bool:
-    """Return whether a step's result may be of this type."""
     memory = Memory()
     try:
         _results().load(_results().dump(result, memory), memory)

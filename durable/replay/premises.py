@@ -1,17 +1,19 @@
 """The one rule for replays: before new work, a replay has reached every recorded operation, with equal arguments.
 
-Otherwise the call is parked with a `Difference`. The same check precedes a wait, and the end of the call.
+For example, a journal has the step `charge(10)`, and a deploy makes that `charge(12)`. The recorded result may not stand for
+the new request, and running it would charge twice. So the call is parked with a `Difference`. The same check precedes a wait,
+and the end of the call.
 
-1. An *operation* is a call, a one-way send that has left, a wait, or a step that has a result or a recorded failure. An
-   unfinished step is one only if it began while the method handled an error, because it may have undone earlier work.
-2. A replay goes on after a difference, as far as it can without new work, so that the reason names all that it can see.
-3. Work that ``stalls`` inserts need not wait for the operations that lie beyond it.
-4. Other modules add *doubts* about records, such as a failed call whose journal has expired.
-5. An operator's choice to go on anyway is *open* until a replay is complete. The differences that this finds are recorded as
-   accepted, and all else is compared as before. If a failure from before the choice recurs and ends the attempt, it is
-   revoked, so that its request runs again.
-6. No choice lets new work run within the past until a ``look_ahead`` has found that it is no rename. A deploy's check instead
-   stores the `Difference.acceptance` of one reason, which accepts only the arguments and the operations that it names.
+- An *operation* is a call, a one-way send that has left, a wait, or a step that has a result or a recorded failure. An
+  unfinished step is one only if it began while the method handled an error, because it may have undone earlier work.
+- A replay goes on after a difference, as far as it can without new work, so that the reason names all that it can see.
+- Work that ``stalls`` inserts need not wait for the operations that lie beyond it.
+- Other modules add *doubts* about records, such as a failed call whose journal has expired.
+- *Open choice.* An operator's choice to go on anyway is *open* until a replay is complete. The differences that this finds are
+  recorded as accepted, and all else is compared as before. If a failure from before the choice recurs and ends the attempt, it
+  is revoked, so that its request runs again.
+- *Renames.* No choice lets new work run within the past until a ``look_ahead`` has found that it is no rename. A deploy's check
+  instead stores the `Difference.acceptance` of one reason, which accepts only the arguments and the operations that it names.
 """
 
 import re
@@ -142,11 +144,10 @@ class Premises:
         return [subject for subject, place in self.unreached.items() if place < self._furthest]
 
     def is_new(self, request: BranchRequest) -> bool:
-        """Return whether the request neither is recorded nor repeats one that is."""
         return request.subject not in self._journal.requested and not request.is_retry
 
     def may_insert(self, request: BranchRequest) -> bool:
-        """Return whether an operator has let the request's work run within the recorded past (rule 6)."""
+        """Return whether an operator has let the request's work run within the recorded past (*renames*)."""
         if (added := self._journal.added) is None:
             return False
         return self.names_of(request)[0] in added if self.is_new(request) else self._journal.is_choice_open
@@ -269,7 +270,6 @@ class Premises:
         return [revocation for recurred, revocation in self._recurred if id(recurred) in causes]
 
     def release(self) -> None:
-        """See `Attempt.release`."""
         self._recurred.clear()
         self.passed.clear()
         self.match_sends = self._misplaced = None
@@ -286,7 +286,6 @@ def in_general(text: str, session: str) -> str:
 
 
 def asking_choice(doubt: str) -> CannotContinue:
-    """Return the error for a doubt that an operator can settle."""
     error = CannotContinue(f"{doubt}. {ASKS_CHOICE}")
     error.asks_choice = True
     return error

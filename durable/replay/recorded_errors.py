@@ -1,15 +1,12 @@
-"""Records a step's exception, and rebuilds it. Every attempt gets the rebuilt one (``recorded_errors``).
-
-Keeps from a handler what only one attempt knows about an error, and shows it to logs and operators.
+"""Records and rebuilds a step's exception, so that a handler sees the same error in every attempt.
 
 A replay has only the record of a failure. So in every attempt, the handler gets a *stand-in*: an error that is built from that
-record, and whose traceback begins in the handler. Whatever the handler derives from it is then the same each time. The
-stand-in carries its *original*, or the notes of a replay, where neither `vars` nor `traceback` sees them.
-
-Frees the local variables that an exception keeps alive.
+record, and whose traceback begins in the handler. Whatever the handler derives from it is then the same each time. The stand-in
+carries its *original*, or the notes of a replay, for logs and operators, where neither `vars` nor `traceback` sees them.
 
 A traceback's frames often refer back to its exception, as through a task, a future or a timeout. Only a garbage collection
-would free such a cycle, and collections follow the number of new objects, not their size.
+would free such a cycle, and collections follow the number of new objects, not their size. So `release_frames` frees their local
+variables at once.
 """
 
 import asyncio
@@ -61,7 +58,6 @@ def describe(error: BaseException) -> list[Any]:
 
 
 def restore(record: list[Any]) -> Exception:
-    """Rebuild a recorded exception."""
     names, text, args, fields, members = record[:_RECORD_FIELDS]
     if len(record) > _RECORD_FIELDS and (failure := failure_in(record[_RECORD_FIELDS])) is not None:
         restore_fields(error := error_of_failure(failure, is_replayed=True), fields)
@@ -127,7 +123,6 @@ def conceal(error: BaseException) -> None:
 
 
 def is_stand_in(error: BaseException) -> bool:
-    """Return whether `stand_in` has got this error."""
     return type(vars(error)) is _Attributes
 
 
@@ -185,7 +180,6 @@ def _runs_step(entry: TracebackType) -> bool:
 
 
 def entries_of(frames: TracebackType | None) -> Iterator[TracebackType]:
-    """Yield the entries of a traceback, outermost first."""
     while frames is not None:
         yield frames
         frames = frames.tb_next

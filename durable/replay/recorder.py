@@ -1,22 +1,19 @@
 """Adds entries to a journal, and decides how the next commit stores them. Pure.
 
-A journal moves from the commit to a log once it is large. It never moves back.
-
-A small journal as a commit's `steps`. Pure. The keys and values are:
+A journal moves to a log once it is large, and never moves back. Until then it is the commit's `steps`, with these keys and
+values:
 
     a step's name    its result
     `NOTES`          [{name: type annotation}, {name: [[count, failure] …]}, crc, [entry …]]
     `CALLS`          [[[session, method, digest, outcome, is_open] …], [[session, method, sends that have left] …]]
 
-The entries omit the results and outcomes. They count only if the CRC is that of all other values (``old_journals``).
-Otherwise they are derived from the failures and the sends, which are only read.
+The entries omit the results and outcomes. They count only if the CRC is that of all other values (``old_journals``). Otherwise
+they are derived from the failures and the sends, which are only read.
 
-The *end* of a finished event's journal: the entries that no commit with its steps has. Pure.
-
-A handler gets a child's outcome, or a patch's answer, before that is committed. If it then returns, its last commit keeps
-these entries, as ``[number of earlier entries, [packed entry …]]``, so that a rebuild and a timeline know them and their order.
-If they exceed `journal_end_bytes_max`, each large result is replaced by its call's seq, under which the child has it. If that
-is not enough, the end is not kept.
+A handler gets a child's outcome, or a patch's answer, before that is committed. If it then returns, its last commit keeps these
+entries, the journal's *end*, as ``[number of earlier entries, [packed entry …]]``, so that a rebuild and a timeline know them
+and their order. If they exceed `journal_end_bytes_max`, each large result is replaced by its call's seq, under which the child
+has it. If that is not enough, the end is not kept.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -65,7 +62,6 @@ class InlineForm:
         self._calls: list[bytes] = []
 
     def steps(self) -> dict[str, bytes]:
-        """Return the `steps` of the whole journal."""
         journal = self._journal
         for entry in journal.entries[self._count :]:
             self._count += 1
@@ -99,7 +95,6 @@ class InlineForm:
 
 
 def _array_of(items: list[bytes]) -> bytes:
-    """Return the msgpack array of these packed items."""
     return b"".join([_pack_array_header(len(items)), *items])
 
 

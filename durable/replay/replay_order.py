@@ -1,14 +1,16 @@
-"""Gives an attempt's branches their outcomes one at a time, in the order of the journal. Rules:
+"""Gives an attempt's branches their outcomes one at a time, in the order of the journal.
 
-1. The *line* has the journal's ordered entries, followed by this attempt's outcomes. Its first entry passes once the branches
-   have reacted to the one before. An outcome passes when its request waits for it, and a request when it is made again.
-2. The attempt *replays* until all recorded entries have passed. Meanwhile, work without a recorded outcome is *deferred*.
-3. Sleeps and timeouts that overlap requests fire through the line too. In a replay, one that has not fired before is *paused*.
-   So a timeout cannot take an outcome that had arrived in time, however long that outcome waits for other branches.
-4. If the first entry cannot pass, the replay has *stalled* (``stalls``), and something must proceed out of turn. Deferred work
-   that proceeds is *inserted*: its outcome goes to the front of the line, in this attempt and in later ones.
+Say two tasks race, and the step of the second has won. In a replay both results are there at once, so the first task would win.
+It therefore gets its result only after the second task has got its own, and has reacted.
 
-Lets the branches of a call share work that only one of them may do at a time, such as writing a commit.
+- The *line* has the journal's ordered entries, followed by this attempt's outcomes. Its first entry passes once the branches
+  have reacted to the one before. An outcome passes when its request waits for it, and a request when it is made again.
+- *Deferred work.* The attempt *replays* until all recorded entries have passed. Meanwhile, work without a recorded outcome is
+  *deferred*.
+- Sleeps and timeouts that overlap requests fire through the line too. In a replay, one that has not fired before is *paused*.
+  So a timeout cannot take an outcome that had arrived in time, however long that outcome waits for other branches.
+- *Inserted work.* If the first entry cannot pass, the replay has *stalled* (``stalls``), and something must proceed out of
+  turn. Deferred work that proceeds is *inserted*: its outcome goes to the front of the line, in this attempt and in later ones.
 """
 
 import asyncio
@@ -100,7 +102,6 @@ class ReplayOrder:
         return self._journal.next_place()
 
     def enqueue(self, request: BranchRequest, entry: JournalEntry) -> None:
-        """Put the request's new outcome into the line."""
         request.entry = entry
         if request.is_nested:
             return
@@ -109,7 +110,6 @@ class ReplayOrder:
             self.line.move_to_end(entry, last=False)
 
     def drop(self, entry: JournalEntry | None) -> None:
-        """Take an entry out of the line, wherever it is."""
         if entry is not None and entry in self.line:
             del self.line[entry]
             self.waiters.pop(entry, None)
@@ -133,7 +133,7 @@ class ReplayOrder:
         await self._hold(request.branch, future)
 
     async def defer(self, request: BranchRequest) -> None:
-        """Wait until new work may begin (rule 2)."""
+        """Wait until new work may begin (*deferred work*)."""
         is_free = request.is_inserted or request.is_nested or self._is_closed or self._branches.root.task is None
         if (self.recorded or self.deferred) and not is_free:
             self.deferred[request] = future = asyncio.get_running_loop().create_future()
@@ -143,7 +143,7 @@ class ReplayOrder:
                 self.deferred.pop(request, None)
 
     def insert(self, request: BranchRequest) -> None:
-        """Let deferred work begin during the replay (rule 4)."""
+        """Let deferred work begin during the replay (*inserted work*)."""
         request.is_inserted = True
         self.wake(request)
 
@@ -167,7 +167,6 @@ class ReplayOrder:
     # ------------------------------------------------------------------ timers
 
     def timer_set(self, timer: BranchTimer) -> None:
-        """Hold a timer that an earlier attempt has recorded."""
         if self.recorded and self._journal.get(Kind.SET, id := timer.id):
             fired = self._journal.get(Kind.FIRED, id)
             if fired is None or (fired in self.line and fired not in self.waiters):
@@ -182,7 +181,6 @@ class ReplayOrder:
         self._start_ticking()
 
     def release(self, timer: BranchTimer) -> None:
-        """Stop holding a timer."""
         timer.is_held = False
         if (entry := self.timers.pop(timer, None)) is not None:
             self.waiters.pop(entry, None)
@@ -313,7 +311,6 @@ class ReplayOrder:
 
 
 def wake_future(future: asyncio.Future[None] | None) -> None:
-    """End the wait for a future, if there is one."""
     if future is not None and not future.done() and not future.get_loop().is_closed():
         future.set_result(None)
 

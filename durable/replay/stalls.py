@@ -7,7 +7,7 @@ does the first of these that applies:
 2. It inserts the work on which the owner may depend although the journal lacks its outcome: a request that has failed and is
    retried, or one that now holds a lock. The branches' *order is lost* from then on, so any work may be what the owner needs.
    The work nearest to a retried request goes first, because other work may win a race that cancels the owner.
-3. Unless a stop is due, it inserts the owner's new steps, and calls that replace nothing, if an operator has accepted them.
+3. After `--anyway`, it lets the owner run added steps, and calls that replace no record, unless the call is being stopped.
 4. It ends the owner's `asyncio.sleep`, which another attempt may have passed without a delay. Or else it gives the next outcome
    out of turn, because the method may come to the entry later.
 5. It lets requests replace records that lie elsewhere, because one edit may both move a call and change its arguments.
@@ -36,8 +36,6 @@ OUT_OF_TURN_MAX: Final = 32  # For one entry. Each look visits all branches.
 
 
 class Stalls:
-    """Watches the replay of one attempt."""
-
     def __init__(self, journal: CallJournal, branches: Branches, order: ReplayOrder, premises: Premises) -> None:
         self.reading: set[Subject] = set()  # The calls whose large outcomes are being read.
         self.ended: set[bytes] = set()  # The branches that have ended during the replay.
@@ -70,7 +68,6 @@ class Stalls:
             self._watcher = Context().run(asyncio.create_task, self._look_later(entry))
 
     def close(self) -> None:
-        """Stop watching."""
         self._retrying.clear()
         if self._watcher is not None and not self._watcher.get_loop().is_closed():
             self._watcher.cancel()

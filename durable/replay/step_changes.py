@@ -1,12 +1,12 @@
-"""Notices that a step has changed a value of its method. A replay skips the step, so it would lose that change. Rules:
+"""Notices that a step has changed a value of its method. A replay skips the step, so it would lose that change.
 
-1. The *watched* values are the state, unless the step gets only plain values, and the step's arguments, its captured variables
-   and its agent's context. What the method can no longer see does not count, nor does what exists outside the call.
-2. They are compared before and after the step's work. A change is recorded with the step's result. Every later attempt fails
-   too, until an operator lets the call continue.
-3. That comparison cannot decide if another branch has run meanwhile, or if the step returns what may replace the value. It is
-   also left out where repeating it would slow the steps down. Such a value is *in doubt*: the journal gets its digest when the
-   call is suspended, and a replay that arrives there with another one is parked.
+- The *watched* values are the state, unless the step gets only plain values, and the step's arguments, its captured variables
+  and its agent's context. What the method can no longer see does not count, nor does what exists outside the call.
+- They are compared before and after the step's work. A change is recorded with the step's result. Every later attempt fails
+  too, until an operator lets the call continue.
+- That comparison cannot decide if another branch has run meanwhile, or if the step returns what may replace the value. It is
+  also left out where repeating it would slow the steps down. Such a value is *in doubt*: the journal gets its digest when the
+  call is suspended, and a replay that arrives there with another one is parked.
 """
 
 from collections.abc import Callable, Collection, Iterator
@@ -38,8 +38,6 @@ _CONTEXT: Final = "the agent's context"
 
 
 class ChangesHost(Protocol):
-    """The call whose steps are watched."""
-
     @property
     def context(self) -> Any:
         """The handler's `Context`."""
@@ -108,8 +106,6 @@ def _contents_of(source: Any) -> Any:
 
 
 class StepChanges:
-    """Watches the steps of one attempt."""
-
     def __init__(self, attempt: Attempt, host: ChangesHost) -> None:
         self._attempt = attempt
         self._host = host
@@ -219,7 +215,6 @@ class StepChanges:
                 self._attempt.recorder.add(entry)
 
     def skipped(self, name: str, work: partial[Any], program: tuple[Any, Any] | None) -> None:
-        """Note a step that the replay skips."""
         for one in _watched_in(work, program) if name in self._wanted else ():
             self._replayed.setdefault((name, one.label), one)
 

@@ -4,13 +4,13 @@ A step shares its task with the code around it, so `Task.cancelling` does not sa
 task groups and cancel scopes within the step raise that count too. Each step therefore keeps a record of the requests to cancel
 its task that come from outside. The context variables tell these apart, because timers and callbacks inherit them.
 
-Ends the steps that are at work when their attempt closes. Rules:
+The steps that are at work when their attempt closes end like this:
 
-1. A *queued* step is cancelled at once, so it never begins. It waits for a permit, a thread, its first named limit, an earlier
-   run or its own next retry. A step that comes to such a wait later is cancelled then.
-2. The other steps are cancelled once the handler has ended. After a failure, the handler's call first waits for their results.
-3. A step is cancelled through its task. If that is already being cancelled, it is left to clean up.
-4. A handler or a step may ignore its cancellation. So whatever still runs `step_clean_up_ms` later is cancelled again.
+- A *queued* step is cancelled at once, so it never begins. It waits for a permit, a thread, its first named limit, an earlier
+  run or its own next retry. A step that comes to such a wait later is cancelled then.
+- The other steps are cancelled once the handler has ended. After a failure, the handler's call first waits for their results.
+- A step is cancelled through its task. If that is already being cancelled, it is left to clean up.
+- A handler or a step may ignore its cancellation. So whatever still runs `step_clean_up_ms` later is cancelled again.
 """
 
 import asyncio
@@ -211,7 +211,6 @@ class WithOwnVariables:
         return partial(self._run, self.coroutine.throw)
 
     def close(self) -> None:
-        """Close the coroutine."""
         self._run(self.coroutine.close)
 
     def __await__(self) -> Generator[Any, Any, Any]:
@@ -222,8 +221,6 @@ class WithOwnVariables:
 
 
 class RunListener(Protocol):
-    """Follows the steps of an attempt."""
-
     def step_began(self, run: StepRun) -> None:
         """Note that a step's work begins."""
 
@@ -242,8 +239,6 @@ class FailedRun(NamedTuple):
 
 
 class RetryListener(Protocol):
-    """Follows the steps of an attempt that are retried under their own policies."""
-
     def run_failed(self, run: FailedRun, error: Exception) -> AbstractAsyncContextManager[None]:
         """Note that a step waits for its next run. Return the block for that delay, in which the call frees its slot."""
 
@@ -276,14 +271,12 @@ class StepEnding:
             self._timeout = self._loop.call_later(timeout_s, self.cancel_soon, context=Context())
 
     def cancel_soon(self) -> None:
-        """Cancel the steps soon."""
         if self._working and not self._loop.is_closed():
             self._loop.call_soon(self._cancel, context=Context())
             if self._last_resort.cancelled():
                 self._last_resort = self._loop.call_later(self._clean_up_s, self._cancel_again, context=Context())
 
     def finish(self) -> None:
-        """Note that no step is at work any more."""
         self._last_resort.cancel()
         if self._timeout is not None:
             self._timeout.cancel()

@@ -1,24 +1,25 @@
-"""Stops a running attempt (`CallHandle.cancel` with `running`), by cancelling the handler's task once. Rules:
+"""Stops a running attempt (`CallHandle.cancel` with `running`), by cancelling the handler's task once.
 
-1. The stop has a place in the line, and new work is deferred until it has passed. Each later attempt is cancelled at the same
-   place, so it repeats the compensation and not the work that was cancelled.
-2. If the handler's task was busy outside of any request, a replay waits until it is at the same position in the code.
-3. A worker may have died in work that the journal lacks. A new stop then waits until no branch is busy, so that each gets it at
-   its first request without a record. `CATCH_UP_S_MAX` bounds that wait, because a longer pause ends with a commit.
-4. An awaited call that the stop cancels is stopped too (``children.giving_up``).
-5. If the handler ends without its new stop, the next attempt gets that earlier: at the latest instead of the last outcome.
-   The event counts as stopped at once if it has made no request, or if it has passed the place of a recorded stop.
+Say a stop arrives while a method awaits its step `ship`, after the step `charge`. The method gets `CancelledError` there, and
+its `except` block runs the step `refund`. A replay is cancelled at `ship` again, and continues with `refund`.
 
-``stopping`` orders what follows the stop.
+- The stop has a place in the line, and new work is deferred until it has passed. Each later attempt is cancelled at the same
+  place, so it repeats the compensation and not the work that was cancelled.
+- If the handler's task was busy outside of any request, a replay waits until it is at the same position in the code.
+- A worker may have died in work that the journal lacks. A new stop then waits until no branch is busy, so that each gets it at
+  its first request without a record. `CATCH_UP_S_MAX` bounds that wait, because a longer pause ends with a commit.
+- An awaited call that the stop cancels is stopped too (``children.giving_up``).
+- *Missed stops.* If the handler ends without its new stop, the next attempt gets that earlier: at the latest instead of the
+  last outcome. The event counts as stopped at once if it has made no request, or if it has passed the place of a recorded stop.
 
-Orders the work of a handler that has got its stop, so that no compensation is cut short or overtakes what it undoes. Rules:
+The work that follows the stop is ordered, so that no compensation is cut short or overtakes what it undoes:
 
-1. The stop does not reach all tasks, as under `asyncio.wait`, and the handler may yet await them. They are cancelled once the
-   branch that has created them makes a request, or ends. The background tasks of libraries are left alone.
-2. A branch's new work waits for the cancelled branches that it has created, and so does the end of the attempt. A branch that
-   is younger than the stop stands for its parent.
-3. A shielded task is not cancelled. New work waits for it while its last request is a step, as a wait may never end.
-4. If a task neither ends nor makes a request, the compensation cannot finish, and the call is parked.
+- The stop does not reach all tasks, as under `asyncio.wait`, and the handler may yet await them. They are cancelled once the
+  branch that has created them makes a request, or ends. The background tasks of libraries are left alone.
+- A branch's new work waits for the cancelled branches that it has created, and so does the end of the attempt. A branch that is
+  younger than the stop stands for its parent.
+- A shielded task is not cancelled. New work waits for it while its last request is a step, as a wait may never end.
+- If a task neither ends nor makes a request, the compensation cannot finish, and the call is parked.
 """
 
 import asyncio
@@ -187,7 +188,7 @@ class Stop:
         self._on_delivery()
         interrupt(root.task, STOP_MESSAGE)
 
-    # ------------------------------------------------------------------ a handler that has ended without its stop (rule 5)
+    # ------------------------------------------------------------------ a handler that has ended without its stop
 
     @property
     def is_out_of_reach(self) -> bool:
@@ -210,5 +211,4 @@ class Stop:
         return True
 
     def release(self) -> None:
-        """See `Attempt.release`."""
         self._on_delivery = lambda: None

@@ -1,11 +1,11 @@
-"""Ends the tasks that a branch has left behind, before that branch goes on. Rules:
+"""Ends the tasks that a branch has left behind, before that branch goes on.
 
-1. A task that was cancelled within a request stays there until its child or its thread has ended. New work of the branch that
-   has created the task waits for that, even if the branch has not awaited the task.
-2. The *orphans* of a failed `gather` are the tasks that it has created, and that nothing can await any more. They are cancelled
-   at the next request of the branch, or when the handler returns. A step is never cut short for that: its task is cancelled
-   after it. New work waits until the orphans have ended.
-3. A branch that was created afterwards stands for its parent, as do the tasks of a fallback's own `gather`.
+- A task that was cancelled within a request stays there until its child or its thread has ended. New work of the branch that
+  has created the task waits for that, even if the branch has not awaited the task.
+- The *orphans* of a failed `gather` are the tasks that it has created, and that nothing can await any more. They are cancelled
+  at the next request of the branch, or when the handler returns. A step is never cut short for that: its task is cancelled
+  after it. New work waits until the orphans have ended.
+- A branch that was created afterwards stands for its parent, as do the tasks of a fallback's own `gather`.
 """
 
 import asyncio
@@ -23,8 +23,6 @@ ORPHAN_MESSAGE: Final = "another task of its gather has failed"
 
 
 class UnwantedTasks:
-    """Follows one attempt, once one of its tasks has failed or was cancelled."""
-
     def __init__(self, journal: CallJournal, branches: Branches, order: ReplayOrder) -> None:
         self._journal = journal
         self._branches = branches
@@ -37,7 +35,6 @@ class UnwantedTasks:
         return bool(self._orphans or self._branches.cancelled)
 
     def goes_on(self, branch: Branch) -> None:
-        """Note that the branch makes a request, or returns from the handler."""
         for one in self._cancelled_by(branch):
             one.is_passed = True
         failed = self._branches.failed
@@ -75,7 +72,6 @@ class UnwantedTasks:
         return branch.is_inside and (branch.is_in_step or bool(has_outcome))
 
     async def await_ends(self, branch: Branch) -> None:
-        """Wait until the branch may begin new work."""
         if any(one.is_orphan for one in branch.lineage()):
             await asyncio.sleep(0)  # Its cancellation may be due.
         while cancelled := self._cancelled_by(branch):

@@ -1,15 +1,15 @@
-"""The sleeps and signals of one attempt (`Context.sleep` and `Context.receive`), which are its *waits*. Rules:
+"""The sleeps and signals of one attempt (`Context.sleep` and `Context.receive`), which are its *waits*.
 
-1. A wait is a request. Loops and branches may repeat the name of a sleep or of a queue (``matching``), but not that of a
-   question (``commits.long_calls``), however its first wait has ended: a late answer to that one would count for the next.
-2. Its due time is recorded when it is first made.
-3. The ``call_machine`` decides its outcome when its turn in the line has come, and that is recorded. So a wait that is
-   cancelled first leaves a queue's signal to the next one.
-4. A signal whose value does not fit the wait's type is refused, and the wait continues. A received value stays as it is.
-5. The attempt can be suspended once each branch is *idle*: it is in a wait, or waits for other branches, and nothing has woken
-   or cancelled it, or is on its way to do so. The branches then raise `Superseded`.
-6. It is a mistake to wait while a one-way send is held, because that leaves only when the event ends. But if the journal shows
-   that the event has already waited like that, it goes on, since its past could not be replayed otherwise.
+- A wait is a request. Loops and branches may repeat the name of a sleep or of a queue (``matching``), but not that of a
+  question (``commits.long_calls``), however its first wait has ended: a late answer to that one would count for the next.
+- Its due time is recorded when it is first made.
+- The ``call_machine`` decides its outcome when its turn in the line has come, and that is recorded. So a wait that is cancelled
+  first leaves a queue's signal to the next one.
+- A signal whose value does not fit the wait's type is refused, and the wait continues. A received value stays as it is.
+- The attempt can be suspended once each branch is *idle*: it is in a wait, or waits for other branches, and nothing has woken
+  or cancelled it, or is on its way to do so. The branches then raise `Superseded`.
+- It is a mistake to wait while a one-way send is pending, because that leaves only when the event ends. But if the journal
+  shows that the event has already waited like that, it goes on, since its past could not be replayed otherwise.
 """
 
 import asyncio
@@ -219,7 +219,7 @@ class WaitRunner:
         return self._machine.is_ready(wait)
 
     def _answer(self, wait: OpenWait, codec: Parameter | None) -> tuple[Woken, Any] | None:
-        """Return the outcome and the value of a wait whose turn has come, or None if it must continue (rules 3 and 4)."""
+        """Return the outcome and the value of a wait whose turn has come, or None if it must continue."""
         attempt, machine, host = self._attempt, self._machine, self._attempt.host
         while codec is not None and (signal := machine.offer(wait)) is not None:
             attempt.commits.commit_soon(TAKEN_UNSAVED_S_MAX)
@@ -242,7 +242,6 @@ class WaitRunner:
         return Woken(host.now_us()), None
 
     def wake(self) -> None:
-        """Wake the waits that new signals, or the end of their rivals, have made ready."""
         for wait in self._machine.waits_to_wake():
             wake_future(self._woken.get(wait))
 
@@ -266,7 +265,6 @@ class WaitRunner:
 
     @property
     def only_waits(self) -> bool:
-        """Whether each branch is idle (rule 5)."""
         order, branches = self._attempt.order, self._attempt.branches.by_task.values()
         return not (order.line or order.deferred) and all(map(self._is_idle, branches)) and order.has_settled()
 

@@ -56,7 +56,6 @@ class FailureKeeper:
         return note
 
     async def publish(self, effect: PublishNoteEffect, access: PartitionAccess, names: GroupSessionNames) -> None:
-        """Publish the commit's note."""
         note = note_in(effect.commit)
         assert note is not None
         session = effect.handled.session

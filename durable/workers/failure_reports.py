@@ -1,18 +1,18 @@
-"""Reports the failing steps of one attempt (``failing_steps``) in the log and in the call's claim. Rules:
+"""Tells operators and callers about the failures of calls that go on, and bounds the rate at which workers log failures.
 
-1. Each commit of the call lists them. If it makes none, a change gets a commit of its own after `FIRST_REPORT_S`, so that a
-   step which recovers at once costs none. Such commits are at least `REPORTS_APART_S` apart.
-2. The log has a step's failures 1, 2, 4, 8 and so on, and any that comes `LOG_AGAIN_US` after the last logged one. The
-   worker's bound applies too (``failure_reports``).
+**The failing steps** of an attempt (``commits.long_calls``) are in the log and in the call's claim.
 
-Puts the `Stall` of an awaited child into its parent's claim, so that a client which waits for the parent learns of it.
+- Each commit of the call lists them. If it makes none, a change gets a commit of its own after `FIRST_REPORT_S`, so that a step
+  which recovers at once costs none. Such commits are at least `REPORTS_APART_S` apart.
+- The log has a step's failures 1, 2, 4, 8 and so on, and any that comes `LOG_AGAIN_US` after the last logged one. The worker's
+  bound applies too.
 
-The parent's method sees nothing. It must go on waiting, because the child is not over.
+**The `Stall` of an awaited child** goes into its parent's claim, so that a client which waits for the parent learns of it. The
+parent's method sees nothing. It must go on waiting, because the child is not over.
 
-Bounds the rate at which workers log failures, which any caller can provoke.
-
-Failures are of one kind if they are raised at the same line, so a flood of one failure does not hide another. Each event loop
-has its own bound and clock. Beyond the bound, a failed call is still named in one short line, up to a second bound.
+**The log is bounded,** because any caller can provoke failures. They are of one kind if they are raised at the same line, so a
+flood of one failure does not hide another. Each event loop has its own bound and clock. Beyond the bound, a failed call is
+still named in one short line, up to a second bound.
 """
 
 import asyncio
@@ -58,8 +58,6 @@ _BRIEF: Final = "trilogue_brief"
 
 
 class FailuresHost(Protocol):
-    """The call whose steps fail."""
-
     handled: HandledSession
 
     async def keep(self, deaths: int = 0) -> None:
@@ -73,8 +71,6 @@ class _Failing(NamedTuple):
 
 
 class StepFailures:
-    """The `RetryListener` of one attempt."""
-
     def __init__(
         self, host: FailuresHost, attempt: Attempt, retrying: Callable[[HandledSession], AbstractAsyncContextManager[None]]
     ) -> None:
@@ -89,7 +85,6 @@ class StepFailures:
         self._commit: asyncio.Task[None] | None = None
 
     def run_failed(self, run: FailedRun, error: Exception) -> AbstractAsyncContextManager[None]:
-        """See `RetryListener`."""
         now_us, last = self._attempt.host.now_us(), self._failing.get(run.name)
         step = FailingStep(
             name=text_of(run.name, NAME_CHARACTERS_MAX),
@@ -110,7 +105,6 @@ class StepFailures:
         return self._retrying(self._host.handled)
 
     def step_ended(self, name: str) -> None:
-        """See `RetryListener`."""
         self._failing.pop(name, None)
         if not self._is_over:
             self._commit_later()
@@ -123,14 +117,13 @@ class StepFailures:
         self._timer = self._commit = None
 
     def end_delays(self) -> None:
-        """Let each step that waits for its next run begin that now."""
         now_us = self._attempt.host.now_us()
         for name, one in self._failing.items():
             self._failing[name] = one._replace(step=one.step._replace(due_us=min(one.step.due_us, now_us)))
             one.is_due.set()
 
     def commit_now(self) -> bool:
-        """Begin the commit that waits for its time (rule 1), and return whether there was one. A test's clock needs this."""
+        """Begin the commit that waits for its time, and return whether there was one. A test's clock needs this."""
         if self._timer is None:
             return False
         self._timer.cancel()
@@ -138,7 +131,6 @@ class StepFailures:
         return True
 
     def report(self) -> FailingSteps | tuple[()]:
-        """Return the `Claim.failing` of the commit that is being built."""
         self._reported = self.listed()
         return self._reported or ()
 
@@ -182,8 +174,6 @@ def awaits_repetition(journal: CallJournal) -> bool:
 
 
 class ChildStalls:
-    """The stalled children of one attempt."""
-
     def __init__(self, host: FailuresHost, attempt: Attempt, watchers: StallWatchers) -> None:
         self._host = host
         self._attempt = attempt
@@ -193,7 +183,6 @@ class ChildStalls:
         self._commit: asyncio.Task[None] | None = None
 
     async def watching(self, session: str, seq: int, outcome: Awaitable[bytes]) -> bytes:
-        """Await a child's outcome."""
         call = session, seq
         self._watchers.add(call, self._changed)
         try:
@@ -204,7 +193,6 @@ class ChildStalls:
                 self._changed(call, None)
 
     def report(self) -> Stall | None:
-        """Return the `Claim.stall` of the commit that is being built."""
         self._reported = self._first()
         return self._reported
 

@@ -1,15 +1,14 @@
-"""What a starting worker does for its group: create the first checkpoints, and check the retention rules.
+"""What a starting worker does for its group: check for renames, create the first checkpoints, and warn of probable mistakes.
 
-Refuses to start a worker whose app or class may have been renamed, so that no data is passed over or handled twice. Rules:
+A worker whose app or class may have been renamed is refused, so that no data is passed over or handled twice:
 
-1. A worker must not lack a class of its group that has actors, unless it names that class as retired, or is a rollback.
-2. Unless its `begin` is given, a new group must not find messages that another group, or a removed one, has handled. The same
-   holds for a new class of a group, unless that begins with the first message.
-3. A new handler of a group must not find any messages, unless that group begins with the first message.
+- A worker must not lack a class of its group that has actors, unless it names that class as retired, or is a rollback.
+- Unless its `begin` is given, a new group must not find messages that another group, or a removed one, has handled. The same
+  holds for a new class of a group, unless that begins with the first message.
+- A new handler of a group must not find any messages, unless that group begins with the first message.
 
-Warnings about probable mistakes. A worker logs them, and publishes them with its patterns for `trilogue handlers status`.
-
-Each `Notice` contains all of its worker's warnings. So the status shows only the newest `Notice` of each connected worker.
+A worker logs its warnings, and publishes them with its patterns for `trilogue handlers status`. Each `Notice` contains all. So
+the status shows only the newest `Notice` of each connected worker.
 """
 
 import asyncio
@@ -126,7 +125,6 @@ async def _trim_removed_results(access: PartitionAccess, names: GroupSessionName
 
 
 async def retention_warnings(client: Client, group: Group) -> list[str]:
-    """Describe how the system's retention endangers the group's unhandled messages."""
     status = await parts_of(client).links.status(dict)
     rules = policy_in(status).rules
     return [
@@ -156,7 +154,6 @@ async def read_notices(access: PartitionAccess, names: GroupSessionNames, worker
 
 
 async def noticed_patterns(access: PartitionAccess, names: GroupSessionNames) -> set[str]:
-    """Return the patterns of the group's present and recent workers."""
     return {pattern for notice in await _all_notices(access, names) for pattern in notice.patterns}
 
 
@@ -166,7 +163,6 @@ async def _all_notices(access: PartitionAccess, names: GroupSessionNames) -> lis
 
 
 def pattern_conflict(notices: Mapping[str, Notice]) -> str | None:
-    """Describe how the workers' patterns differ, if they do."""
     kinds = {tuple(sorted(notice.patterns)): worker for worker, notice in notices.items()}
     if len(kinds) < 2:
         return None
@@ -178,8 +174,6 @@ def pattern_conflict(notices: Mapping[str, Notice]) -> str | None:
 
 
 class Notices:
-    """The warnings of one worker."""
-
     def __init__(self, group: Group, worker: str) -> None:
         self._group = group
         self._worker = worker
@@ -331,7 +325,6 @@ async def _found_by(
 
 
 async def _pages(access: PartitionAccess, names: GroupSessionNames, pattern: str) -> AsyncGenerator[list[SessionBounds]]:
-    """Yield the partition's sessions that match the pattern."""
     prefix, page = re.split(r"[*?\[]", pattern, maxsplit=1)[0], list[SessionBounds]()
     # The scan omits the prefix itself, which may also be a session's name.
     if 0 < len(prefix.encode()) <= SESSION_BYTES_MAX and matches(prefix, pattern) and names.has(prefix):

@@ -1,14 +1,14 @@
-"""A worker's uses of one named limit. ``protocol.delivery.named_limits`` describes the table that grants them. Rules:
+"""A worker's uses of one named limit. ``protocol.delivery.named_limits`` describes the table that grants them.
 
-1. A service counts a request when it arrives, and delays can bunch requests. So a cost counts for one period from the latest
-   moment at which its request has probably arrived.
-2. That is the end of a brief use. A slow service takes most of its time after the arrival, so only the time by which a use
-   exceeds the *usual* duration counts as a delay, with a margin, and up to `DELAY_S_MAX`. New connections or a busy worker
-   delay a whole burst, so the usual duration is the shortest one in several recent samples.
-3. A worker that was silent for too long may have lost a grant before reading it. It asks again.
-4. A request needs several turns of the event loop to leave. So a use's *lead*, the time of its first `LEAD_TURNS` turns, is the
-   worker's own delay, however long or usual it is. Rule 2 applies to the time after it.
-5. A cost that still counts can be *pinned*, because its request is yet to come. Its use begins again after the last pin.
+- A service counts a request when it arrives, and delays can bunch requests. So a cost counts for one period from the latest
+  moment at which its request has probably arrived.
+- That is the end of a brief use. A slow service takes most of its time after the arrival, so only the time by which a use
+  exceeds the *usual* duration counts as a delay, with a margin, and up to `DELAY_S_MAX`. New connections or a busy worker delay
+  a whole burst, so the usual duration is the shortest one in several recent samples.
+- A worker that was silent for too long may have lost a grant before reading it. It asks again.
+- A request needs several turns of the event loop to leave. So a use's *lead*, the time of its first `LEAD_TURNS` turns, is the
+  worker's own delay, however long or usual it is. Only the time after it is compared with the usual duration.
+- A cost that still counts can be *pinned*, because its request is yet to come. Its use begins again after the last pin.
 """
 
 import asyncio
@@ -66,7 +66,6 @@ class OwnUse:
         return self.lead_s == math.inf
 
     def __call__(self) -> None:
-        """End the use."""
         self._tell_end()
         self.owner._release(self)
 
@@ -141,7 +140,6 @@ class LimitUses:
         return bool(self._held or self._spent or self._declared or self._undeclared)
 
     async def acquire(self, cost: int, party: str, session: str) -> OwnUse:
-        """Wait for a grant, and return the use, which a call ends."""
         wanted = WantedUse(next(self._tickets), int(cost), _PARTY_PREFIXES.get(type(cost), "") + party, session)
         use = self._undeclared[wanted.ticket] = OwnUse(self, wanted, self._loop.create_future())
         self._on_change()
@@ -187,7 +185,6 @@ class LimitUses:
                 return
 
     def granted(self, grant: wire.UsesGranted) -> None:
-        """Begin the granted uses."""
         self._check_silence()
         self._spent_by, self._heard_s = grant.spent_by, self._loop.time()
         self._received += len(grant.tickets)
@@ -236,7 +233,7 @@ class LimitUses:
             self._await_lead([use], use.began_s, LEAD_TURNS)
 
     def _await_lead(self, uses: list[OwnUse], began_s: float, turns: int) -> None:
-        """Apply rule 4."""
+        """Measure the use's *lead*."""
         if turns:
             self._loop.call_soon(self._await_lead, uses, began_s, turns - 1)
             return
@@ -280,7 +277,7 @@ class LimitUses:
             use.expiry.cost += use.wanted.cost
 
     def _expiry_of(self, use: OwnUse) -> CostExpiry:
-        """Apply rules 1 and 2."""
+        """Return from when the cost counts: the latest moment at which its request has probably arrived."""
         assert use.began_s is not None
         took_s, step_s = self._loop.time() - use.began_s, self._per_s / EXPIRIES_PER_PERIOD_MAX
         unusual_s = max(0, took_s - use.lead_s - self._usual_s) + self._per_s / MARGINS_PER_PERIOD

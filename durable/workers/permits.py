@@ -1,13 +1,11 @@
 """A worker's side of the caps on concurrent calls. ``protocol.delivery.permits`` describes the table that grants the permits.
 
-1. Each call of an async method or handler waits for its own permit, in a pool (``rules.parties``) that has only what the
-   table grants. The permit is returned when the call ends, and while the call only waits (``task_machine``).
-2. A non-async method needs no permit. It waits only if an earlier call of the same actor is waiting for a permit.
-3. A running call continues even if the worker loses its connection to the table. After reconnecting, the worker reports that it
-   holds the permit.
-4. The uses of named limits (``limit_uses``) are declared on the same connection, at the same times.
-
-Lets tasks wait for the places of a pool (``rules.parties``).
+- Each call of an async method or handler waits for its own permit, in a pool (``rules.parties``) that has only what the table
+  grants. The permit is returned when the call ends, and while the call only waits (``task_machine``).
+- A non-async method needs no permit. It waits only if an earlier call of the same actor is waiting for a permit.
+- A running call continues even if the worker loses its connection to the table. After reconnecting, the worker reports that it
+  holds the permit.
+- The uses of named limits (``limit_uses``) are declared on the same connection, at the same times.
 """
 
 import asyncio
@@ -46,7 +44,6 @@ class AwaitedPool:
 
     @contextlib.asynccontextmanager
     async def holding(self, path: TurnPath) -> AsyncIterator[None]:
-        """Hold a place during the block."""
         await self.take(ticket := PlaceTicket(path))
         try:
             yield
@@ -54,7 +51,6 @@ class AwaitedPool:
             self.release(ticket)
 
     async def take(self, ticket: PlaceTicket) -> None:
-        """Wait until the ticket holds a place."""
         if not self.pool.request(ticket):
             await self.wait(ticket)
 
@@ -68,13 +64,11 @@ class AwaitedPool:
             raise
 
     def lend(self, ticket: PlaceTicket) -> None:
-        """See `PlacePool.lend`."""
         self.pool.lend(ticket)
         if self.pool.queued:
             self.wake()
 
     def release(self, ticket: PlaceTicket) -> None:
-        """See `PlacePool.release`."""
         self.pool.release(ticket)
         if ticket in self._waiters:
             self._waiters.pop(ticket).cancel()
@@ -82,7 +76,6 @@ class AwaitedPool:
             self.wake()
 
     def wake(self) -> None:
-        """Give out the free places."""
         for ticket in self.pool.grant():
             if (granted := self._waiters.pop(ticket, None)) is not None and not granted.done():
                 granted.set_result(None)
@@ -109,7 +102,6 @@ class Permit:
 
     @property
     def is_held(self) -> bool:
-        """Whether the call has the permit."""
         return self._ticket.state is TicketState.HOLDING
 
     @property
@@ -118,7 +110,6 @@ class Permit:
         return self._places.pool.queued > 0
 
     async def acquire(self) -> None:
-        """Wait for the permit."""
         self._on_change()
         try:
             await self._places.take(self._ticket)
@@ -133,7 +124,6 @@ class Permit:
             self._on_change()
 
     def release(self) -> None:
-        """Return the permit, if the call has it."""
         if self._ticket.state is not TicketState.NOTHING:
             self._places.release(self._ticket)
             self._on_change()

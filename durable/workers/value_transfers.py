@@ -1,19 +1,17 @@
-"""Reads and writes the large values of a worker's calls (``call_values``). Rules:
+"""Moves a worker's large values, without delaying its other sessions: those of calls (``call_values``), and states.
 
-1. A call with large arguments is the first event of its handler call. They are read in its task, before it begins.
-2. Reads begin in order, while at most `transfers_bytes_max` are being read or wait to be written. A larger value is read alone.
-3. A write never waits for a read, and neither waits for a handler. So the bound cannot cause a deadlock.
-4. The reference of a restricted caller is not followed, because it could name the value of another caller.
+- A call with large arguments is the first event of its handler call. They are read in its task, before it begins.
+- Reads begin in order, while at most `transfers_bytes_max` are being read or wait to be written. A larger value is read alone.
+- A write never waits for a read, and neither waits for a handler. So the bound cannot cause a deadlock.
+- The reference of a restricted caller is not followed, because it could name the value of another caller.
 
-The large bodies and outcomes of read-only calls that a worker holds while they are moved (``calls.large_calls``). Pure. Rules:
+A worker keeps the large bodies and outcomes of read-only calls in pools, while they are moved (``calls.large_calls``):
 
-1. A value is found only with its actor's session and its token.
-2. A pool admits a new value only while it holds less than `held_pool_bytes`. Bodies and outcomes have separate pools, so that a
-   call never waits for itself. The outcomes of restricted callers have a third pool, and such callers cannot send a large body.
-3. A value that is not used for `IDLE_TICKS_MAX` ticks is dropped, unless its call is running. Ticks are counted instead of
-   seconds, so that nothing expires because the worker was blocked.
-
-Loads states from their change logs into a worker's cache, without delaying the worker's other sessions.
+- A value is found only with its actor's session and its token.
+- A pool admits a new value only while it holds less than `held_pool_bytes`. Bodies and outcomes have separate pools, so that a
+  call never waits for itself. The outcomes of restricted callers have a third pool, and such callers cannot send a large body.
+- A value that is not used for `IDLE_TICKS_MAX` ticks is dropped, unless its call is running. Ticks are counted instead of
+  seconds, so that nothing expires because the worker was blocked.
 """
 
 import asyncio
@@ -70,7 +68,7 @@ class ValueRead[T](NamedTuple):
 
 
 def first_read_of(effect: CallHandlerEffect) -> ValueRead[Arguments] | None:
-    """Return what must be read before the call's first event (rules 1 and 4)."""
+    """Return what must be read before the call's first event."""
     commit, seq = effect.commit, 0
     if effect.handled.handler.runner is None:
         return None
@@ -170,8 +168,6 @@ class _HeldValue:
 
 
 class HeldValues:
-    """The held values of one partition."""
-
     def __init__(self, pool_bytes: int) -> None:
         self._pool_bytes = pool_bytes
         self.values: dict[tuple[str, bytes], _HeldValue] = {}
@@ -206,7 +202,6 @@ class HeldValues:
         return held.data
 
     def end_call(self, session: str, token: bytes) -> None:
-        """Drop the body of a call that has ended."""
         del self.values[session, token]
 
     def is_crowded_by(self, method: str, is_restricted: bool) -> bool:
@@ -222,7 +217,7 @@ class HeldValues:
         return held_outcome(token, len(outcome))
 
     def tick(self) -> None:
-        """Apply rule 3. Call this every `held_tick_ms` while there are values."""
+        """Drop the values that have long been unused. Call this every `held_tick_ms` while there are values."""
         for key, held in [*self.values.items()]:
             held.idle_ticks += 1
             if held.idle_ticks > IDLE_TICKS_MAX and not held.is_running:

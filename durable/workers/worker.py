@@ -1,18 +1,15 @@
 """The worker polls all partitions for new messages, and executes the ``dispatcher``'s effects for the shares that it owns.
-Rules:
 
-1. Handlers run in the worker's event loop: plain functions inline, async functions as tasks.
-   The calls of prompt sessions (``scheduling``) run at once. Under load, others wait for their partition's turn
-   (``partition.pacing``).
-2. Reads are retried until the system responds. Reads of the same kind are batched across sessions. Prompt sessions have
-   batches of their own.
-3. A stopping worker starts no new call or step. It waits up to `worker_end_ms` for running calls and their commits and sends,
-   and then abandons the remaining calls. Its shares move to other workers immediately. Only the sessions that it has
-   claimed must wait for it.
-4. Any internal error stops the worker. The next worker resumes from the stored state.
-5. After a division, the worker starts anew on each new partition, under a new claim token. Its former partitions lose all
-   shares, as in rule 3, but their running calls have no time limit. Their dispatchers keep the former names of the internal
-   sessions. Each remaining read and write gets the current name as it is executed. A task that needs the ended log just ends.
+- Handlers run in the worker's event loop: plain functions inline, async functions as tasks. The calls of prompt sessions
+  (``scheduler``) run at once. Under load, others wait for their partition's turn (``partition.pacing``).
+- *Stopping.* A stopping worker starts no new call or step. It waits up to `worker_end_ms` for running calls and their commits
+  and sends, and then abandons the remaining calls. Its shares move to other workers immediately. Only the sessions that it has
+  claimed must wait for it.
+- Any internal error stops the worker. The next worker resumes from the stored state.
+- *Divisions.* After a division, the worker starts anew on each new partition, under a new claim token. Its former partitions
+  lose all shares, as if it stopped, but their running calls have no time limit. Their dispatchers keep the former names of the
+  internal sessions. Each remaining read and write gets the current name as it is executed. A task that needs the ended log just
+  ends.
 """
 
 import asyncio
@@ -113,8 +110,6 @@ _live_tokens: set[bytes] = set()  # The claim tokens of this process's running w
 
 
 class HandlerWorker:
-    """One worker of a group, in the event loop of its open client."""
-
     # These are set by `run`.
     permits: Permits
     outcomes: CallOutcomes
@@ -195,7 +190,6 @@ class HandlerWorker:
         self.resources = await stack.enter_async_context(opened(self.group.resources, self.replaced_resources))
 
     def note_outage(self, problem: object) -> None:
-        """Log, once, that the worker cannot start yet."""
         if not self._has_noted_outage:
             self._has_noted_outage = True
             logger.warning("%s: the worker waits for the system: %s", self.group.name, problem)
@@ -234,7 +228,7 @@ class HandlerWorker:
         return started
 
     async def _follow_divisions(self, parts: ClientParts, layout: Layout, partitions: list[_PartitionWorker]) -> None:
-        """Publish the notices in partition 0, and apply rule 5."""
+        """Publish the notices in partition 0, and start anew after each division."""
         while True:
             first = PartitionAccess(parts, 0, layout)
             publishing = self.tasks.spawn(self.notices.publish(first, first.names_of(self.group.name)), "trilogue-notices")
@@ -273,7 +267,6 @@ class HandlerWorker:
         return answers
 
     def on_contested(self, connection: Connection, message: wire.Contested) -> None:
-        """Answer the questions."""
         answers = self.answers_to(message.questions)
 
         async def respond() -> None:
@@ -388,7 +381,6 @@ class _PartitionWorker:
         await self._until(lambda: not self._dispatcher.busy, self.limits.settle_ms)
 
     def end(self) -> None:
-        """Stop executing effects."""
         self._has_ended = True
         self._timer.stop()
         self._sends.clear()

@@ -2,12 +2,10 @@
 
 A restore from a backup ends the client, and with it the worker and all that it has cached. A new worker then takes its place.
 
-Reports a call that blocks its worker's event loop, so that the call's share stays with that worker, and the status names it.
-
-The worker's other shares move on, as those of any unresponsive worker do. The watchdog has a thread and connections of its own,
-because the worker's are blocked. Code that holds the global interpreter lock stops it too.
-
-It also answers the blocked worker's contests, so that calls can still be cancelled.
+A *watchdog* reports a call that blocks the worker's event loop, so that the call's share stays with that worker, and the status
+names it. The other shares move on, as those of any unresponsive worker do. It also answers the worker's contests, so that calls
+can still be cancelled. It has a thread and connections of its own, but code that holds the global interpreter lock stops it
+too.
 
 A loop that lags although it passes from call to call is only *busy*, as with a large fan-out. Its worker keeps all its shares,
 because moving its running calls would add to the load.
@@ -68,7 +66,6 @@ class Watchdog:
         threading.Thread(target=self._run, name="trilogue-watchdog", daemon=True).start()
 
     def stop(self) -> None:
-        """End the thread."""
         _watchdogs.discard(self)
         self._stopped.set()
 
@@ -168,11 +165,9 @@ class WorkerThread:
             retired.wait(timeout_s)
 
     def wait_until_ready(self) -> None:
-        """Wait until the worker has started, and raise its error if it failed."""
         _wait_for(self.ready)
 
     def wait(self) -> None:
-        """Wait until the worker has stopped, and raise its error if it failed."""
         _wait_for(self.ended)
 
     def _stop(self) -> None:

@@ -42,7 +42,6 @@ _accounted_for: WeakSet[type] = WeakSet()
 
 
 def name_of(cls: type) -> str:
-    """Return the name under which `class_named` finds the class."""
     path = f"{cls.__module__}:{cls.__qualname__}"
     name = _STORED_AS.get(path, path)
     if _known.get(name) is not cls and cls not in _unlisted:
@@ -234,13 +233,11 @@ def _all_classes() -> Iterator[type]:
 
 
 def slots_of(cls: type) -> dict[str, Any]:
-    """Return the descriptors of the slots of a class and its bases."""
     members = ((name, one) for base in cls.__mro__ for name, one in vars(base).items() if type(one) is MemberDescriptorType)
     return {name: one for name, one in members if not name.startswith("__")}
 
 
 def attributes_of(value: object) -> dict[str, Any]:
-    """Return what an instance holds in its `__dict__` and its slots."""
     slots = {name: getattr(value, name) for name in slots_of(type(value)) if hasattr(value, name)}
     own = getattr(value, "__dict__", {})
     return slots if own is value else {**own, **slots}

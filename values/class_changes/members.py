@@ -1,4 +1,4 @@
-"""Finds the member of an enum that was stored. Rules:
+"""Finds the member of an enum that was stored.
 
 1. A stored name (``names``) decides, whatever value its member has now.
 2. If the class lacks the name, and another member has the value, the value is refused. That member may be the stored one under

@@ -1,8 +1,7 @@
 """Passes the stored fields of an instance through the user's migration: `__migrate__`, or a model's "before" validator.
 
-Decides which of a model's "before" validators have not yet seen its stored data. Only those may convert the data.
-
-A validator is identified by its name, which survives edits and Python upgrades. The detail of a stored model has these keys:
+Only the "before" validators that have not yet seen the stored data may convert it. A validator is identified by its name, which
+survives edits and Python upgrades. The detail of a stored model has these keys:
 
     seen    the names of the validators that its class had
     former  the names of validators that earlier versions of the class had. A rollback must not make them look new
@@ -69,8 +68,6 @@ _NAMED: Final[dict[type, type]] = {base: type(base.__name__, (_Named, base), {})
 
 
 class _ResultEncoder(Encoder):
-    """Encodes what a migration has returned."""
-
     __slots__ = ()
 
     def encode(self, value: Any, hint: Hint) -> Encoded:
@@ -104,7 +101,6 @@ class ClassMigration:
         self._was_undeclared = was_undeclared
 
     def run(self, migrate: Callable[[Any], Any], stored: Fields) -> Fields:
-        """Return the fields after the migration."""
         if self._was_undeclared:  # It gets the form that it knows from a state. It may also expect the values themselves.
             try:
                 return self._run(migrate, stored, hides_types=True)

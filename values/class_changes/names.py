@@ -48,7 +48,6 @@ type Change = Callable[[Any, Mark, Names, str], tuple[Any, Mark]]
 
 
 def is_named_tuple(cls: type) -> bool:
-    """Whether the class is a tuple whose items have names."""
     return type(getattr(cls, "_fields", None)) is tuple and issubclass(cls, tuple)
 
 

@@ -1,10 +1,10 @@
-"""Makes a *stand-in* for a class that no import can provide, such as that of the rows from pandas' `itertuples`. Rules:
+"""Makes a *stand-in* for a class that no import can provide, such as that of the rows from pandas' `itertuples`.
 
-1. A named tuple or a dataclass can have a stand-in if a function has made its class, and the class has no methods of its own.
-   The detail of its mark then has the key `STAND_IN`.
-2. A loaded class is preferred. But `namedtuple` is often called with one name and varying fields. Such a class counts only if
-   it has the stored fields.
-3. The rows of `ROW_MODULES` may be stored without fields. Their stand-ins have the fields `_0`, `_1` and so on.
+- A named tuple or a dataclass can have a stand-in if a function has made its class, and the class has no methods of its own.
+  The detail of its mark then has the key `STAND_IN`.
+- A loaded class is preferred. But `namedtuple` is often called with one name and varying fields. Such a class counts only if it
+  has the stored fields.
+- The rows of `ROW_MODULES` may be stored without fields. Their stand-ins have the fields `_0`, `_1` and so on.
 """
 
 import contextlib
@@ -45,7 +45,6 @@ _made: dict[ClassShape, type] = {}
 
 
 def stand_in_detail(cls: type) -> dict[str, Any]:
-    """Return what to add to the detail of an instance whose class no hint declares (rule 1)."""
     if is_importable(cls) or (options := _options_of(cls)) is None:
         return {}
     return {STAND_IN: [*options]}
@@ -86,7 +85,7 @@ def _is_row(shape: ClassShape) -> bool:
 
 
 def _fits(cls: Any, shape: ClassShape) -> bool:
-    """Apply rule 2. Any other class of the right kind may have been edited, which the decoder handles."""
+    """Return whether a loaded class counts. Any other of the right kind may have been edited, which the decoder handles."""
     if shape.options is not None:
         return dataclasses.is_dataclass(cls)
     return is_named_tuple(cls) and (cls._fields == shape.fields or not (_is_row(shape) or _is_bare(cls)))

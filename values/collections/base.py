@@ -3,10 +3,9 @@
 A collection is a *view* of a stored collection (``stored``). It decodes an item when the handler reads it, and remembers the
 decoded value. When the event ends, it encodes the remembered values again, and each one that differs becomes an edit.
 
-Makes pandas, Polars, Arrow and numpy treat a durable collection as the `list` or `dict` that it replaces, or raise.
-
-Each function implements an attribute that these libraries look up. Their Python code only asks `isinstance`, and takes any
-other mapping for a sequence of its keys, or for nothing. The remedies that would not need the asker's frame do harm:
+pandas, Polars, Arrow and numpy must treat a collection as the `list` or `dict` that it replaces, or raise. So it implements the
+attributes that they look up. Their Python code only asks `isinstance`, and takes any other mapping for a sequence of its keys,
+or for nothing. The remedies that would not need the asker's frame do harm:
 
 - As a real subclass, a collection would look empty to code in C.
 - A `__class__` that is `list` for everyone would break programs that convert whatever is no `list` before they serialize it.
@@ -361,7 +360,6 @@ def unreadable_item(text: str) -> UsageError:
 
 
 def is_unreadable_item(error: BaseException) -> bool:
-    """Return whether the error comes from `unreadable_item`, also through a task group."""
     if isinstance(error, BaseExceptionGroup):
         return any(map(is_unreadable_item, error.exceptions))
     return type(error) is UsageError and "_is_unreadable_item" in vars(error)

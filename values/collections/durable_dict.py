@@ -2,8 +2,6 @@
 
 Keys are compared as Python compares them, not by their bytes. So the first lookup decodes all keys into an *index* of their
 serials. Later versions of the stored dict inherit that index.
-
-The keys, values and items of a `DurableDict`. They add what the views of a `dict` have beyond the abstract classes.
 """
 
 import contextlib

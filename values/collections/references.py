@@ -58,7 +58,6 @@ def root_of(state: State) -> bytes:
 
 
 def creation_of(number: int, stored: Stored) -> Change:
-    """Return the change that creates an empty collection of this kind."""
     return number, (NEW_LIST if isinstance(stored, StoredList) else NEW_DICT,)
 
 
@@ -150,7 +149,6 @@ class Attacher:
         self.views: list[DurableCollection] = []
 
     def __call__(self, code: int, data: bytes) -> Any:
-        """Return the value of a msgpack extension."""
         if code != _EXTENSION or not data.startswith(_MAGIC):
             return msgpack.ExtType(code, data)
         if (stored := self._unclaimed.pop(int.from_bytes(data.removeprefix(_MAGIC)), None)) is None:

@@ -1,21 +1,18 @@
 """The contents of a collection as encoded items, and the edits that change them. Nothing here needs the items' classes.
 
-A stored collection is immutable. So a failed call has nothing to undo, and a read-only call can use it beside later calls.
-An *edit* is one of these arrays:
+A stored collection is immutable. So a failed call has nothing to undo, and a read-only call can use it beside later calls. A
+changed copy shares all untouched pages with the original. An *edit* is one of these arrays:
 
     [SPLICE, start, count, [item …]]     a list: the items replace `count` items from index `start`
     [PUT, [[serial, key, value] …]]      a dict: sets entries. A new entry has a higher *serial* than all others
     [REMOVE, [serial …]]                 a dict: removes entries
 
-An immutable sequence and an immutable table. A changed copy shares all untouched pages with the original.
+An old item may lack a new field whose default differs each time, such as a random UUID. Decoding it *draws* the default. Two
+things keep a later call from seeing another value:
 
-Gives old items a lasting value for a new field whose default differs each time, such as a random UUID.
-
-Decoding such an item *draws* the default. Two things keep a later call from seeing another value:
-
-1. The item is encoded again at once, and later decodings in this process use that form. This serves reads, which store nothing.
-2. Each event that changes the state also stores the defaults of a bounded number of items, the newest first: the *backfill*.
-   Its progress is not stored, because older code may add items at any time. So it checks all items once per load of the state.
+- The item is encoded again at once, and later decodings in this process use that form. This serves reads, which store nothing.
+- Each event that changes the state also stores the defaults of a bounded number of items, the newest first: the *backfill*. Its
+  progress is not stored, because older code may add items at any time. So it checks all items once per load of the state.
 """
 
 import math
@@ -52,26 +49,22 @@ class Rope[T]:
 
     @classmethod
     def of(cls, items: Iterable[T]) -> Rope[T]:
-        """Return a rope with these items."""
         return cls(_pages_of(items))
 
     def __iter__(self) -> Iterator[T]:
         return chain.from_iterable(self.pages)
 
     def at(self, index: int) -> T:
-        """Return the item at an index from 0 to `length` - 1."""
         page = bisect_right(self._ends, index)
         return self.pages[page][index - self._ends[page]]
 
     def between(self, start: int, stop: int) -> Iterator[T]:
-        """Yield the items from `start` to `stop` - 1."""
         while start < stop:
             page = bisect_right(self._ends, start)
             yield from self.pages[page][start - self._ends[page] :][: stop - start]
             start = self._ends[page]
 
     def spliced(self, start: int, stop: int, items: Sequence[T]) -> Rope[T]:
-        """Return a copy in which `items` replace the items from `start` to `stop` - 1."""
         # The neighbouring pages take part, so that short pages are merged and their number stays proportional to the length.
         first = max(0, bisect_right(self._ends, start) - 1)
         last = bisect_right(self._ends, stop) + 2
@@ -171,7 +164,6 @@ class BackfillBudget:
 
     @classmethod
     def unlimited(cls) -> BackfillBudget:
-        """Return a budget that is never used up."""
         return cls(math.inf, math.inf, math.inf)
 
     def take(self, packed: bytes) -> bool:
@@ -209,7 +201,6 @@ class StoredList:
         return edits, self.edited(edits)
 
     def edited(self, edits: Iterable[Edit]) -> StoredList:
-        """Return the list after these edits."""
         items, size_bytes, backfill = self.items, self.size_bytes, self.backfill
         for _, start, count, new in edits:
             size_bytes += sum(map(len, new)) - sum(map(len, items.between(start, start + count)))
@@ -220,7 +211,6 @@ class StoredList:
         return StoredList(items, size_bytes, backfill)
 
     def as_edits(self) -> Iterator[Edit]:
-        """Yield the edits that turn an empty list into this one."""
         start = 0
         for page in self.items.pages:
             yield SPLICE, start, 0, page
@@ -263,7 +253,6 @@ class StoredDict:
         return edits, stored
 
     def edited(self, edits: Iterable[Edit]) -> StoredDict:
-        """Return the dict after these edits."""
         builder = DictBuilder(self)
         for edit in edits:
             builder.apply(edit)
@@ -272,7 +261,6 @@ class StoredDict:
         return stored
 
     def as_edits(self) -> Iterator[Edit]:
-        """Yield the edits that turn an empty dict into this one."""
         for page in self.pages.values():
             yield PUT, [(serial, *entry) for serial, entry in page.items()]
 
@@ -283,7 +271,6 @@ EMPTY_DICT: Final = StoredDict({}, 0, 0)
 
 
 def page_of_serial(serial: int) -> int:
-    """Return the page of a dict's entry."""
     return serial // PAGE_ITEMS_MAX
 
 
@@ -294,7 +281,6 @@ class ListBuilder:
         self._items: deque[bytes] = deque()
 
     def apply(self, edit: Edit) -> None:
-        """Apply the next edit."""
         _, start, count, new = edit
         items = self._items
         if start == len(items):
@@ -309,21 +295,17 @@ class ListBuilder:
             items.rotate(start)
 
     def finish(self) -> StoredList:
-        """Return the result."""
         items = self._items
         return StoredList(Rope.of(items), sum(map(len, items)) + ITEM_OVERHEAD_BYTES * len(items))
 
 
 class DictBuilder:
-    """Applies a series of edits to a copy of a dict."""
-
     def __init__(self, base: StoredDict = EMPTY_DICT) -> None:
         self._table = TableEditor(base.pages, page_of_serial)
         self._length = base.length
         self._size_bytes = base.size_bytes
 
     def apply(self, edit: Edit) -> None:
-        """Apply the next edit."""
         kind, entries = edit
         if kind == REMOVE:
             self._count(-1, [*map(self._table.remove, entries)])
@@ -338,7 +320,6 @@ class DictBuilder:
         self._size_bytes += sign * (sum(map(len, chain.from_iterable(entries))) + ENTRY_OVERHEAD_BYTES * len(entries))
 
     def finish(self) -> StoredDict:
-        """Return the result."""
         return StoredDict(self._table.pages, self._length, self._size_bytes)
 
 

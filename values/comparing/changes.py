@@ -90,7 +90,6 @@ def _is_edited(view: Any, slot: int, item: Any) -> bool:
 
 
 def is_watchable(cls: Any) -> bool:
-    """Return whether `Copies` looks into the instances of this class."""
     return _kind_of(cls) is not None
 
 
@@ -136,7 +135,6 @@ class RoughDigest(NamedTuple):
     classes: dict[str, int]  # A checksum of the fields' names for each class of records, because a deploy may change those.
 
     def differs_from(self, other: RoughDigest) -> bool:
-        """Return whether the contents are known to differ."""
         has_same_classes = all(other.classes.get(name, crc) == crc for name, crc in self.classes.items())
         return self.contents != other.contents and self.foreign_parts == other.foreign_parts and has_same_classes
 

@@ -1,12 +1,12 @@
-"""Reduces a value to its *contents*: plain data that is the same for equal values, in every process. Rules:
+"""Reduces a value to its *contents*: plain data that is the same for equal values, in every process.
 
-1. What storage may change does not count: the order of a set or a dict, the class of a sequence or a number, a table's chunks.
-2. A record counts by its class's name and the fields that it compares. A field that is None counts as absent.
-3. A value that cannot be stored has no contents, and neither has a record with such a field: it is a client of some kind.
+- What storage may change does not count: the order of a set or a dict, the class of a sequence or a number, a table's chunks.
+- A record counts by its class's name and the fields that it compares. A field that is None counts as absent.
+- A value that cannot be stored has no contents, and neither has a record with such a field: it is a client of some kind.
 
-Shows the beginning of a value in an error. A preview is stored, so it is short, and leaves out what looks like a secret.
+A *preview* shows the beginning of a value in an error. It is stored, so it is short, and leaves out what looks like a secret.
 
-Describes the encoded arguments of a call. Equal dicts or tables may be encoded differently, so those need their contents.
+The encoded arguments of a call need their contents too, because equal dicts or tables may be encoded differently.
 """
 
 import math
@@ -96,7 +96,6 @@ class ContentsReader:
         self.items += items
 
     def contents(self, value: Any) -> Any:
-        """Return the contents of a part of the value that is being read."""
         cls = type(value)
         if cls in _OWN_CONTENTS:
             if cls is str or cls is bytes:
@@ -113,7 +112,6 @@ class ContentsReader:
         return contents
 
     def each(self, values: Iterable[Any]) -> list[Any]:
-        """Return the contents of these values."""
         items = [*values]
         return items if _OWN_CONTENTS.issuperset(map(type, items)) else [*map(self.contents, items)]
 
@@ -200,18 +198,15 @@ def record_fields(value: Any) -> dict[str, Any] | None:
 
 
 def is_record_class(cls: type) -> bool:
-    """Return whether this is a dataclass or a model."""
     return hasattr(cls, "__dataclass_fields__") or issubclass(cls, pydantic.BaseModel)
 
 
 def packed(contents: Any) -> bytes:
-    """Serialize what a `ContentsReader` has returned."""
     data: bytes = msgpack.Packer(default=_of_huge, unicode_errors="surrogatepass", buf_size=256).pack(contents)
     return data
 
 
 def checksum_of(contents: Any) -> int:
-    """Return the CRC-32 of what a `ContentsReader` has returned."""
     return crc32(packed(shortened(contents)))
 
 
@@ -272,7 +267,6 @@ def _adapter_of(cls: type) -> Any:
 
 
 def preview_of(named: Iterable[tuple[str, Any]]) -> str:
-    """Show these values, with their names if they have any."""
     return joined((name, _shown(value, name, 0)) for name, value in named)
 
 
@@ -282,7 +276,6 @@ def shown_value(value: Any, name: str) -> str:
 
 
 def joined(named: Iterable[tuple[str, str]]) -> str:
-    """Join values that are shown already."""
     text = ""
     for name, shown in named:
         text += f"{', ' if text else ''}{name}{'=' if name else ''}{shown}"
@@ -303,7 +296,6 @@ def visible_fields(record: Any) -> dict[str, Any]:
 
 
 def is_secret_name(name: str) -> bool:
-    """Return whether a preview hides the value of a parameter or a field with this name."""
     return _SECRET_NAME.search(name) is not None
 
 

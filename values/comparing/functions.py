@@ -26,8 +26,6 @@ _FUNCTIONS: Final = (partial, FunctionType, MethodType)
 
 
 class StepInput(NamedTuple):
-    """A value that a step's function gets."""
-
     place: str  # Where the step has it, as in "argument 1's total".
     name: str  # That of its parameter or variable, or "".
     source: Any  # The value, or its cell.
@@ -44,7 +42,6 @@ class StepInput(NamedTuple):
 
     @property
     def is_argument(self) -> bool:
-        """Whether it is passed to the step's own function."""
         return self.role <= Role.KEYWORD
 
 
@@ -104,8 +101,6 @@ def _named_in(code: CodeType) -> tuple[list[Any], list[str]]:
 
 
 class InputFinder:
-    """Lists the inputs of the steps of one attempt."""
-
     def __init__(self, surroundings: Surroundings) -> None:
         self._surroundings = surroundings
 

@@ -1,8 +1,8 @@
-"""Compares the inputs of two requests of a step by their *parts*, which is how a digest keeps them. Pure. Rules:
+"""Compares the inputs of two requests of a step by their *parts*, which is how a digest keeps them. Pure.
 
-1. Parts with one label are compared with each other. A label is the name of a parameter, a keyword or a variable.
-2. If as many parameters are gone as are new, they were renamed, and are compared in their order.
-3. Any other part needs a part with equal contents on the other side. So a variable may be renamed, or become an argument.
+- Parts with one label are compared with each other. A label is the name of a parameter, a keyword or a variable.
+- If as many parameters are gone as are new, they were renamed, and are compared in their order.
+- Any other part needs a part with equal contents on the other side. So a variable may be renamed, or become an argument.
 
 For example, ``lambda: pay(net)`` equals ``lambda: pay(gross)`` and ``pay, gross`` only if both variables are equal.
 """
@@ -54,7 +54,6 @@ class Change(NamedTuple):
 
 
 def changes_between(recorded: Sequence[InputPart], present: Sequence[InputPart]) -> list[Change]:
-    """Return the inputs that differ."""
     by_label = {one.label: one for one in recorded if one.label}
     labels = {one.label for one in present if one.label}
     pairs = [(by_label[one.label], one) for one in present if one.label in by_label]

@@ -1,10 +1,10 @@
-"""Compares a step's inputs with a digest of release 0.9.0. Rules:
+"""Compares a step's inputs with a digest of release 0.9.0.
 
-1. That digest is a CRC-32 of all constant arguments, followed by two for each other input, or field of a record: one of its
-   place, and one of its contents. So an exempt constant cannot be told from the others.
-2. It depends on how the arguments were passed. So they are also tried by keyword, by position, and without their defaults.
-3. A record counts with all its fields that are not None. It is also tried without its defaults, which a deploy may have added.
-4. Only the places that both sides have are compared, and the variables that have taken the place of another input.
+- That digest is a CRC-32 of all constant arguments, followed by two for each other input, or field of a record: one of its
+  place, and one of its contents. So an exempt constant cannot be told from the others.
+- It depends on how the arguments were passed. So they are also tried by keyword, by position, and without their defaults.
+- A record counts with all its fields that are not None. It is also tried without its defaults, which a deploy may have added.
+- Only the places that both sides have are compared, and the variables that have taken the place of another input.
 """
 
 from collections.abc import Collection, Iterator

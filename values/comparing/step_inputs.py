@@ -1,19 +1,19 @@
-"""Reduces the inputs of a step (``functions``) to a digest, with which a replay compares them in any process. Rules:
+"""Reduces the inputs of a step (``functions``) to a digest, with which a replay compares them in any process.
 
-1. A digest is the msgpack array ``[parts, shapes]`` (``input_parts``, ``step_inputs``). Each input counts by its contents.
-2. No resource counts, and no record of the surroundings that can change: that is a client.
-3. An input that changes while the step runs does not count, such as a log. Until the step has returned, only constants do.
-4. An *exempt* input leaves only its label. Exempting it in either attempt is enough, so one deploy may change and exempt it.
-5. A step need not read all that it captures. So the actor counts only while no other task can change it, and without its large
-   fields. Once an attempt has read `CAPTURED_ITEMS_MAX`, only small captured values count.
+- A digest is the msgpack array ``[parts, shapes]`` (``input_parts``). Each input counts by its contents.
+- No resource counts, and no record of the surroundings that can change: that is a client.
+- An input that changes while the step runs does not count, such as a log. Until the step has returned, only constants do.
+- An *exempt* input leaves only its label. Exempting it in either attempt is enough, so one deploy may change and exempt it.
+- A step need not read all that it captures. So the actor counts only while no other task can change it, and without its large
+  fields. Once an attempt has read `CAPTURED_ITEMS_MAX`, only small captured values count.
 
-Reads records so that an edit of their classes leaves the contents of equal values equal. Rules:
+An edit of a record's class leaves the contents of equal values equal:
 
-1. A field that equals its default is left out, at any depth. So a deploy may add or remove such a field.
-2. The *shape* of a class has its name and the checksums of its defaults. A replay reads by the recorded shapes, so a default
-   that has changed since neither hides a difference nor makes one.
-3. A renamed class takes the recorded name if that is its alias, or no longer names a class.
-4. A factory may draw another value each time, and is not called. A field that was added with one does not count.
+- A field that equals its default is left out, at any depth. So a deploy may add or remove such a field.
+- The *shape* of a class has its name and the checksums of its defaults. A replay reads by the recorded shapes, so a default
+  that has changed since neither hides a difference nor makes one.
+- A renamed class takes the recorded name if that is its alias, or no longer names a class.
+- A factory may draw another value each time, and is not called. A field that was added with one does not count.
 """
 
 import dataclasses
@@ -88,7 +88,6 @@ class ShapedReader(ContentsReader):
 
     @property
     def shapes(self) -> list[RecordShape]:
-        """The shapes of the classes that have been read."""
         return [one.shape for one in self._classes.values()]
 
     def _of_record(self, cls: type, fields: Mapping[str, Any]) -> Any:
@@ -187,8 +186,6 @@ def _default_in(field: Any) -> Any:
 
 
 class InputReader(InputFinder):
-    """Reads the inputs of the steps of one attempt."""
-
     def __init__(self, surroundings: Surroundings, captured_items_max: int = CAPTURED_ITEMS_MAX) -> None:
         super().__init__(surroundings)
         self.resource_ids = surroundings.resource_ids
@@ -196,11 +193,9 @@ class InputReader(InputFinder):
         self.captured_items, self._captured_items_max = 0, captured_items_max
 
     def read(self, work: partial[Any], exempt: Collection[str], key: str, is_alone: bool, digest: bytes = b"") -> InputsReading:
-        """Read the inputs of this work."""
         return InputsReading(self, work, exempt, key, is_alone, digest)
 
     def items_max_for(self, one: StepInput) -> float:
-        """Return how many items of this input may be read."""
         return math.inf if one.is_argument or self.captured_items < self._captured_items_max else SMALL_ITEMS_MAX
 
     def label_of(self, one: StepInput) -> str:
@@ -335,5 +330,4 @@ class InputsReading:
         return packed([[*kept, *literals], self._values.shapes])
 
     def changes(self) -> list[Change]:
-        """Return the inputs that differ from those of the recorded digest."""
         return changes_between(self._recorded, [*self._parts.values(), *self._literals])

@@ -29,8 +29,6 @@ class LargeField(NamedTuple):
 
 
 class _FieldFinder:
-    """Lists the innermost large values of a serialized state in `fields`, without copying them."""
-
     def __init__(self, packed: bytes) -> None:
         self.fields: list[LargeField] = []
         self._packed = packed
@@ -38,13 +36,11 @@ class _FieldFinder:
         self._visits_left = VISITED_ITEMS_MAX
 
     def find(self) -> list[LargeField]:
-        """See `large_fields_of`."""
         with suppress(ValueError, IndexError, msgpack.UnpackException):
             self._visit(len(SEALED) if self._packed.startswith(SEALED) else 0, ())
         return self.fields
 
     def entries(self) -> tuple[Mark, list[tuple[bytes, range]]]:
-        """See `entries_of`."""
         packed, entries = self._packed, []
         start = len(SEALED) + 1 if packed.startswith(SEALED) else 0
         reader = self._reader_at(start)

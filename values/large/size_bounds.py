@@ -3,9 +3,8 @@
 A small value in memory may be huge when encoded, because it may hold one object many times. All sizes here are lower bounds,
 and the bounds are twice the limits. So the exact checks of the encoded bytes still decide about every value near a limit.
 
-Keeps the bytes of large arrays and tables out of msgpack, which would copy them twice.
-
-The encoder puts a random *placeholder* into the data. After packing, the real bytes replace it in a single copy.
+msgpack would copy the bytes of large arrays and tables twice. So the encoder puts a random *placeholder* into the data. After
+packing, the real bytes replace it in a single copy.
 """
 
 from collections.abc import Sequence
@@ -50,12 +49,10 @@ class CollectionsTooLarge(FarTooLarge):
 
 
 def arguments_too_large(session: str, method: str, size_bytes: int) -> MessageTooLarge:
-    """Return the error for the arguments of a call that a handler makes."""
     return MessageTooLarge(over_limit_text(f"the arguments of the call of {method} to {session!r}", size_bytes))
 
 
 def result_too_large(session: str, seq: int, size_bytes: int) -> MessageTooLarge:
-    """Return the error for the result of a stored call."""
     return MessageTooLarge(over_limit_text(f"the result of call {seq} to {session!r}", size_bytes))
 
 
@@ -94,7 +91,6 @@ def pack_primitive(value: Any) -> bytes | None:
 
 
 def pack_item(data: Any) -> bytes:
-    """Like `pack_bounded`, for an item of a durable collection."""
     return pack_bounded(data, STATE_BOUND_BYTES)
 
 
@@ -150,7 +146,6 @@ def _size_of_rows(rows: Sequence[dict[Any, Any]], bound_bytes: int, known: dict[
 
 
 def placeholder_for(buffers: Sequence[memoryview], placeholders: Placeholders) -> bytes:
-    """Return a new placeholder for buffers that together have at least `LARGE_BYTES_MIN`."""
     placeholders[placeholder := uuid4().bytes] = buffers
     return placeholder
 

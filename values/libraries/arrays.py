@@ -5,8 +5,6 @@ that fits no built-in type is stored in the same way, with nil as its shape.
 
 The data of an array of objects is the list of its items in C order, which have marks of their own. The same holds for numpy's
 `StringDType`. Its detail has `coerce` as a third item, and its `na_object`, if it has one, follows the items.
-
-Shortens arrays and the cells of tables for a person. A last item says how much is left out.
 """
 
 import math
@@ -36,7 +34,6 @@ def is_numpy(cls: type) -> bool:
 
 
 def is_array(cls: type) -> bool:
-    """Whether `cls` is `numpy.ndarray` itself."""
     return cls.__name__ == "ndarray" and is_numpy(cls)
 
 
@@ -46,7 +43,6 @@ def is_numpy_scalar(cls: type) -> bool:
 
 
 def load_numpy() -> Any:
-    """Return the module `numpy`."""
     import numpy
 
     return numpy
@@ -95,7 +91,6 @@ def dump_objects(value: Any, count: Callable[[int], None]) -> tuple[list[Any], l
 
 
 def is_of_objects(detail: Any) -> bool:
-    """Whether this is the detail of an array that `has_objects`."""
     return type(detail) is list and detail[:1] in ([OBJECTS], [_STRINGS])
 
 
@@ -124,7 +119,6 @@ def dtype_text(dtype: Any) -> Any:
 
 
 def dtype_of(stored: Any) -> Any:
-    """Reverse `dtype_text`."""
     return load_numpy().lib.format.descr_to_dtype(_description(stored))
 
 

@@ -3,7 +3,7 @@
 This is a short path for the types that fill such columns. It gives exactly the data and the marks that the encoder gives for
 items without a hint. It returns None for any other cells, and for those with an error, which the general path then reports.
 
-Converts what comes out of numpy, pandas, Polars and Arrow to the plain type that a hint declares, if nothing is lost.
+What comes out of numpy, pandas, Polars and Arrow is converted to the plain type that a hint declares, if nothing is lost.
 """
 
 import sys

@@ -1,9 +1,9 @@
-"""The stored form of the HTTP requests, responses and headers that an exception holds.
+"""The stored form of the HTTP requests, responses and headers that an exception holds, and of its validation errors.
 
 It has what a program needs to decide on a retry, and no credentials: no header of a request, only the listed headers of a
 response, and neither the user nor the query of a URL. An object is rebuilt only if its library is loaded.
 
-The stored form of the lines of a pydantic `ValidationError`. It omits their inputs, which may be large or secret.
+The lines of a pydantic `ValidationError` omit their inputs, which may be large or secret.
 """
 
 import io

@@ -21,7 +21,6 @@ _DIGITS: Final = {"s": 0, "ms": 3, "us": 6, "ns": 9}
 
 
 def is_pandas_scalar(cls: type) -> bool:
-    """Whether `cls` is one of these classes."""
     return cls.__name__ in _NAMES and cls.__module__.partition(".")[0] == "pandas" and not issubclass(cls, tuple)
 
 
@@ -38,7 +37,6 @@ def scalar_json(value: Any) -> str | None:
 
 
 def duration_json(ticks: int, unit: str) -> str:
-    """Return a duration as ISO 8601 text."""
     seconds, fraction = divmod(abs(ticks), 10 ** _DIGITS[unit])
     digits = f".{fraction:0{_DIGITS[unit]}}".rstrip("0") if fraction else ""
     return f"{'-' * (ticks < 0)}PT{seconds}{digits}S"

@@ -1,12 +1,12 @@
 """A parameter of an actor's method: its default, its constraints and its validators, which apply alike on every route.
 
-Decodes an argument of a Python call with the rules that pydantic applies to a JSON call. Rules:
+An argument of a Python call is decoded with the rules that pydantic applies to a JSON call:
 
-1. The validators in the parameter's hint are applied once, here, in the worker. So are those in the hints of a plain
-   dataclass's fields, because its constructor ignores them. A model has been validated by the caller that created it.
-2. A custom serializer's output is left to those validators, so that they do not run once to read it and once more for rule 1.
-3. A field that the class lacks is refused, unless the caller has left it unset.
-4. The sender of a signal does not know its type. So plain data that stands for a model or a dataclass is validated in full.
+- The validators in the parameter's hint are applied once, here, in the worker. So are those in the hints of a plain dataclass's
+  fields, because its constructor ignores them. A model has been validated by the caller that created it.
+- A custom serializer's output is left to those validators, so that they do not run twice.
+- A field that the class lacks is refused, unless the caller has left it unset.
+- The sender of a signal does not know its type. So plain data that stands for a model or a dataclass is validated in full.
 """
 
 import contextlib
@@ -71,20 +71,17 @@ def needs_validation(hint: Hint) -> bool:
 
 
 def unexpected_field(name: object, owner: str = "this type") -> BadValue:
-    """Return the refusal of a field."""
     refusal = BadValue(f"{owner} {UNEXPECTED_FIELD} {name!r:.100}: the caller and the worker have different versions of it")
     refusal.is_unexpected_field = True
     return refusal
 
 
 class ArgumentDecoder(Decoder):
-    """Decodes one argument."""
-
     __slots__ = ("_defers", "_validates")
 
     def __init__(self, memory: Memory) -> None:
         super().__init__(memory)
-        self._defers = False  # Whether validators will be applied to the value that is being decoded (rule 2).
+        self._defers = False  # Whether validators will be applied to the value that is being decoded.
         self._validates = True  # False within a model.
 
     def decode_root(self, data: Any, mark: Mark, hint: Hint) -> Any:
@@ -182,8 +179,6 @@ class ArgumentDecoder(Decoder):
 
 
 class UntypedArgumentDecoder(ArgumentDecoder):
-    """Decodes a value that was encoded without its hint (rule 4)."""
-
     __slots__ = ()
 
     def _exactly(self, data: Any, mark: Mark, hint: Hint) -> Any:
@@ -277,7 +272,6 @@ class Parameter(TypedValue):
 
     @property
     def has_computed_default(self) -> bool:
-        """Whether a factory or a validator makes the default."""
         return self.field is not None and (self.field.default_factory is not None or bool(self.field.validate_default))
 
     def may_vary(self, *, is_plain_data: bool) -> bool:
@@ -292,7 +286,6 @@ class Parameter(TypedValue):
 
     @cached_property
     def has_secrets(self) -> bool:
-        """Whether the hint has a class such as `SecretStr`."""
         return any(is_secret_class(cls) for one in hints_within(self.hint, enters_records=True) for cls in one.by_class)
 
     def has_drawn(self, value: Any, encoded: bytes | str) -> bool:

@@ -55,7 +55,6 @@ class TypedValue:
         return (self.hint if source is self.hint.source else Hint(source)).adapter
 
     def dump(self, value: Any) -> bytes:
-        """Serialize a value in the binary format of `ValueCodec`."""
         if type(value) in self._dumped_as_is:
             try:
                 packed: bytes = pack_bounded(value) if type(value) in (str, bytes) else pack_small(value)
@@ -65,7 +64,6 @@ class TypedValue:
         return self._dump(value)
 
     def load(self, packed: bytes) -> Any:
-        """Decode what `dump` has encoded."""
         if packed and packed[0] not in _CONTAINER_BYTES:
             try:
                 if type(value := unpackb(packed)) in self._loaded_as_is:
@@ -103,7 +101,6 @@ class TypedValue:
         return json.dumps(_named_floats(json.loads(text), plain), ensure_ascii=False, separators=(",", ":")).encode()
 
     def load_json(self, text: str) -> Any:
-        """Decode and validate JSON, with pydantic's rules."""
         try:
             if not (self._has_foreign_types or self._has_migrations):
                 return self.json_adapter.validate_json(text)

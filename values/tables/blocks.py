@@ -1,11 +1,11 @@
 """Writes and reads the columns of a stream by *block*: a numpy array with one row for each column, as pandas keeps them.
 
-pyarrow needs several objects and calls for each column, which dominate the cost of a wide or a small frame. Here numpy copies
-a whole block into the body of a batch, or out of it. The stream has the same bytes as that of ``ipc.write_ipc``:
+pyarrow needs several objects and calls for each column, which dominate the cost of a wide or a small frame. Here numpy copies a
+whole block into the body of a batch, or out of it. The stream has the same bytes as that of ``ipc.write_ipc``:
 
-1. Arrow writes the schema and the header of a batch with one row. Only the lengths and the offsets in that header are replaced.
-2. Arrow also writes and reads the columns that are in no block, with all the checks of ``ipc``.
-3. A stream with a nested column, or without exactly one batch that has rows, is left to ``ipc`` as a whole.
+- Arrow writes the schema and the header of a batch with one row. Only the lengths and the offsets in that header are replaced.
+- Arrow also writes and reads the columns that are in no block, with all the checks of ``ipc``.
+- A stream with a nested column, or without exactly one batch that has rows, is left to ``ipc`` as a whole.
 """
 
 from collections import defaultdict
@@ -54,12 +54,10 @@ class BlockTable(NamedTuple):
 
 
 def fits_block(values: Any) -> bool:
-    """Whether Arrow has the dtype of this array, and would see no nulls in it."""
     return values.dtype in _TYPES and not (values.dtype.kind in "mM" and np.isnat(values).any())
 
 
 def as_table(columns: BlockTable) -> pa.Table:
-    """Return the columns as Arrow's."""
     arrays = dict(columns.arrays)
     for values, positions in columns.blocks:
         arrays.update(

@@ -12,7 +12,6 @@ def field_at(flatbuffer: bytes | memoryview, table: int, index: int) -> int:
 
 
 def target_of(flatbuffer: bytes | memoryview, pointer: int) -> int:
-    """Return the position to which the pointer at this position leads."""
     return pointer + number_at("<I", flatbuffer, pointer)
 
 

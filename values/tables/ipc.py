@@ -1,12 +1,10 @@
-"""Writes and reads Arrow IPC streams. Rules:
+"""Writes and reads Arrow IPC streams.
 
-1. The bytes do not depend on how a table is chunked or sliced, and contain no rows from outside a slice.
-2. A stream may come from anybody, so all its offsets and texts are validated.
-3. Arrow runs the code of a registered extension type while it reads a schema, and some such types unpickle. So only Arrow's own
-   extension types are accepted, and that is checked before Arrow sees them.
-4. A few bytes must not stand for a huge table. Compression is refused, and cells that take no space are limited.
-
-Remembers results that depend only on a table's schema, labels or header. Those of a state rarely change.
+- The bytes do not depend on how a table is chunked or sliced, and contain no rows from outside a slice.
+- A stream may come from anybody, so all its offsets and texts are validated.
+- Arrow runs the code of a registered extension type while it reads a schema, and some such types unpickle. So only Arrow's own
+  extension types are accepted, and that is checked before Arrow sees them.
+- A few bytes must not stand for a huge table. Compression is refused, and cells that take no space are limited.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -116,7 +114,6 @@ def single(column: pa.ChunkedArray) -> pa.Array:
 
 
 def batch_of(table: pa.Table, arrays: list[pa.Array]) -> pa.RecordBatch:
-    """Return a batch with the table's schema and length, and these columns."""
     if arrays:
         return pa.RecordBatch.from_arrays(arrays, schema=table.schema)
     return pa.record_batch({"": pa.nulls(len(table))}, metadata=table.schema.metadata).select([])
@@ -128,7 +125,7 @@ def _write(batches: list[pa.RecordBatch], sink: Any) -> None:
             writer.write_batch(batch)
 
 
-# ---------------------------------------------------------------------- rule 1
+# ---------------------------------------------------------------------- equal bytes for equal tables
 
 
 def _batches(table: pa.Table, columns: list[pa.ChunkedArray]) -> list[pa.RecordBatch]:
@@ -202,7 +199,7 @@ def _without_views(kind: pa.DataType) -> pa.DataType:
     return pa.struct(fields) if pa.types.is_struct(kind) else kind
 
 
-# ---------------------------------------------------------------------- rule 3
+# ---------------------------------------------------------------------- extension types
 
 
 def schema_of(message: bytes) -> pa.Schema:
@@ -232,7 +229,7 @@ def _fields_within(field: pa.Field) -> Iterator[pa.Field]:
         yield from _fields_within(kind.field(at))
 
 
-# ---------------------------------------------------------------------- rule 4
+# ---------------------------------------------------------------------- small streams of huge tables
 
 
 def check_stream_size(size_bytes: int, cells: int) -> None:

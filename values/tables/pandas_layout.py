@@ -119,7 +119,6 @@ class PandasWriter:
         return layout | {"stream": self._bytes_of(write_ipc(table_of(arrays, [""] * len(arrays), len(index))))}
 
     def _column(self, values: Any) -> tuple[Any, Form]:
-        """Convert an array of numpy or of pandas."""
         if isinstance(dtype := values.dtype, np.dtype):
             return self._objects(values.tolist()) if dtype.kind == "O" else (_from_numpy(np.asarray(values)), _NUMPY)
         if type(values) in _MASKED.values():
@@ -170,7 +169,6 @@ class PandasReader:
         self._range_items_left = EMPTY_CELLS_MAX  # pandas may expand a range of labels or categories.
 
     def read(self, stream: bytes | memoryview, layout: Layout, kind: str) -> Any:
-        """Return a DataFrame, a Series or an array."""
         forms = layout["forms"]
         columns = read_columns(stream, [form == _NUMPY for form in forms])
         if len(forms) != len(columns.names):

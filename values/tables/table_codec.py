@@ -81,7 +81,6 @@ def _not_loaded(kind: str, why: str) -> BadValue:
 
 
 def from_arrow(table: pa.Table, kind: str) -> Any:
-    """Reverse `as_arrow` for a kind that has no layout."""
     match kind:
         case "polars.DataFrame":
             return _to_polars(table)

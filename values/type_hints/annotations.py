@@ -90,7 +90,6 @@ def annotations_of(cls: type) -> dict[str, Any]:
 
 
 def own_hints(cls: type) -> dict[str, Any]:
-    """Like `annotations_of`, without the inherited attributes."""
     return _carried.get(cls) or _own_hints(cls)
 
 
@@ -154,7 +153,6 @@ def set_field_hints(cls: type, hints: dict[str, Any]) -> None:
 
 
 def is_importable(cls: type) -> bool:
-    """Whether the class's name leads to it in this process."""
     found: Any = sys.modules.get(cls.__module__)
     for part in cls.__qualname__.split("."):
         found = getattr(found, "__dict__", {}).get(part)
@@ -183,7 +181,6 @@ def written_bases(cls: type) -> tuple[Any, ...]:
 
 
 def is_alias(hint: Any) -> bool:
-    """Whether a `type` statement or its backport has created this object."""
     return type(hint).__name__ == "TypeAliasType"
 
 
@@ -251,7 +248,6 @@ def with_arguments(hint: Any, arguments: tuple[Any, ...]) -> Any:
 
 
 def substituted(hint: Any, variables: Variables) -> Any:
-    """Return the hint with these values in place of its type variables."""
     if isinstance(hint, TypeVar):
         return variables.get(hint, hint)
     return _subscripted(hint, variables) if get_origin(hint) and any(one in variables for one in parameters_of(hint)) else hint
@@ -277,7 +273,6 @@ def specialized(hint: Any, variables: Variables) -> Any:
 
 
 def _resolved(written: Any, module: dict[str, Any], scope: dict[str, Any]) -> Any:
-    """Evaluate all parts of one hint."""
     holder = type("Holder", (), {"__annotations__": {"hint": written}})
     hint = typing.get_type_hints(holder, module, scope, include_extras=True)["hint"]
     _parts_of(hint)  # The value of an alias and the bound of a variable are evaluated when they are first read.
@@ -316,7 +311,6 @@ def _type_parameters(owner: Any) -> dict[str, Any]:
 
 
 def parameters_of(generic: Any) -> list[Any]:
-    """Return the type variables of a generic class, an alias or a hint."""
     parameters = getattr(generic, "__parameters__", ())
     return [unpacked(one) or one for one in parameters] if isinstance(parameters, tuple) else []
 
@@ -336,7 +330,6 @@ def _variables(generic: Any, arguments: tuple[Any, ...]) -> Variables:
 
 
 def _inherited_variables(cls: type) -> dict[Any, Variables]:
-    """Return the values that the class gives to the type variables of each of its generic base classes."""
     found: dict[Any, Variables] = {}
     for child in cls.__mro__:
         bases = [(get_origin(one), get_args(one)) for one in written_bases(child)]

@@ -1,9 +1,8 @@
 """Reduces a type hint to what the value codec needs: the classes that it allows, and the hints of their type arguments.
 
-Makes pydantic see the hints that the codec sees.
-
-pydantic reads the hints of a dataclass or a named tuple directly, and lets the class's members hide types. It also takes an
-unpacked tuple for a single item. It has no hook for a class within another, so such fields get their true hints in the class.
+pydantic must see the same hints. But it reads the hints of a dataclass or a named tuple directly, and lets the class's members
+hide types. It also takes an unpacked tuple for a single item. It has no hook for a class within another, so such fields get
+their true hints in the class.
 """
 
 import dataclasses
@@ -205,7 +204,6 @@ class Option(NamedTuple):
     repeated: int | None = None
 
     def part(self, index: int) -> Hint:
-        """Return the hint of a type argument, or `ANY` if there is none."""
         return self.parts[index] if index < len(self.parts) else ANY
 
     def fixed_parts(self, count: int) -> tuple[Hint, ...] | None:
@@ -270,7 +268,6 @@ class Hint:
         return found or UNDECLARED
 
     def serialize(self, value: Any, omits_unset: bool = False) -> Any:
-        """Return the data that pydantic's serializers produce."""
         dumped = self.adapter.dump_python(value, by_alias=False, exclude_unset=omits_unset, round_trip=True, warnings="error")
         return unpack_plain(msgpack.packb(dumped, default=_plain))
 
@@ -376,7 +373,6 @@ def _full_name(cls: type) -> tuple[str, str]:
 
 
 def lenient_adapter(source: Any) -> pydantic.TypeAdapter[Any]:
-    """Return a pydantic adapter that accepts the instances of classes for which pydantic has no schema."""
     new_type: Any = typing.NewType  # An adapter refuses a configuration if its type is a dataclass or a model.
     return pydantic.TypeAdapter(new_type("Value", source), config={"arbitrary_types_allowed": True})
 
@@ -431,7 +427,6 @@ def _plain(value: Any) -> Any:
 
 
 def is_record(cls: type) -> bool:
-    """Whether the class is a dataclass or a pydantic model."""
     return dataclasses.is_dataclass(cls) or issubclass(cls, pydantic.BaseModel)
 
 
@@ -446,7 +441,6 @@ def members_of(source: Any) -> dict[str, Hint]:
 
 @lru_cache(CLASSES_CACHED_MAX)
 def hint_of(cls: type) -> Hint:
-    """Return the hint that declares exactly this class."""
     return Hint(cls)
 
 

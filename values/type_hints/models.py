@@ -1,7 +1,5 @@
 """Dataclasses and pydantic models: their fields, and how to build an instance without running its validators.
 
-Lets the resolved hints of classes travel with a pickle.
-
 Ray pickles a script's classes by value. Their hints may be text, which names things that only the script has. Without its hint,
 a stored `Decimal` is only text. So an actor class carries the hints of all classes that it declares.
 """
@@ -172,14 +170,12 @@ class RecordSchema:
         return not data.keys() >= (self.hints.keys() if has_code else self.varying)
 
     def is_required(self, name: str) -> bool:
-        """Whether a field has no default."""
         field = self._fields[name]
         if isinstance(field, FieldInfo):
             return field.is_required()
         return field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING
 
     def has_serializer(self, name: str) -> bool:
-        """Whether one of the class's own serializers writes this field."""
         decorators = self.cls.__pydantic_decorators__
         names = {one for serializer in decorators.field_serializers.values() for one in serializer.info.fields}
         return bool(decorators.model_serializers or {name, "*"} & names)

@@ -1,8 +1,6 @@
 """Builds a page of an actor's timeline: the object that `trilogue timeline --json` prints, whose keys are stable. Pure.
 
 The command and the console only lay it out. Whatever needs a sentence, such as what was left out, is in an entry's `notes`.
-
-Says why a call waits for an operator, and what can continue it. Pure.
 """
 
 import heapq
@@ -64,8 +62,6 @@ _STEPS_UNKNOWN: Final = "any steps that it had are no longer available"
 
 
 class Error(TypedDict):
-    """The error of a call's last failed attempt."""
-
     type: str
     message: str
     traceback: str

@@ -1,10 +1,10 @@
-"""What an actor's remaining commits prove about its events. Pure. Rules:
+"""What an actor's remaining commits prove about its events. Pure.
 
-1. A commit has the steps and the last failure of the unfinished event only. Those of a finished event are in earlier commits,
-   until these are trimmed.
-2. A one-way or scheduled call has no outcome. It has succeeded if the trail (``commits.origins``) would list it as skipped
-   otherwise. If the trail has overflowed, and the commits around the call are gone, its end is unknown.
-3. The first few failures of an event are not committed, so the number of attempts is a lower bound.
+- A commit has the steps and the last failure of the unfinished event only. Those of a finished event are in earlier commits,
+  until these are trimmed.
+- A one-way or scheduled call has no outcome. It has succeeded if the trail (``commits.origins``) would list it as skipped
+  otherwise. If the trail has overflowed, and the commits around the call are gone, its end is unknown.
+- The first few failures of an event are not committed, so the number of attempts is a lower bound.
 """
 
 import contextlib
@@ -75,7 +75,7 @@ class Evidence:
         return record
 
     def _ending_of(self, seq: int) -> CallStatus:
-        """Apply rule 2 to the first commit that has handled the message."""
+        """Decide how a call without an outcome has ended, by the first commit that has handled its message."""
         at = next(at for at, commit in enumerate(self._commits) if seq <= commit.cursor)
         commit = self._commits[at]
         if commit.trail is None or seq <= (trail := trail_of(commit.trail)).after:
@@ -154,7 +154,6 @@ def has_failed(parked: Parked) -> bool:
 
 
 def unfinished_event(commit: HandlerCommit) -> EventKey | None:
-    """Return the event that has begun or has failed, if any."""
     if timer := commit.unfinished_timer:
         return Firing(timer, commit.timer_due_us(timer)) if timer in commit.timers else None
     has_begun = commit.steps or commit.claim or (commit.parked is not None and has_failed(commit.parked))

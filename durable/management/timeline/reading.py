@@ -1,14 +1,12 @@
 """Reads one page of an actor's past. The cost depends on the page, the timers and the steps, not on the number of calls.
 
-Reads the timers and the steps that an actor's commits keep in record logs (``commits.chunked_log``).
+For the page's failed calls (``commits.failures``):
 
-Reads what is kept of the failed calls on one page of a timeline (``commits.failures``). Rules:
-
-1. The notes are read from the newest backwards, until they have passed the page. So a failure is never seen without the call
-   that continues it, and the newest page costs little.
-2. A failed call whose message was removed precedes the first message, and takes the room that the messages leave.
-3. A note does not say which message a scheduled call has followed, so its due time selects its page.
-4. The number of notes and the size of the work are bounded. The page says what it lacks for that reason.
+- The notes are read from the newest backwards, until they have passed the page. So a failure is never seen without the call
+  that continues it, and the newest page costs little.
+- A failed call whose message was removed precedes the first message, and takes the room that the messages leave.
+- A note does not say which message a scheduled call has followed, so its due time selects its page.
+- The number of notes and the size of the work are bounded. The page says what it lacks for that reason.
 """
 
 import asyncio
@@ -120,7 +118,7 @@ class PageFailures(NamedTuple):
     inherited: Mapping[int, KeptFailure] = {}  # The failure that a continuation names.
     settled_by: Mapping[int, FailureNote] = {}  # For a continuation whose chain an earlier call has settled.
     firings: Collection[Firing] = ()  # Of all failed scheduled calls that were seen, whatever their pages.
-    older: int | None = None  # The seq before which further failures of rule 2 follow.
+    older: int | None = None  # The seq before which further failures without messages follow.
     has_more: bool = False  # Whether a bound may have left some out.
 
 
@@ -140,23 +138,20 @@ class PageBounds(NamedTuple):
 
     @property
     def room(self) -> int:
-        """How many failures of rule 2 fit."""
+        """How many failures without messages fit."""
         return self.limit - len(self.messages)
 
     def is_deleted(self, note: FailureNote) -> bool:
-        """Return whether this is a failure of rule 2 that belongs to this page or an older one."""
         return self.has_start and note.kind == NoteKind.FAILED and 0 < note.seq < min(self.first_seq, self.before or math.inf)
 
 
 def firing_of(failure: FailureNote) -> Firing:
-    """Return the event of a failed scheduled call."""
     return Firing(failure.continuation.timer, failure.continuation.at_us)
 
 
 async def read_page_failures(
     access: PartitionAccess, names: GroupSessionNames, session: str, newest: HandlerCommit, page: PageBounds
 ) -> PageFailures:
-    """Return the failures of a page, as of the commit `newest`."""
     heads = await access.heads([notes_of(names, session, shelf) for shelf in Shelf])
     notes = [*filter(None, [note_in(newest)])]
     if not notes and not any(heads.values()):
@@ -178,7 +173,7 @@ async def read_page_failures(
 async def _read_back(
     access: PartitionAccess, span: SeqRange, page: PageBounds, origin_us: float, now_us: int
 ) -> tuple[list[FailureNote], bool]:
-    """Apply rule 1 to one shelf. Also return whether a bound has ended the search before the page was passed."""
+    """Read the notes of one shelf. Also return whether a bound has ended the search before the page was passed."""
     notes: list[FailureNote] = []
     upto, size_bytes, deleted, earlier, has_passed = span.upto, 0, set[int](), 0, False
     while upto > 0:

@@ -1,13 +1,13 @@
-"""Describes the steps, the waits and the awaited calls in the journal of one call. Pure. Rules:
+"""Describes the steps, the waits and the awaited calls in the journal of one call. Pure.
 
-1. Only a call's own journal says what it has done. A continuation may have started afresh, so the failed call's does not.
-2. A *run* is what happens under one key. A step is *inherited* if the failed call's journal has its result, in the same run.
+- Only a call's own journal says what it has done. A continuation may have started afresh, so the failed call's does not.
+- A *run* is what happens under one key. A step is *inherited* if the failed call's journal has its result, in the same run.
 
-Describes stored calls and values with JSON's types, without their classes. Pure. Rules:
+Stored calls and values are described with JSON's types, without their classes:
 
-1. Anyone who may write to a session can store any bytes, so a value that cannot be decoded is omitted like a large one.
-2. A description with a finite bound is for people. It shortens large arrays and tables, names the members of enums, and has as
-   text each number that a float would round.
+- Anyone who may write to a session can store any bytes, so a value that cannot be decoded is omitted like a large one.
+- A description with a finite bound is for people. It shortens large arrays and tables, names the members of enums, and has as
+  text each number that a float would round.
 """
 
 import json
@@ -78,7 +78,6 @@ class CallSummary(TypedDict):
 
 
 def value_of(stored: Any, bytes_max: float) -> ShownValue:
-    """Describe JSON text, or a value of the value codec."""
     size_bytes = len(stored) if isinstance(stored, str | bytes) else 0
     fits, is_for_people = size_bytes <= bytes_max, bytes_max < math.inf
     with suppress(Exception):
@@ -133,7 +132,6 @@ def arguments_of(call: CallMessage, bytes_max: float) -> dict[str, Value]:
 
 
 def summary_of(call: CallMessage, bytes_max: float) -> CallSummary:
-    """Describe a stored call."""
     method = call.method[:NAME_CHARACTERS_MAX]
     return CallSummary(
         kind=_KINDS[call.kind], method=method, arguments=arguments_of(call, bytes_max), detail=schedule_text(call)
@@ -141,8 +139,6 @@ def summary_of(call: CallMessage, bytes_max: float) -> CallSummary:
 
 
 class StoredJournal(NamedTuple):
-    """A call's journal, as a commit or a kept failure has it."""
-
     steps: Mapping[str, bytes] = {}
     entries: Sequence[bytes] = ()  # Those of a logged journal.
     call_seqs: Sequence[Any] = ()
@@ -154,7 +150,6 @@ class StoredJournal(NamedTuple):
         return not self.entries and self.steps == LOGGED
 
     def journal(self) -> CallJournal:
-        """Decode the journal."""
         return journal_of(self.steps, self.entries)
 
 
@@ -226,7 +221,6 @@ def with_failing(recorded: TimelineSteps, failing: FailingSteps) -> TimelineStep
 
 
 def afresh_us_of(journal: CallJournal) -> int:
-    """Return when the journal's run was started afresh, or 0 for a call's first run."""
     start = journal.get(Kind.STARTED, "")
     return 0 if start is None else start_of(start.value).afresh_us
 

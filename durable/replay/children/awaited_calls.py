@@ -1,16 +1,16 @@
-"""The outcomes of the calls that one attempt awaits. Like steps, they are recorded, so that each call counts once. Rules:
+"""The outcomes of the calls that one attempt awaits. Like steps, they are recorded, so that each call counts once.
 
-1. A result never changes, and the called actor keeps it. So the handler may see it before it is committed. Of a large result,
-   the journal has only the reference, and each attempt reads the value.
-2. If this code cannot read a result, it cannot continue the event.
-3. If a call fails, and the attempt then fails without having acted on that, the next attempt continues it
-   (``replay.continuing``). That does not apply if it was cancelled or stopped. A failure on which the handler has acted is
-   closed.
-4. A started call has the same record as an awaited one, so a deploy may turn one into the other. Its chain is empty, because
-   nothing need wait for it.
-5. The handler never gets the error of a lost call (``calls.continuations``). Only the operator lets it make that call again.
-   The same holds for a call that had begun when the handler gave it up (``giving_up``). But a replay may give it up
-   again, so it is parked only when a new call of that method to that actor would leave.
+- A result never changes, and the called actor keeps it. So the handler may see it before it is committed. Of a large result,
+  the journal has only the reference, and each attempt reads the value.
+- If this code cannot read a result, it cannot continue the event.
+- *Failed children.* If a call fails, and the attempt then fails without having acted on that, the next attempt continues it
+  (``replay.continuing``). That does not apply if it was cancelled or stopped. A failure on which the handler has acted is
+  closed.
+- A started call has the same record as an awaited one, so a deploy may turn one into the other. Its chain is empty, because
+  nothing need wait for it.
+- *Lost calls.* The handler never gets the error of a lost call (``calls.continuations``). Only the operator lets it make that
+  call again. The same holds for a call that had begun when the handler gave it up (``giving_up``). But a replay may give it up
+  again, so it is parked only when a new call of that method to that actor would leave.
 """
 
 import asyncio
@@ -68,7 +68,7 @@ class AwaitedCalls:
         self._doubt_lost()
 
     def _doubt_lost(self) -> None:
-        """Apply rule 5 to the lost calls that no later call of their methods has replaced."""
+        """Add a doubt for the *lost calls* that no later call of their methods has replaced."""
         lost: dict[tuple[str, str], JournalEntry] = {}
         for entry in self._journal.entries if self._journal.calls else ():
             if entry.kind == Kind.CALLED:
@@ -90,13 +90,12 @@ class AwaitedCalls:
         return failure.message if is_lost(returned.value or b"") and (failure := failure_in(returned.value)) else ""
 
     def note_failure(self, failure: OpenFailure, request: BranchRequest, call: OutgoingCall, outcome: bytes) -> None:
-        """Note that the request's branch gets a call's new failure."""
         self._attempt.failures.failed(failure, request.branch)
         if (continuation := unpack_continuation(continuation_in(outcome))) is not None:
             self._unclosed[failure] = FailedChild(call.group, call.session, continuation)
 
     def take_acted_on(self, *, has_returned: bool) -> list[FailedChild]:
-        """Return the failures on which the handler has acted since the last time (rule 3). Its return acts like a request."""
+        """Return the failures on which the handler has acted since the last time. Its return acts like a request."""
         attempt = self._attempt
         caught = {*attempt.failures.acted_on_by(attempt.branches.root)} if has_returned and self._unclosed else ()
         return [self._unclosed.pop(one) for one in [*self._unclosed] if one in caught or one not in attempt.failures]
@@ -153,7 +152,7 @@ class AwaitedCalls:
             self.given_up.awaited[request] = call
 
     async def start(self, call: OutgoingCall) -> StoredCall:
-        """Send the call, unless an earlier attempt has, and return it once it is stored (rule 4)."""
+        """Send the call, unless an earlier attempt has, and return it once it is stored."""
         attempt = self._attempt
         with attempt.request() as request:
             request.is_start = True
@@ -188,7 +187,6 @@ class AwaitedCalls:
                 self.given_up.awaited.pop(request, None)
 
     async def started_result(self, request: BranchRequest, stored: StoredCall, value_of: Callable[[bytes], Any]) -> Any:
-        """Like `result`, for a call that this attempt has started."""
         attempt, call, index = self._attempt, stored.call, stored.record
         assert index is not None
         check_chain(call, self.chain)
@@ -221,7 +219,7 @@ class AwaitedCalls:
     def value_in(
         self, call: OutgoingCall, outcome: bytes, value_of: Callable[[bytes], Any], *, is_recorded: bool = True
     ) -> Any:
-        """Return `value_of` an outcome (rule 2). The class of a failure matters once the handler may have caught that."""
+        """Return `value_of` an outcome. The class of a failure matters once the handler may have caught that."""
         try:
             if outcome == _TIMED_OUT:
                 text = f"{label_of(call)} did not begin in time, and will never run"
@@ -253,7 +251,7 @@ class AwaitedCalls:
                 raise UsageError(f"{text}: await its `result()`, if need be after stopping it with `cancel(running=True)`")
 
     def fail(self) -> None:
-        """Note that the attempt has failed (rule 3)."""
+        """Note that the attempt has failed (*failed children*)."""
         for index, outcome in self._failed.items():
             if self._journal.get(Kind.CAUGHT, index) is None and index not in self._journal.failures:
                 self._attempt.recorder.add(voiding(self._journal, index, outcome))
@@ -316,5 +314,4 @@ class AwaitedCalls:
 
 
 def label_of(call: OutgoingCall) -> str:
-    """Name a call for an error."""
     return f"the call of {call.method} to {call.session!r}"

@@ -1,24 +1,27 @@
-"""Ends the awaited calls that an attempt *gives up*, because their waits are cancelled or its handler has ended. Rules:
+"""Ends the awaited calls that an attempt *gives up*, because their waits are cancelled or its handler has ended.
 
-1. The cancellation is recorded with the timeouts and the failed steps that may have caused it, so that every replay gives up
-   the call too. The call then gets a stop, and its branch gets the cancellation only once the call has ended.
-2. If the call has returned in spite of that, the branch gets its result, and is cancelled at its next `await` instead. That
-   does not apply to the attempt's own stop, which a compensation must get where it has covered the call.
-3. A cancellation that an error has caused, as in a `TaskGroup`, may end in a retry, which needs the call. So the call is only
-   *left*, unless that error is a refusal. If the handler continues, the attempt restarts, and gives it up.
-4. If the attempt fails without having gone on, the call is void and its causes are revoked. But a call that had begun is made
-   again only if the operator lets it, because it may have done work. If another request has failed, the retry is for that one.
+For example, if `asyncio.timeout` expires around `await child.work()`, the child gets a stop. The method sees the `TimeoutError`
+only once the child has ended, so a fallback never overlaps it.
+
+- The cancellation is recorded with the timeouts and the failed steps that may have caused it, so that every replay gives up the
+  call too. The call then gets a stop, and its branch gets the cancellation only once the call has ended.
+- If the call has returned in spite of that, the branch gets its result, and is cancelled at its next `await` instead. That does
+  not apply to the attempt's own stop, which a compensation must get where it has covered the call.
+- A cancellation that an error has caused, as in a `TaskGroup`, may end in a retry, which needs the call. So the call is only
+  *left*, unless that error is a refusal. If the handler continues, the attempt restarts, and gives it up.
+- If the attempt fails without having gone on, the call is void and its causes are revoked. But a call that had begun is made
+  again only if the operator lets it, because it may have done work. If another request has failed, the retry is for that one.
 
 An entry of the kind `GIVEN_UP` precedes the stop. A second one, which has a place, marks the end of the branch's wait.
 
-Stores the stops of an attempt's children. Rules:
+The stops are stored like this:
 
-1. The stops that become due together are stored together. Otherwise the end of one call could let the next call to the same
-   actor begin. The journal is committed first, so no later attempt finds a call stopped without knowing why.
-2. From the attempt's own stop until its children's are stored, the commit says that the stop is being *passed on*, and all
-   workers hold those calls back (``awaiting.left_children``).
-3. That stop reaches a started call at once, whether anything awaits it or not.
-4. An actor remembers a bounded number of cancelled calls. The stops of further ones wait until it has passed some.
+- The stops that become due together are stored together. Otherwise the end of one call could let the next call to the same
+  actor begin. The journal is committed first, so no later attempt finds a call stopped without knowing why.
+- From the attempt's own stop until its children's are stored, the commit says that the stop is being *passed on*, and all
+  workers hold those calls back (``awaiting.left_children``).
+- That stop reaches a started call at once, whether anything awaits it or not.
+- An actor remembers a bounded number of cancelled calls. The stops of further ones wait until it has passed some.
 """
 
 import asyncio
@@ -48,8 +51,6 @@ Batch = asyncio.Task[set[int]]
 
 
 class ChildStops:
-    """The stops of one attempt's children."""
-
     def __init__(self, attempt: Attempt, host: AwaitingHost, turns: CallTurns) -> None:
         self.started: dict[int, OutgoingCall] = {}  # By their indexes.
         self._attempt = attempt
@@ -62,7 +63,6 @@ class ChildStops:
 
     @property
     def is_storing(self) -> bool:
-        """Whether any stop has yet to be stored."""
         return bool(self._batches)
 
     def call_started(self, index: int, call: OutgoingCall) -> None:
@@ -84,7 +84,6 @@ class ChildStops:
         return returned is None or (is_error(returned.value or b"") and self._journal.get(Kind.CAUGHT, index) is None)
 
     def stop(self, index: int, call: OutgoingCall) -> Batch:
-        """Begin to store the call's stop."""
         self._due[index] = as_recorded(self._journal, index, call)
         return self._batch()
 
@@ -161,8 +160,6 @@ class ChildStops:
 
 
 class GivenUpCalls:
-    """The calls that one attempt awaits, as far as it may give them up."""
-
     def __init__(self, attempt: Attempt, host: AwaitingHost, stops: ChildStops) -> None:
         self.awaited: dict[BranchRequest, OutgoingCall] = {}
         self._attempt = attempt

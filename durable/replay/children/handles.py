@@ -1,16 +1,14 @@
-"""What one attempt does with the handles of calls (`ChildHandle`). Rules:
+"""What one attempt does with the handles of calls (`ChildHandle`).
 
-1. A signal, a stop and a question about a call are steps. Their names (``handles``) contain the seq of the run for which
-   they were first recorded. A signal that a failed call has not kept is sent again, with its key, when that call is continued.
-2. A step may run twice, so a signal has a key that all attempts share. An actor remembers only its last keys, so the signals
-   to one actor take turns, and each is recorded before the next one is sent.
-3. The outcome of a call that another event has made is recorded like a step's. Its call is never cancelled or made again.
-4. The waits for one result take turns, because they share its record.
+- A signal, a stop and a question about a call are steps. Their names contain the seq of the run for which they were first
+  recorded. A signal that a failed call has not kept is sent again, with its key, when that call is continued.
+- A step may run twice, so a signal has a key that all attempts share. An actor remembers only its last keys, so the signals to
+  one actor take turns, and each is recorded before the next one is sent.
+- The outcome of a call that another event has made is recorded like a step's. Its call is never cancelled or made again.
+- The waits for one result take turns, because they share its record.
 
-Names the steps through which one attempt uses the handles of calls.
-
-A *use* is a signal, a stop or a question. It finds its recorded step as a call finds its record (``replay.matching``), among
-the uses with the same verb for the same call. A signal's value is its argument, and its key is its name.
+Each such *use* finds its recorded step as a call finds its record (``replay.matching``), among the uses with the same verb for
+the same call. A signal's value is its argument, and its key is its name.
 """
 
 import asyncio
@@ -36,8 +34,6 @@ from trilogue.durable.replay.replay_order import BranchRequest, SharedWork
 
 
 class HandleUses:
-    """The recorded uses, and the names of the new ones."""
-
     def __init__(self, attempt: Attempt) -> None:
         self._attempt = attempt
         self._counts = Counter[str]()
@@ -79,14 +75,11 @@ class HandleSteps:
         self._signalling = defaultdict[str, asyncio.Lock](asyncio.Lock)
 
     async def start(self, call: OutgoingCall) -> StoredCall:
-        """See `HandleRequests`."""
         return await self._awaited.start(call)
 
     # ------------------------------------------------------------------ steps
 
     async def find(self, call: OutgoingCall, seq: int | None) -> StoredCall:
-        """See `HandleRequests`."""
-
         async def existing(caller: Caller) -> int:
             if seq is None:
                 return await caller.stored.unfinished(call.group, call.session, call.method)
@@ -103,7 +96,6 @@ class HandleSteps:
             raise
 
     async def done(self, stored: StoredCall) -> bool:
-        """See `HandleRequests`."""
         call, seq = stored.call, stored.seq
         name = await self._name_for("check", stored)
         return await self._step(
@@ -111,7 +103,6 @@ class HandleSteps:
         )
 
     async def cancel(self, stored: StoredCall, running: bool) -> bool:
-        """See `HandleRequests`."""
         call, seq = stored.call, stored.seq
         name = await self._name_for("stop" if running else "cancel", stored)
         return await self._step(
@@ -119,7 +110,6 @@ class HandleSteps:
         )
 
     async def signal(self, stored: StoredCall, signal: OutgoingSignal) -> bool:
-        """See `HandleRequests`."""
         call, earlier = stored.call, len(self._seqs_of(stored)) - 1
         name, value, key, _ = signal
         first = await self._name_for(f"signal {name!r} to", stored, value, key)
@@ -167,7 +157,6 @@ class HandleSteps:
     # ------------------------------------------------------------------ results
 
     async def result(self, stored: StoredCall, value_of: Callable[[bytes], Any]) -> Any:
-        """See `HandleRequests`."""
         name = f"await {_described(stored)}"
         self._waits[name] += 1
         turn, occasion = self._results[name], f"{name} {self._waits[name]}"

@@ -1,17 +1,12 @@
-"""Decides which calls of an attempt are new, and hands those to the ``issuing``. Rules:
+"""Decides which calls of an attempt are new, sends those, and knows their seqs.
 
-1. In a later attempt, a call takes an earlier call's record (``replay.matching``), and does not leave again, unless that is
-   void.
-2. A one-way send is held until the event commits. So it is a mistake to make a new call that would overtake one.
-3. A stored journal may list one-way sends that have left before a call (`Kind.LEFT`). Those are not sent again.
-
-Sends the new calls of one attempt, and knows their seqs. Rules:
-
-1. A call is one of the session's sends. It leaves with a commit that records it, while the event is still unfinished.
-2. The calls that begin in one iteration of the event loop share that commit. If they do not fit, they leave in *turns*, one
-   commit after another, and none gets its outcome before all have left.
-
-The interface between the children of an attempt and the worker that runs it.
+- In a later attempt, a call takes an earlier call's record (``replay.matching``), and does not leave again, unless that is
+  void.
+- A one-way send is held until the event commits. So it is a mistake to make a new call that would overtake one.
+- A stored journal may list one-way sends that have left before a call (`Kind.LEFT`). Those are not sent again.
+- A call is one of the session's sends. It leaves with a commit that records it, while the event is still unfinished.
+- The calls that begin in one iteration of the event loop share that commit. If they do not fit, they leave in *turns*, one
+  commit after another, and none gets its outcome before all have left.
 """
 
 import asyncio
@@ -44,15 +39,11 @@ CHAIN_CALLS_MAX: Final = 64
 
 
 class StopOutcome(NamedTuple):
-    """What has become of a request to stop a call."""
-
     is_cancelled: bool = False  # True if the call will never begin.
     room_after: int = 0  # If the request must be repeated, the seq of the actor's call whose end makes room for it.
 
 
 class CalledActors(Protocol):
-    """A worker's requests about the actors that its handlers call."""
-
     @property
     def stall_watchers(self) -> StallWatchers:
         """Those who are told of the stalls of awaited calls."""
@@ -71,8 +62,6 @@ class CalledActors(Protocol):
 
 
 class AwaitingHost(Protocol):
-    """The services that a handler call provides to its awaited calls."""
-
     sends: list[Send]  # The current event's sends that have not left.
     called: CalledActors
 
@@ -293,8 +282,6 @@ class AssumedCall(Exception):
 
 
 class CallIssuer:
-    """Gives each call of one attempt the index of its record."""
-
     def __init__(self, attempt: Attempt, host: AwaitingHost, turns: CallTurns) -> None:
         self._attempt = attempt
         self._journal = attempt.journal

@@ -1,16 +1,20 @@
-"""Waits for the outcomes of the calls that a worker's handlers await, and ends their deadlocks. Rules:
+"""Waits for the outcomes of the calls that a worker's handlers await, and ends their deadlocks.
 
-1. A call that has not begun when its timeout ends is cancelled (``commit_io.cancelling``), and then never runs.
-2. Once a commit shows that a call has begun, it is awaited without a limit, and without further requests. Any cycle of waiting
-   actors includes a call that has not begun, so rule 1 ends every deadlock.
-3. An outcome that retention has deleted is read from the ``bookkeeping.kept_outcomes``.
-4. A call that is given up is cancelled, or gets a stop.
-5. The default timeout ends only when two *looks* in a row have found the called actor stuck at the same call, without being
-   queued (``sleeping_calls``) in between. Looks are half a timeout apart, or more while the call itself is the queued one.
-   An actor that is working, or awaits one that is, is not stuck (``sleeping_calls``, rule 6).
-6. A call that another event has made is never cancelled. So if two looks find its actor in a cycle, the worker warns.
-7. If a call has failed, and was resumed, its outcome is that of its present run (``commit_io.kept_failures``). A continuation
-   that has a journal, or that shares its chain with another unfinished run, is awaited as in rule 6.
+If the actors `A/1` and `B/1` each await a call to the other, neither call can begin. One of them times out and is cancelled, so
+its caller gets an error, and both go on.
+
+- *Timeout.* A call that has not begun when its timeout ends is cancelled (``commit_io.cancelling``), and then never runs.
+- Once a commit shows that a call has begun, it is awaited without a limit, and without further requests. Any cycle of waiting
+  actors includes a call that has not begun, so the timeout ends every deadlock.
+- An outcome that retention has deleted is read from the ``bookkeeping.kept_outcomes``.
+- A call that is given up is cancelled, or gets a stop.
+- *Looks.* The default timeout ends only when two *looks* in a row have found the called actor stuck at the same call, without
+  being queued (``sleeping_calls``) in between. Looks are half a timeout apart, or more while the call itself is the queued one.
+  An actor that is working, or awaits one that is, is not stuck (``sleeping_calls``, *working*).
+- *Foreign calls.* A call that another event has made is never cancelled. So if two looks find its actor in a cycle, the worker
+  warns.
+- *Resumed calls.* If a call has failed, and was resumed, its outcome is that of its present run (``commit_io.kept_failures``).
+  A continuation that has a journal, or that shares its chain with another unfinished run, is awaited like a foreign call.
 """
 
 import asyncio
@@ -93,7 +97,6 @@ class _ByActor[T]:
         self._rounds: dict[tuple[str, str], _Round[T]] = {}
 
     async def answer(self, call: OutgoingCall, seq: int) -> T | None:
-        """Return what `work` reports for this call, if anything."""
         actor, ticket = (call.group, call.session), object()
         shared = self._rounds.setdefault(actor, _Round())
         shared.seqs[ticket] = seq
@@ -113,8 +116,6 @@ class _ByActor[T]:
 
 
 class _Looks:
-    """Looks at called actors, many at a time."""
-
     def __init__(self, parts: ClientParts, tasks: Tasks) -> None:
         self._parts = parts
         self._tasks = tasks
@@ -146,7 +147,6 @@ class _StoppableCommits:
         self._wanted: dict[tuple[int, str], dict[asyncio.Future[tuple[int, bytes | None]], str]] = {}
 
     def newest(self, access: PartitionAccess, names: GroupSessionNames, session: str) -> Awaitable[tuple[int, bytes | None]]:
-        """Return the number and the body of the newest commit."""
         if (place := (access.log, names.group)) not in self._wanted:
             self._wanted[place] = {}
             Context().run(self._tasks.spawn, self._read(access, names.group), "trilogue-stops")
@@ -169,8 +169,6 @@ class _StoppableCommits:
 
 
 class CallOutcomes:
-    """The awaited calls of one worker."""
-
     def __init__(self, parts: ClientParts, tasks: Tasks) -> None:
         self._parts = parts
         self._next_look_s = 0.0
@@ -204,7 +202,7 @@ class CallOutcomes:
         return outcome if outcome is not None else await self._wait_longer(call, seq, began_us, warn)
 
     async def _unlimited(self, call: OutgoingCall, seq: int, warn: Warn) -> bytes:
-        """Wait for an outcome as in rule 6. Raises `NoResult`."""
+        """Wait for the outcome of a call that must not be cancelled. Raises `NoResult`."""
         interval_s, cyclic_at = CYCLE_LOOK_FIRST_S, None
         while (outcome := await self._within(call, seq, interval_s)) is None:
             look = await self._looks.at(call.session)
@@ -217,7 +215,7 @@ class CallOutcomes:
         return outcome
 
     async def _follow(self, call: OutgoingCall, ended: int, error: bytes | None, warn: Warn) -> bytes | None:
-        """Return the outcome of a call whose run `ended` has this error or no outcome, or None if it has none (rule 7)."""
+        """Return the outcome of a call whose run `ended` has this error or no outcome, or None if it has none."""
         seq = ended
         while (run := await self._present_run(call, seq)).settled is None and run.seq > ended:
             ended = run.seq
@@ -259,7 +257,7 @@ class CallOutcomes:
         return outcome
 
     async def _continued_outcome(self, call: OutgoingCall, seq: int, warn: Warn) -> bytes | None:
-        """Return the outcome of a continuation, or None at once if it may time out (rule 7)."""
+        """Return the outcome of a continuation, or None at once if it may time out (*resumed calls*)."""
         run = await self._present_run(call, seq)
         while run.settled is None and not run.has_ended and run.seq < seq:
             with contextlib.suppress(NoResult):
@@ -270,7 +268,7 @@ class CallOutcomes:
         return await self._unlimited(call, seq, warn) if run.has_journal or len(run.unfinished) > 1 else None
 
     async def _until_stuck(self, call: OutgoingCall, seq: int, looked_us: int) -> bytes | None:
-        """Return the outcome, or None if the default timeout ends first (rule 5)."""
+        """Return the outcome, or None if the default timeout ends first (*looks*)."""
         assert call.timeout_s is not None
         interval_s, stuck_at, outcome = call.timeout_s / 2, None, None
         while outcome is None:
@@ -312,25 +310,19 @@ class CallOutcomes:
 
     @property
     def stall_watchers(self) -> StallWatchers:
-        """See `CalledActors`."""
         return self._parts.caller.stall_watchers
 
     def listen_for(self, call: OutgoingCall) -> Listening | None:
-        """See `CalledActors`."""
         return self._parts.caller.listen(call.group, call.session)
 
     async def ask[T](self, request: Callable[[Caller], Awaitable[T]]) -> T:
-        """See `CalledActors`."""
         return await retry_forever(partial(request, self._parts.caller))
 
     async def group_of(self, session: str) -> str | None:
-        """See `CalledActors`."""
         entry = (await catalogue_of(self._parts)).entries.get(class_of(session))
         return None if entry is None else owner_of(entry)
 
     async def stop(self, call: OutgoingCall, seq: int) -> StopOutcome:
-        """See `CalledActors`."""
-
         async def once(session: str, access: PartitionAccess, names: GroupSessionNames) -> StopOutcome:
             async with self._requests:
                 run = await present_run(access, names, session, seq)

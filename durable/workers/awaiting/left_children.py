@@ -1,21 +1,22 @@
-"""Reviews the children in a journal before its next attempt, because the replay may not get to them. Rules:
+"""Looks after the children that no running code may reach: before a call's next attempt, and while a stop is passed on.
 
-1. The stop of a call that has failed, is retried or is parked reaches each child that is unfinished, or whose failure the call
-   has not acted on. A void child is no part of the replay, so the stop of any other call reaches those here too.
-2. The children that have failed since a failed attempt become void (``replay.continuing``), unless they were called off. Nor
-   does a started child if the call has seen that it is done, and has gone on without asking for its result.
-3. A child whose recorded failure nothing has acted on becomes void once it is resumed. The call then gets its new outcome.
+**A journal's children** are reviewed before its next attempt, because the replay may not get to them. Those of a call that
+starts afresh are stopped, because nothing else would await them. That also closes those that have failed.
 
-Stops the children of a call that starts afresh, and so closes those that have failed. Nothing else would await them.
+- The stop of a call that has failed, is retried or is parked reaches each child that is unfinished, or whose failure the call
+  has not acted on. A void child is no part of the replay, so the stop of any other call reaches those here too.
+- The children that have failed since a failed attempt become void (``replay.continuing``), unless they were called off. Nor
+  does a started child if the call has seen that it is done, and has gone on without asking for its result.
+- A child whose recorded failure nothing has acted on becomes void once it is resumed. The call then gets its new outcome.
 
-Holds back the work of a stopped job, while the stops of its calls are still being stored. Rules:
+**Holds** keep back the work of a stopped job, while the stops of its calls are still being stored.
 
-1. A *notice* (``commit_io.cancelling``) names an actor whose call has a stop. Each call that this actor awaits, directly or
-   through others, is then *held*: it does not begin, and begins no step and no use of a limit, until it gets its own stop.
-2. A notice only points to the actor's commit, which decides: the hold ends once that no longer `holds_calls`. So a stale or
-   repeated notice is harmless, and a hold outlasts a crash of the actor's worker.
-3. That worker repeats the notice, for workers that start later. A hold also ends `stop_hold_ms` after the last notice.
-4. The worker that stores the stop of an inner job gives its notice before the outer hold ends, so the holds overlap.
+- A *notice* (``commit_io.cancelling``) names an actor whose call has a stop. Each call that this actor awaits, directly or
+  through others, is then *held*: it does not begin, and begins no step and no use of a limit, until it gets its own stop.
+- A notice only points to the actor's commit, which decides: the hold ends once that no longer `holds_calls`. So a stale or
+  repeated notice is harmless, and a hold outlasts a crash of the actor's worker.
+- That worker repeats the notice, for workers that start later. A hold also ends `stop_hold_ms` after the last notice.
+- The worker that stores the stop of an inner job gives its notice before the outer hold ends, so the holds overlap.
 """
 
 import asyncio
@@ -57,8 +58,6 @@ READ_AGAIN_S_MAX: Final = 0.25
 
 
 class LeftChildren:
-    """The children in the journal of a commit's unfinished event."""
-
     def __init__(self, called: CalledActors, recorder: Recorder, commit: HandlerCommit) -> None:
         self._called = called
         self._recorder = recorder
@@ -90,7 +89,7 @@ class LeftChildren:
         return as_recorded(self._journal, index, OutgoingCall(group, record.session, record.method, {}, None, None)), seq
 
     async def _stop(self) -> None:
-        """Apply rule 1."""
+        """Pass the call's stop on to the children that no replay would give it to."""
         journal = self._journal
         has_failed = self._commit.parked is not None or journal.get(Kind.INTERRUPTED, "") is not None
         continued = {one.value for one in journal.entries if one.kind == Kind.CONTINUES}
@@ -106,7 +105,7 @@ class LeftChildren:
         await asyncio.gather(*(self._called.stop(*child) for child in children if child is not None))
 
     async def _continuations(self, calls: Mapping[tuple[str, str], Collection[int]]) -> Mapping[tuple[str, int], bytes]:
-        """Apply rule 2."""
+        """Return the entries that void the children which have failed since a failed attempt."""
         failed = await self._called.ask(lambda caller: caller.stored.continuations(calls))
         seen = was_seen_done(self._journal, self._commit.call_seqs) if failed else ()
         return {call: argument for call, argument in failed.items() if call not in seen}
@@ -119,7 +118,7 @@ class LeftChildren:
                 yield index
 
     async def _is_resumed(self, index: int) -> bool:
-        """Apply rule 3."""
+        """Return whether a child's failure has been resumed, which makes its record void."""
         if (child := await self._stored(index)) is None:
             return False
         call, seq = child
@@ -164,7 +163,6 @@ class StopHolds:
                 self._unread.add(session)
 
     def holder_of(self, chain: Collection[str]) -> str | None:
-        """Return the first of these waiting actors that has a hold."""
         with self._lock:
             while self.noticed and self.noticed[oldest := next(iter(self.noticed))] <= self._clock():
                 self.noticed.drop(oldest)
@@ -183,7 +181,7 @@ class StopHolds:
                 del waiters[ended]
 
     async def _watch(self) -> None:
-        """Apply rule 2 to the holds for which calls wait."""
+        """End the holds for which calls wait, once their actors' commits no longer justify them."""
         delay_s = 0.0
         while self._awaited:
             await asyncio.sleep(delay_s)
@@ -214,7 +212,7 @@ class StopHolds:
         return sessions - holding
 
     def announce(self, session: str, machine: CallMachine) -> None:
-        """Give notices for this worker's own stopped call, until it has passed on its stop (rule 3)."""
+        """Give notices for this worker's own stopped call, until it has passed on its stop."""
         self.note(session)
         if machine in self._announcing:
             self._announcing[machine].cancel()

@@ -1,17 +1,16 @@
-"""Finds out from commits whether an unfinished event is *sleeping*, and so is neither hung nor behind. Rules:
+"""Finds out from commits whether an unfinished event is *sleeping*, and so is neither hung nor behind.
 
-1. A suspended event sleeps until it is due.
-2. An event in a worker's memory sleeps if its journal has open requests, and each is a wait that is not due, or a call to an
-   actor that sleeps. Work outside of steps leaves no trace, so it cannot be seen beside such a request.
-3. If a journal or a commit cannot be read within the bounds, the event does not count as sleeping.
-4. An event makes *progress* when it wakes, when a step returns, and when an awaited call begins, ends or makes progress.
-   Of many awaited actors, only the first are asked, unless all of those sleep.
-5. The time in which an event, or an actor that it awaits, is queued (``sleeping_calls``) counts as progress.
-6. An event is *working* if a connected worker runs it or could begin it, and it has an open step or awaits nothing. That is
-   not progress, but it keeps calls from timing out behind the event, and behind those that await it (``wait_graph``).
-   So does an event that waits for other code, because a deploy must end no call.
-
-Finds the sessions whose next event is *queued*: it waits only for its turn on a worker, a permit or a named limit.
+- A suspended event sleeps until it is due.
+- An event in a worker's memory sleeps if its journal has open requests, and each is a wait that is not due, or a call to an
+  actor that sleeps. Work outside of steps leaves no trace, so it cannot be seen beside such a request.
+- If a journal or a commit cannot be read within the bounds, the event does not count as sleeping.
+- *Progress.* An event makes *progress* when it wakes, when a step returns, and when an awaited call begins, ends or makes
+  progress. Of many awaited actors, only the first are asked, unless all of those sleep.
+- The time in which an event, or an actor that it awaits, is *queued* counts as progress: it then waits only for its turn on a
+  worker, a permit or a named limit.
+- *Working.* An event is *working* if a connected worker runs it or could begin it, and it has an open step or awaits nothing.
+  That is not progress, but it keeps calls from timing out behind the event, and behind those that await it (``wait_graph``). So
+  does an event that waits for other code, because a deploy must end no call.
 """
 
 import asyncio
@@ -45,7 +44,7 @@ GROWING_US: Final = 3_000_000
 GROWING_JOURNAL_BYTES_MAX: Final = 256 << 10
 """A larger journal is not read within `GROWING_US` of its last entry, because its event is most likely working."""
 LARGE_JOURNAL_QUIET_US: Final = 30_000_000
-"""A journal beyond `sleep_journal_bytes_max` is read only for rule 6, and only after this long without progress."""
+"""A journal beyond `sleep_journal_bytes_max` is read only to see if it is *working*, after this long without progress."""
 FURTHER_ROUNDS_MAX: Final = 128
 ROUND_ACTORS_MAX: Final = 1_000
 
@@ -107,7 +106,7 @@ class Sleep(NamedTuple):
     queued_us: int = 0  # When any of them was last queued.
 
     def stalled_s(self, claim: Claim, now_us: int) -> float:
-        """Return for how long the event with this claim has made no progress (rule 4)."""
+        """Return for how long the event with this claim has made no progress (*progress*)."""
         return (now_us - max(claim.since_us, claim.progress_us, self.woken_us, self.progress_us, self.queued_us)) / 1e6
 
 
@@ -116,7 +115,7 @@ class ActorLook(NamedTuple):
 
     cursor: int = 0
     queued_us: int = 0
-    working_before: int | None = None  # If the actor leads to work (rule 6), the first seq that waits behind that work.
+    working_before: int | None = None  # If the actor leads to work (*working*), the first seq that waits behind that work.
     awaits_code: bool = False
     is_in_cycle: bool = False
 
@@ -131,8 +130,6 @@ class _Actor(NamedTuple):
 
 
 class OpenRequests(NamedTuple):
-    """The requests of a journal that have no outcome."""
-
     is_working: bool  # Whether any is a step, or a wait that is due.
     waits: Mapping[bytes, int]  # {subject: due time, or 0}
     calls: Sequence[tuple[str, int]]  # (session, seq). The seq is 0 if the commit does not have it yet.
@@ -171,7 +168,7 @@ class _Search:
         self._reads = asyncio.Semaphore(JOURNALS_AT_ONCE_MAX)
 
     async def looks(self, sessions: Collection[str]) -> dict[str, ActorLook]:
-        """Look at these actors. For those that seem stuck, follow the calls beyond the bounds of rules 3 and 4 too."""
+        """Look at these actors. For those that seem stuck, follow the calls beyond the usual bounds too."""
         commits = await self._commits_of(sessions)
         sleeps = await self.sleeps(commits, 1)
         for _ in range(FURTHER_ROUNDS_MAX):
@@ -231,7 +228,7 @@ class _Search:
         return is_parked or session in self._unknown_to_workers
 
     def _note_work(self, session: str, requests: OpenRequests, children: Mapping[str, tuple[int, Sleep]]) -> None:
-        """Apply rule 6. A step is committed only with the next outcome, so a running one may be missing from `requests`."""
+        """Decide if it is *working*. A step is committed only with the next outcome, so `requests` may lack a running one."""
         served = self._served.get(session)
         awaited = [*_awaited(requests.calls, children)] if served is not None else []
         is_working = requests.is_working or not (awaited or requests.waits)
@@ -246,7 +243,6 @@ class _Search:
         return found
 
     async def children(self, sessions: Collection[str], depth: int) -> dict[str, tuple[int, Sleep]]:
-        """Return the cursor and the `Sleep` of each of these awaited actors."""
         commits = await self._commits_of(sessions) if sessions and depth < self._limits.sleep_depth_calls_max else {}
         sleeps = await self.sleeps(commits, depth + 1) if commits else {}
         return {actor.session: (one.cursor, sleeps[actor]) for actor, one in commits.items()}
@@ -303,7 +299,7 @@ class _Search:
 
 
 def _of_suspended(commit: HandlerCommit, now_us: int) -> Sleep:
-    """Apply rule 1. A signal has no time, so it counts as new."""
+    """A suspended event sleeps until it is due. A signal has no time, so it counts as new."""
     assert commit.suspension is not None
     since_us, due_us, _, sleeps, receives = commit.suspension
     if is_due(commit, now_us):
@@ -349,7 +345,7 @@ def _awaited(calls: Sequence[tuple[str, int]], children: Mapping[str, tuple[int,
 
 
 def _of_running(requests: OpenRequests, commit: HandlerCommit, children: Mapping[str, tuple[int, Sleep]]) -> Sleep:
-    """Apply rules 2 and 4."""
+    """Find the sleep and the progress of an event in a worker's memory."""
     awaited = _awaited(requests.calls, children)
     progress_us = max([commit.claim.progress_us if commit.claim else 0, *(one.progress_us for one in awaited.values())])
     woken_us = max([requests.woken_us, *(one.woken_us for one in awaited.values())])

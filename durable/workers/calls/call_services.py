@@ -112,39 +112,32 @@ class CallServices(EventKeys):
 
     @property
     def is_over(self) -> bool:
-        """See `RunningCall`."""
         return self.machine.is_over
 
     @property
     def past_runs(self) -> PastRuns:
-        """See `RunningCall`."""
         return self._effect.commit.past_runs
 
     @property
     def is_rebuilt(self) -> bool:
-        """See `RunningCall`."""
         return self._effect.claiming is Claiming.NEVER
 
     def has_newer(self) -> bool:
-        """See `RunningCall`."""
         seq = self.event.seq or self.cursor
         later = (run for run in reversed(self.handled.waiting) if run.first_seq + len(run.bodies) - 1 > seq)
         return any(sender_of(run.sender_id) != self.own_sender for run in later)
 
     def history(self, last: int | None) -> Awaitable[list[Message]]:
-        """See `RunningCall`."""
         return self.host.history(self.session, self.event.seq or self.cursor, last)
 
     @property
     def attempt(self) -> int:
-        """See `RunningCall`."""
         commit = self._effect.commit
         if self.cursor > commit.cursor:
             return 1
         return 1 + (self.handled.tries if commit.parked is None else commit.parked.attempts)
 
     def surroundings(self) -> Surroundings:
-        """See `RequestsHost`."""
         if self._surroundings is None:
             handler = self.handled.handler
             self._surroundings = Surroundings(
@@ -153,12 +146,10 @@ class CallServices(EventKeys):
         return self._surroundings
 
     def changed_fields(self) -> Collection[str]:
-        """See `RequestsHost`."""
         assert self.context is not None
         return changed_fields(self.handled.handler.state, self.context.state, self._done_state or self.start.state)
 
     def whole_start(self) -> CallStart:
-        """See `RequestsHost`."""
         state, arguments, afresh_us, _, _, _, has_used_cause = self.start
         if not (self._done_state or state):
             state = constant_new_state(self.handled.handler.state) or b""
@@ -176,7 +167,6 @@ class CallServices(EventKeys):
     # ------------------------------------------------------------------ requests and events
 
     def own_requests(self) -> EventRequests:
-        """Return the requests of the current event."""
         if self._requests is None:
             commit, recorder = self._effect.commit, self._recorder or self._new_recorder()
             has_begun = bool(self.stored_steps) or (commit.claim is not None and self.cursor == commit.cursor)
@@ -195,12 +185,10 @@ class CallServices(EventKeys):
         return attempt.patches
 
     def patched(self, name: str, asker: CodeType) -> bool:
-        """See `RunningCall`."""
         attempt = self.own_requests().attempt
         return (attempt.patches or self._follow_patches(attempt)).answer(attempt, name, asker)
 
     def recorded_name(self, step: str, former: Sequence[str]) -> str:
-        """See `RunningCall`."""
         requests = self.own_requests()
         self.has_former_names = True
         names = requests.own_steps().former_names = requests.former_names
@@ -211,17 +199,14 @@ class CallServices(EventKeys):
 
     @property
     def begun_attempt(self) -> Attempt | None:
-        """See `EmitterHost`."""
         return None if self._requests is None else self._requests.attempt
 
     def drawing_branch(self) -> Branch:
-        """See `RunningCall`."""
         branches = self._own_scope().own_branches()
         is_shared = self._requests is not None and self._requests.attempt.journal.get(Kind.SHARED_SERIES, "")
         return branches.root if is_shared else branches.current()
 
     def steps(self) -> Steps:
-        """See `RunningCall`."""
         requests = self._requests or self.own_requests()
         steps = requests.steps or requests.own_steps()
         if self._is_use_new:
@@ -231,7 +216,6 @@ class CallServices(EventKeys):
         return steps
 
     def work(self, step: StepRun, function: Callable[[], Any]) -> Awaitable[Any]:
-        """See `RequestsHost`."""
         return (
             self.step_work.run_step(self.handled, step, function) if tracer.spans is None else self._traced_work(step, function)
         )
@@ -241,16 +225,13 @@ class CallServices(EventKeys):
             return await self.step_work.run_step(self.handled, step, function)
 
     def retry_listener(self) -> RetryListener:
-        """See `AttemptHost`."""
         return self.own_requests().own_failing()
 
     def end_delays(self) -> None:
-        """Let the failing steps run again now."""
         if self._requests is not None and self._requests.failing is not None:
             self._requests.failing.end_delays()
 
     def emitter(self) -> Emitter | None:
-        """See `RunningCall`."""
         if self._emitter is None and self._writers is not None and self.event.seq and not self.is_over:
             self._emitter = self._writers.emitter_of(self, self._effect, self.event.seq)
             if self._requests is not None and self._requests.steps is not None:
@@ -258,16 +239,13 @@ class CallServices(EventKeys):
         return self._emitter
 
     def waits(self) -> WaitRunner:
-        """See `RunningCall`."""
         return self.own_requests().own_waits()
 
     def wait(self, woken: asyncio.Future[None], due_us: int) -> Awaitable[None]:
-        """See `RequestsHost`."""
         return self.host.wait(self.handled, woken, due_us)
 
     @property
     def event_us(self) -> int:
-        """See `RunningCall`."""
         waits = None if self._requests is None else self._requests.waits
         return self.event.at_us if waits is None else max(self.event.at_us, waits.woken_us)
 
@@ -280,40 +258,32 @@ class CallServices(EventKeys):
     # ------------------------------------------------------------------ awaited calls
 
     def awaited_calls(self) -> AwaitedCalls:
-        """See `RunningCall`."""
         return self.own_requests().own_awaited(self.chain if self.runner is None else [*self.chain, self.session])
 
     def check_new_call(self, call: OutgoingCall) -> None:
-        """See `AwaitingHost`."""
         if self.runner is not None and self.event.seq and is_imported_id(self.sender_id):
             self.own_requests().refuse_unless_chosen(repeating_text(call))
 
     def lack_seqs(self) -> None:
-        """See `AwaitingHost`."""
         raise UsageError("the outcome of a call that an earlier attempt awaited is not stored any more")
 
     def handles(self, key: str) -> HandleSteps:
-        """See `RunningCall`."""
         requests = self.own_requests()
         requests.handles = requests.handles or HandleSteps(requests.attempt, self, self.awaited_calls(), key)
         return requests.handles
 
     def expressions(self) -> Expressions:
-        """See `RunningCall`."""
         scope = self.scope or self._own_scope()
         return (scope.branches or scope.own_branches()).expressions
 
     def note_undoing(self, error: BaseException, what: str, send: object | None) -> None:
-        """See `RunningCall`."""
         self.undoings.append(HeldUndoing(error, what, send))
 
     def send_early(self, sends: Sequence[tuple[str, Content]]) -> None:
-        """See `AwaitingHost`."""
         self.own_requests().awaited_positions += range(len(self._done_sends), len(self._done_sends) + len(sends))
         self._leave(sends)
 
     def outcome_of(self, call: OutgoingCall, seq: int, listening: Listening | None) -> Awaitable[bytes]:
-        """See `AwaitingHost`."""
         work = self.host.outcome_of(self.handled, call, seq, listening)
         if self.runner is not None and self.event.seq:
             if self._stalls is None:
@@ -323,13 +293,11 @@ class CallServices(EventKeys):
         return work if spans is None else spans.until(spans.begin_result(call.session, call.method, seq), work)
 
     def read_outcome(self, call: OutgoingCall, ref: ValueRef) -> Awaitable[bytes | None]:
-        """See `AwaitingHost`."""
         return self.host.read_value(self.handled, ValueRead(call.session, ref, ValueStore.read))
 
     # ------------------------------------------------------------------ holds (``awaiting.left_children``)
 
     def hold_awaited(self) -> None:
-        """See `AwaitingHost`."""
         if self._holds is not None and self.runner is not None:
             self._holds.announce(self.session, self.machine)
 
@@ -339,7 +307,6 @@ class CallServices(EventKeys):
         return self.machine.phase < CallPhase.STOPPING and self._holds is not None and bool(self._holds.holder_of(self.chain))
 
     async def await_hold(self) -> None:
-        """Wait until the event is no longer held."""
         assert self._holds is not None
         await self._holds.wait(self.chain, lambda: self.machine.phase >= CallPhase.STOPPING)
         await contextvars.Context().run(asyncio.create_task, self._await_own_stop())  # The replay must not see its timers.
@@ -374,7 +341,6 @@ class CallServices(EventKeys):
         self.machine.commit_written(result.cursor, is_stored=await self.host.keep(self.handled, result))
 
     async def check_newest(self) -> None:
-        """See `AttemptHost`."""
         if self.can_claim:
             await self.send_calls()
         elif not await self.host.is_newest(self.handled):
@@ -388,7 +354,6 @@ class CallServices(EventKeys):
             self.machine.commit_written(result.cursor, is_stored=await self.host.keep(self.handled, result))
 
     def _result(self) -> CallResult:
-        """Return the progress since the last report."""
         sends, self._done_sends = self._done_sends, []
         results, self.results = self.results, {}
         if self.cursor + 1 in results:  # The method has returned, but its event may yet fail.

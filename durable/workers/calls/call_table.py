@@ -1,6 +1,6 @@
 """The calls that a partition runs in tasks. Each is reported exactly once, even if its handler ignores a cancellation.
 
-Takes and gives back the slot and the permit of a running call, as its stage demands (``task_machine``).
+Each takes and gives back its slot and its permit, as its stage demands (``task_machine``).
 """
 
 import asyncio
@@ -126,8 +126,6 @@ class SuspensionPolicy(NamedTuple):
 
 
 class CallHost(Host, Protocol):
-    """The services that a partition's worker provides to its running handler calls."""
-
     suspensions: SuspensionPolicy
     holds: StopHolds
 
@@ -175,7 +173,6 @@ class SupervisedCall:
             self.timers[kind] = self.task.get_loop().call_later(delay_s, callback, *arguments, context=Context())
 
     def is_of_own_class(self, session: str) -> bool:
-        """Return whether the session is that of an actor of the call's own class."""
         return session.partition("/")[0] == self.call.session.partition("/")[0]
 
     def only_queue(self, tasks: Iterable[asyncio.Task[Any]], waits: Iterable[QueueWait], *others: asyncio.Task[Any]) -> bool:
@@ -202,7 +199,6 @@ class SupervisedCall:
 
 
 def resume(timeouts: Iterable[AttemptTimeout]) -> None:
-    """Let paused timeouts run again."""
     for timeout in timeouts:
         timeout.set_asleep(False)
 
@@ -229,7 +225,6 @@ class CallTable:
                 self.watch(one)
 
     def watch(self, one: SupervisedCall) -> None:
-        """Let the next sweep look at the call."""
         if self.running.get(one.call.handled) is not one:
             return
         self.swept[one.call.handled] = one
@@ -242,7 +237,6 @@ class CallTable:
         interrupt(one.task)
 
     def finish(self, one: SupervisedCall, result: CallResult | None) -> bool:
-        """Report the handler call's result and return True, or return False if it was already reported."""
         if self.running.get(one.call.handled) is not one:
             return False
         self.forget(one)
@@ -250,7 +244,6 @@ class CallTable:
         return True
 
     def forget(self, one: SupervisedCall) -> None:
-        """End the call without reporting it."""
         handled = one.call.handled
         for calls in self.running, self.begun, self.swept:
             if handled in calls:

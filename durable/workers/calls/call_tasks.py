@@ -1,6 +1,6 @@
 """Runs a partition's handler calls in asyncio tasks, with their timeouts and claims.
 
-Keeps apart the calls that are suspected of killing workers (``rules.pending_events``).
+The calls that are suspected of killing workers (``rules.pending_events``) are kept apart.
 """
 
 import asyncio
@@ -107,12 +107,10 @@ class RunningCalls:
         self._table.watch(one)
 
     def path_of(self, handled: HandledSession | None) -> TurnPath:
-        """Return where the session's call takes its turns for threads and named limits."""
         one = self._table.running.get(handled) if handled is not None else None
         return NO_PATH if one is None else one.party.path_through(one.call.chain)
 
     def permit_of(self, handled: HandledSession) -> Permit | None:
-        """Return the permit of the session's call, if that has begun and its class has a cap."""
         one = self._table.begun.get(handled)
         return None if one is None else one.places.permit
 
@@ -128,17 +126,14 @@ class RunningCalls:
             self._table.interrupt(one, None)
 
     def signalled(self, handled: HandledSession) -> None:
-        """Give the session's call its new signals, if it is still running."""
         if (one := self._table.running.get(handled)) is not None:
             one.call.signalled()
 
     def end_delays(self, handled: HandledSession) -> None:
-        """Let the failing steps of the session's call run again now, if it is still running."""
         if (one := self._table.running.get(handled)) is not None:
             one.call.end_delays()
 
     def close(self) -> None:
-        """Stop tracking all calls without reporting them."""
         self._table.sweep_timer.stop()
         for one in [*self._table.running.values()]:
             self._table.forget(one)
@@ -279,7 +274,6 @@ class RunningCalls:
 
 
 async def _admit(one: SupervisedCall) -> None:
-    """Wait for the permit with which the call may begin, if its class has a cap."""
     one.places.give_back()
     await one.places.settle()
     one.machine.enter(TaskInput.PERMIT_GRANTED)

@@ -1,20 +1,17 @@
 """Follows what each running call waits for: its steps, other actors, signals, times, queues and large values.
 
-Lets a running call wait for a use of a named limit.
+A call that only waits is suspended. If it must keep its task, its journal is committed instead. When the worker leaves or loses
+shares, its running calls are handed over to other workers.
 
-Decides when a call that is only queued lends its permit (``task_machine``, rule 3). Rules:
+A call that is only queued may lend its permit (``task_machine``):
 
-1. It does so if its class has `lend_permits=True`, once it has been queued for `LEND_PERMIT_S` and none of its work runs.
-2. Otherwise it keeps the permit, because the cap may bound something that it holds. If the class has not said so, and other
-   callers have to wait meanwhile, the worker warns.
-3. But while its job is being stopped, it lends the permit if a call of its own class awaits it. That call needs a permit to
-   pass the stop on.
-4. A call that has given up its permit for a retry may hold what the permits' holders wait for. So if its class has not chosen,
-   a late permit gives a warning too.
-
-Suspends the calls that only wait, and commits the journals of those that must keep their tasks.
-
-Passes running calls to other workers, when this one leaves or loses shares.
+- It does so if its class has `lend_permits=True`, once it has been queued for `LEND_PERMIT_S` and none of its work runs.
+- Otherwise it keeps the permit, because the cap may bound something that it holds. If the class has not said so, and other
+  callers have to wait meanwhile, the worker warns.
+- But while its job is being stopped, it lends the permit if a call of its own class awaits it. That call needs a permit to pass
+  the stop on.
+- A call that has given up its permit for a retry may hold what the permits' holders wait for. So if its class has not chosen, a
+  late permit gives a warning too.
 """
 
 import asyncio
@@ -62,7 +59,6 @@ class Lending:
             one.set_timer(CallTimer.LENDING, LEND_PERMIT_S, self._look, one, LEND_PERMIT_S)
 
     def lend(self, one: SupervisedCall) -> bool:
-        """Lend the call's permit if the rules allow that, and return whether they did."""
         machine, permit = one.machine, one.places.permit
         if machine.stage is not TaskStage.QUEUED or permit is None or not permit.is_held or one.places.taking.is_running:
             return False
@@ -74,7 +70,7 @@ class Lending:
         return True
 
     def warn_of_late_permit(self, handled: HandledSession) -> asyncio.TimerHandle:
-        """Set a timer for rule 4, which the call cancels once it has its permit again."""
+        """Set a timer that warns of a late permit. The call cancels it once it has its permit again."""
         key = f"a call to {handled.handler.pattern} has given up its permit until a step's retry, and does not get one back"
         advice = "give the class lend_permits=False if the other calls may be waiting for a lock or a connection that it holds"
         if handled.handler.runner is None:
@@ -141,7 +137,7 @@ class Suspensions:
             self._commit_journal(call)
 
     def _record_steps(self, one: SupervisedCall) -> None:
-        """Otherwise the call would seem only to wait, and the calls behind it would time out (``sleeping_calls``, rule 6)."""
+        """Otherwise the call would seem only to wait, and the calls behind it would time out (``sleeping_calls``)."""
         if one.machine.record_requests(len(one.call.own_requests().attempt.journal.requested)):
             self._commit_journal(one.call)
 
@@ -241,7 +237,6 @@ class CallWaits:
 
     @contextlib.contextmanager
     def sleeping(self, handled: HandledSession) -> Iterator[None]:
-        """Mark a block in which the session's call waits for a signal or a time."""
         warn_if_held(SLEEPS)
         if not (timeouts := enclosing_timeouts()) or (one := self._table.begun.get(handled)) is None:
             yield
@@ -264,7 +259,6 @@ class CallWaits:
         return one
 
     async def await_work(self, one: SupervisedCall, step: StepRun) -> None:
-        """Wait until the step's function may run."""
         if one.places.settled is not one.machine.stage:
             await one.places.settle()
         while self._host.holds.noticed and one.call.is_held:

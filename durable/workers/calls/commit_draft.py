@@ -1,4 +1,4 @@
-"""What a call's next commit will contain, and whether that fits into a commit (``handler_call``, rule 5)."""
+"""What a call's next commit will contain, and whether that fits into a commit (``handler_call``)."""
 
 from collections.abc import Sequence
 
@@ -76,7 +76,6 @@ class CommitDraft:
         return self._done_state
 
     def large_values(self) -> CallValues:
-        """See `RunningCall`."""
         if self._values is None:
             self._values = CallValues(self.session)
         return self._values
@@ -94,7 +93,7 @@ class CommitDraft:
         self._done_state = state
         self._done_forgets = self.forgets
         if self.sends:
-            if self.runner is None or not is_imported_id(self.sender_id):  # ``rules.pending_events``, rule 2
+            if self.runner is None or not is_imported_id(self.sender_id):  # ``rules.pending_events``
                 self._leave(self.sends)
             self.sends = []
         if timers.is_used:
@@ -121,7 +120,6 @@ class CommitDraft:
         return is_full
 
     def plain_fields_too_large(self, size_bytes: int) -> MessageTooLarge:
-        """Return the error for a state whose plain fields exceed the limit of all values."""
         text = over_limit_text(f"the plain fields of {self.session!r}", size_bytes)
         return MessageTooLarge(f"{text}, or {_ADVICE_ON_SIZE}")
 
@@ -170,7 +168,6 @@ class CommitDraft:
             self.sends_bytes += len(session) + len(content) + 2 * SEND_OVERHEAD_BYTES
 
     def early_room(self) -> tuple[int, int]:
-        """See `AwaitingHost`."""
         used_bytes = commit_bytes_of(self._done_state, self.limits) + self.timers.commit_bytes
         used_bytes += sum(map(bytes_of_send, self._done_sends)) + sum(map(len, self.results.values()))
         return self.limits.commit_bytes_max - used_bytes, self.limits.commit_sends_max - len(self._done_sends)

@@ -1,10 +1,7 @@
 """The attempt at an event that makes requests, as its ``handler_call`` sees it: its steps, awaited calls, waits and stop.
 
-A call has at most one, because it ends after such an event. Most calls have none.
-
-Finds the key and the seed of a call's current event, under the rules of ``handlers.keys``.
-
-Finds the work that an event has asked for, but that its end would lose. The event then fails with `UsageError`.
+A call has at most one, because it ends after such an event. Most calls have none. This module also finds an event's key and
+seed (``handlers.keys``), and the work that its end would lose, for which the event fails with `UsageError`.
 """
 
 import asyncio
@@ -115,8 +112,6 @@ def _within(error: BaseException | None, seen: set[int]) -> Iterator[BaseExcepti
 
 
 class RequestsHost(AttemptHost, AwaitingHost, FailuresHost, Protocol):
-    """The services that a handler call provides to its requests."""
-
     event: Event
     origin: Continuation | None
     sender_id: str
@@ -165,11 +160,9 @@ class EventRequests:
 
     @cached_property
     def former_names(self) -> FormerNames:
-        """The renamed steps and waits."""
         return FormerNames(self.attempt)
 
     def own_steps(self) -> Steps:
-        """Return the steps."""
         if self.steps is None:
             self.record_start()
             first = self._host.origin or self._host.event
@@ -185,7 +178,6 @@ class EventRequests:
         return self.awaited
 
     def own_waits(self) -> WaitRunner:
-        """Return the sleeps and signals."""
         if self.waits is None:
             self.record_start()
             wait = self._host.wait if self.attempt.journal.get(Kind.DIGESTS, "") is None else self._compare_and_wait
@@ -213,13 +205,11 @@ class EventRequests:
         return next((session for session, _ in self.held_sends()), None) if self._host.sends else None
 
     def own_failing(self) -> StepFailures:
-        """Return the steps that are retried under their own policies."""
         if self.failing is None:
             self.failing = StepFailures(self._host, self.attempt, self._host.step_work.retrying)
         return self.failing
 
     def close(self, *, has_failed: bool) -> None:
-        """End the attempt, whose event is unfinished."""
         self.attempt.close()
         if self.awaited is not None:
             self.awaited.stops.close()
@@ -227,7 +217,6 @@ class EventRequests:
                 self.awaited.fail()
 
     def release(self) -> None:
-        """See `Attempt.release`."""
         self.attempt.release()
         if self.steps is not None:
             self.steps.refusals.clear()
@@ -239,7 +228,7 @@ class EventRequests:
         self.awaited = self.handles = self.failing = self.waits = None
 
     def revoke_failures(self, error: BaseException) -> bool:
-        """Return whether the next attempt runs a request again whose failure is behind this error (``premises``, rule 5)."""
+        """Return whether the next attempt runs a request again whose failure is behind this error (``premises``)."""
         if revocations := [*filter(None, self.attempt.premises.revocations_for(error))]:
             self.attempt.premises.revoke(revocations)
         return bool(revocations)
@@ -253,7 +242,6 @@ class EventRequests:
         return NO_START if entry is None else start_of(entry.value)
 
     def record_start(self) -> None:
-        """Add the event's start to the journal, if it has changed."""
         host, recorded = self._host, self.recorded_start if self.attempt.journal.entries else NO_START
         if (start := host.whole_start()) != recorded:
             arguments = start.arguments
@@ -285,7 +273,7 @@ class EventRequests:
             raise self.attempt.ask_choice(reason)
 
     def copy_message(self) -> bool:
-        """Add the event's message to the journal (``rules.next_commits``, rule 37). Return whether it was added."""
+        """Add the event's message to the journal (``rules.next_commits``). Return whether it was added."""
         event, recorder = self._host.event, self.attempt.recorder
         if event.timer or recorder.journal.get(Kind.MESSAGE, "") is not None:
             return False
@@ -313,7 +301,6 @@ class EventRequests:
         return [*waits.items()] or (None if attempt.is_closed else ())
 
     def signalled(self) -> None:
-        """Act on the machine's new signals, and on its stop."""
         if self._stop is None and self.attempt.machine.phase is CallPhase.STOP_DUE:
             self._stop = Stop(self.attempt, self._stop_delivered)
             if self.attempt.journal.calls:
@@ -344,7 +331,7 @@ class EventRequests:
         return self._stop is not None and not self._stop.is_out_of_reach
 
     def move_stop(self) -> bool:
-        """Return whether the next attempt can get the stop that this one has missed (``stopping``, rule 5)."""
+        """Return whether the next attempt can get the stop that this one has missed (``stopping``)."""
         if self._stop is None:
             return self.attempt.branches.root.task is not None  # The stop has only just arrived.
         if self._stop.is_recorded:
@@ -450,18 +437,15 @@ class EventKeys(CommitDraft):
         return start.stamp_us or stamp_us, cause, 0 if cause else start.salt or salt
 
     def key(self) -> str:
-        """See `RunningCall`."""
         self._use_cause()
         stamp_us, cause, _ = self.key_parts()
         return self._key(stamp_us, cause)
 
     def position_key(self) -> str:
-        """See `RunningCall`."""
         stamp_us, _, _ = self.key_parts()
         return self._key(stamp_us, 0)
 
     def seed(self, *, is_drawn_from: bool = False) -> str:
-        """See `RunningCall`."""
         if is_drawn_from:
             self._use_cause()
         stamp_us, cause, salt = self.key_parts()
@@ -469,7 +453,6 @@ class EventKeys(CommitDraft):
         return key if cause else f"{key} {self.event.at_us}+{salt}" if salt else f"{key} {self.event.at_us}"
 
     def cause_of_send(self, kind: int, session: str, method: str, arguments: Arguments) -> int:
-        """See `RunningCall`."""
         if self._send_causes is None or self._send_causes.event is not self.event:
             self._send_causes = SendCauses(self.event, self.seed())
         return self._send_causes.next(kind, session, method, arguments)

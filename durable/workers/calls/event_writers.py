@@ -1,13 +1,16 @@
-"""Stores what a partition's calls emit (``commits.event_log``). Each attempt that emits has a writer. Rules:
+"""Stores what a partition's calls emit (``commits.event_log``). Each attempt that emits has a writer.
 
-1. A writer reads its call's stored events, and then writes one record at a time, with all that was emitted meanwhile.
-2. A commit is written only once all that its call has emitted before it is stored. If that was `CHECK_S` ago, the writer first
-   looks for another worker's records, which count as a conflict.
-3. Before its first record, after a conflict and every `CHECK_S`, a writer makes sure that no other worker has taken over.
-4. If its call has stored events, a writer stores a record even without events, so that a former worker's next one conflicts.
-5. A conflict means that another worker writes too, as after this one was frozen. The writer then has its call commit, so that
-   one of the two attempts is outdated, and starts again with the attempt's actions. It forgets those of committed steps.
-6. An attempt that follows a crash, a failure or a signal has a writer even if it emits nothing, because it may have to discard.
+- A writer reads its call's stored events, and then writes one record at a time, with all that was emitted meanwhile.
+- *Events first.* A commit is written only once all that its call has emitted before it is stored. If that was `CHECK_S` ago,
+  the writer first looks for another worker's records, which count as a conflict.
+- *Checks.* Before its first record, after a conflict and every `CHECK_S`, a writer makes sure that no other worker has taken
+  over.
+- If its call has stored events, a writer stores a record even without events, so that a former worker's next one conflicts.
+- *Conflicts.* A conflict means that another worker writes too, as after this one was frozen. The writer then has its call
+  commit, so that one of the two attempts is outdated, and starts again with the attempt's actions. It forgets those of
+  committed steps.
+- *Stale events.* An attempt that follows a crash, a failure or a signal has a writer even if it emits nothing, because it may
+  have to discard.
 """
 
 import asyncio
@@ -39,8 +42,6 @@ _CLAIMS_FIRST: Final = Claiming.FIRST  # A global is faster to read than an enum
 
 
 class WritersHost(Protocol):
-    """The services that a partition's worker provides to its writers."""
-
     limits: Limits
     tasks: Tasks
     token: bytes
@@ -50,7 +51,7 @@ class WritersHost(Protocol):
 
 
 def may_have_stale_events(effect: CallHandlerEffect) -> bool:
-    """Return whether an earlier attempt at the call's first event may have emitted what this one will not (rule 6)."""
+    """Return whether an earlier attempt at the call's first event may have emitted what this one will not (*stale events*)."""
     commit = effect.commit
     if commit.steps:
         return commit.suspension is None or bool(commit.signals)
@@ -79,7 +80,6 @@ class EventWriters:
             return writer.emitter
 
     def remove(self, session: str, writer: EventWriter) -> None:
-        """Forget a writer that is done."""
         with self._lock:
             if self.by_session.get(session) is writer:
                 del self.by_session[session]
@@ -119,16 +119,15 @@ class EventWriter:
         self._checked_s: float | None = None
         self._ledger: EventLedger | None = None
         self._counting = CountingEvents()
-        self._history: list[Action] = []  # rule 5
+        self._history: list[Action] = []  # What the attempt has done, for starting again after a conflict.
         self._prune_at = HISTORY_UNPRUNED_MAX
         self._is_claiming = False
 
     def start(self) -> None:
-        """Begin to write."""
         self._host.tasks.spawn(self._run(), "trilogue-events")
 
     def then(self, write_commit: Callable[[], object], *, is_claim: bool) -> None:
-        """Apply rule 2. If the writer gives up, the commit's number is taken, so writing it only tells the dispatcher."""
+        """Write a commit after its events. If the writer gives up, its number is taken, so writing only reports that."""
         if is_claim and self._is_claiming:
             write_commit()
             return
@@ -193,7 +192,7 @@ class EventWriter:
                 self._is_claiming = False
 
     async def _has_rival(self) -> bool:
-        """Apply rule 2."""
+        """Return whether another worker has added a record, if the last check was `CHECK_S` ago."""
         if self._checked_s is None or self._writers.loop.time() - self._checked_s < CHECK_S:
             return False
         return await self._host.in_partition_of(self._handled.session, self._last_number) > self._head
@@ -207,7 +206,6 @@ class EventWriter:
         return run is not None and self.emitter.has_result(run.steps[0])
 
     async def _read(self, access: PartitionAccess, names: GroupSessionNames) -> list[EventRecord]:
-        """Return the call's stored records."""
         name, seq = events_of(names, self._handled.session), self._record.seq
         self._head = await self._last_number(access, names)
         after, highest = await last_before(access.history, name, seq, self._head)
@@ -240,7 +238,7 @@ class EventWriter:
         return False
 
     async def _may_write(self) -> bool:
-        """Apply rule 3."""
+        """Make sure that no other worker has taken over."""
         now_s = self._writers.loop.time()
         if not self._is_stopped and (self._checked_s is None or now_s - self._checked_s >= CHECK_S):
             self._checked_s = now_s

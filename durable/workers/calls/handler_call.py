@@ -1,27 +1,26 @@
 """Runs a handler on its events, and builds the result for the ``dispatcher``.
 
-A *call* runs a handler on one timer, or on the pending messages in order. It does all I/O through its `Host`. Rules:
+A *handler call* runs a handler on one timer, or on the pending messages in order. It does all I/O through its `Host`.
 
-1. The state is serialized and deserialized after each event. So a crash between two events does not change what the handler
-   sees. If a state cannot be stored, the event that produced it fails.
-2. If an event fails, only its steps are committed. The events before it are committed in full.
-3. A step's result is stored before the handler sees it, in the same commit as the results of all earlier events.
-4. The first step claims the session. No step begins if another worker has written a newer commit, because that worker may
-   already have run the step.
-5. A call takes no further message once it has run for `call_ms`, has run a step, has emitted, or has half filled a commit
-   that has sends or results. It also ends before a message that was stored after a timer was due, when the session is
-   forgotten, and after an event that has changed a context variable (``handler_tasks``). A continuation or a message with
-   large arguments begins a new call. An event that has used a large value or has left a task ends its call.
-6. An event fails only once its running steps have ended, so that a retry or a resumption does not repeat them. Only a stop
-   or the attempt's timeout cancels them. Its callers meanwhile learn the error as a `Stall`. Unless a retry will await its
-   calls again, those are stopped, and must end too.
-7. An event is *stopped* if its handler has got a stop, and raises `CancelledError`. It may also return, or fail as usual. It
-   fails too if a branch has ended with the error of a request after the stop, and nothing has awaited that branch.
-8. If this code cannot continue an event that has begun, the event is parked with its journal, whoever waits for it. So is a
-   stopped event that cannot finish its compensation.
-9. An event that has not begun waits for other code too, if this code cannot read it or its state. But a client that waits, or
-   that is restricted, gets the error instead, because it must not be able to park the session.
-10. An event fails with `UsageError` if its end would lose work that its handler has asked for (``event_requests``).
+- The state is serialized and deserialized after each event. So a crash between two events does not change what the handler
+  sees. If a state cannot be stored, the event that produced it fails.
+- If an event fails, only its steps are committed. The events before it are committed in full.
+- A step's result is stored before the handler sees it, in the same commit as the results of all earlier events.
+- The first step claims the session. No step begins if another worker has written a newer commit, because that worker may
+  already have run the step.
+- A call takes no further message once it has run for `call_ms`, has run a step, has emitted, or has half filled a commit that
+  has sends or results. It also ends before a message that was stored after a timer was due, when the session is forgotten, and
+  after an event that has changed a context variable (``handler_tasks``). A continuation or a message with large arguments
+  begins a new call. An event that has used a large value or has left a task ends its call.
+- *Last steps.* An event fails only once its running steps have ended, so that a retry or a resumption does not repeat them.
+  Only a stop or the attempt's timeout cancels them. Its callers meanwhile learn the error as a `Stall`. Unless a retry will
+  await its calls again, those are stopped, and must end too.
+- An event is *stopped* if its handler has got a stop, and raises `CancelledError`. It may also return, or fail as usual. It
+  fails too if a branch has ended with the error of a request after the stop, and nothing has awaited that branch.
+- If this code cannot continue an event that has begun, the event is parked with its journal, whoever waits for it. So is a
+  stopped event that cannot finish its compensation.
+- *Unreadable events.* An event that has not begun waits for other code too, if this code cannot read it or its state. But a
+  client that waits, or that is restricted, gets the error instead, because it must not be able to park the session.
 """
 
 import asyncio
@@ -97,8 +96,6 @@ def _hidden_by(sends: Iterable[tuple[str, Content]]) -> dict[str, int]:
 
 
 class HandlerCall(CallServices):
-    """One call of a handler."""
-
     __slots__ = ("_is_suspended", "_may_begin", "_timeout", "outcome")
 
     def __init__(
@@ -331,7 +328,7 @@ class HandlerCall(CallServices):
         return replace(self.result_of_failure(error), is_undoing=is_undoing)
 
     async def _await_last_steps(self, attempt: Attempt) -> None:
-        """Apply rule 6."""
+        """Let the steps of a failed event end, unless a stop or the attempt's timeout cancels them."""
         attempt.close()
         if attempt.ending is None or self.is_over or self._effect.claiming is Claiming.NEVER:
             return
@@ -384,12 +381,11 @@ class HandlerCall(CallServices):
         )
 
     def result_of_failure(self, error: BaseException) -> CallResult:
-        """End the call, whose current event has failed with this error."""
         if (obstacle := self._obstacle(error)) is not None:
             return self._blocked(obstacle)
         if self._requests is not None and not self.is_over and self._requests.revoke_failures(error):
             return replace(self.end(), is_restart=True)  # The call restarts at once, which does not count as an attempt.
-        if self.unreadable is UnreadablePart.NEWER_CALL and (is_handler_id(self.sender_id) or not self.is_answered):  # rule 9
+        if self.unreadable is UnreadablePart.NEWER_CALL and (is_handler_id(self.sender_id) or not self.is_answered):
             failed = self.end(f"{traceback_of(error)}. {AWAITS_CODE}", error=error, cause=ParkCause.CODE)
             return replace(failed, is_outdated=True, must_park=self.is_answered)
         attempts_max = 1 if self.is_refused else attempts_allowed_by(error)
@@ -440,7 +436,7 @@ class HandlerCall(CallServices):
         return ParkCause.RECURS if recurs else ParkCause.OTHER
 
     def _obstacle(self, error: BaseException) -> BaseException | None:
-        """Return why only other code can continue the event, which has raised this error (rules 8 and 9)."""
+        """Return why only other code can continue the event, which has raised this error."""
         if self.is_over:
             return None
         if self.unreadable is None and not is_unreadable_item(error):
@@ -531,7 +527,6 @@ class HandlerCall(CallServices):
 
 
 def _described(error: BaseException) -> tuple[str, str]:
-    """Return the name of the error's type, or of the type behind a child's failure, and its message."""
     inner = failure_behind(error)
     return type(error).__name__ if inner is None else inner.type_name, text_of(error, MESSAGE_CHARACTERS_MAX)
 

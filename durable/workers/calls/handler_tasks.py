@@ -1,9 +1,8 @@
 """Knows the session of each task, and which tasks the user's own code has created.
 
-Keeps what one event does to its context variables from reaching any other event.
-
-Each handler call runs in its own copy of the worker's variables. A task cannot change its context, and a variable cannot be
-unset, so a call ends after an event that has changed one.
+No event may see what another has done to its context variables. So each handler call runs in its own copy of the worker's
+variables. A task cannot change its context, and a variable cannot be unset, so a call also ends after an event that has changed
+one.
 """
 
 import asyncio
@@ -54,7 +53,6 @@ class PlainScope(Scope):
 
     @property
     def is_handling(self) -> bool:
-        """See `Scope`."""
         return self.handled is not None
 
     def _refuse_task(self, task: asyncio.Task[Any], module: str) -> bool:

@@ -1,18 +1,15 @@
 """Calls the functions of a partition's steps: an async one in its call's task, and a plain one in a thread.
 
-Two runs of one step never overlap in a worker: the later one waits, and its timeouts run meanwhile.
+Two runs of one step never overlap in a worker: the later one waits, and its timeouts run meanwhile. A cancelled run counts
+until its thread and its Ray work have ended too.
 
-The pool of threads in which a worker runs a handler's plain steps. Rules:
+`ThreadPoolExecutor` is unsuitable: a hung step would keep its place in the pool, and keep the process from exiting. So:
 
-1. A step takes the thread that has become idle last, so there are only as many threads as steps have run at once. Each handler
-   has its own pool. Otherwise one with few steps would, in time, open a connection in each thread of a busy one.
-2. If none is idle, a new thread starts. ``scheduling`` bounds the running steps, without the threads of cancelled ones.
-   A handler's `concurrency` bounds all its threads, because each may hold a connection.
-3. An idle thread stays until the worker ends. Otherwise its thread-local connections would wait for a garbage collection.
-
-`ThreadPoolExecutor` is unsuitable: a hung step would keep its place in the pool, and keep the process from exiting.
-
-The runs of steps that are under way in a worker. A cancelled run counts until its thread and its Ray work have ended too.
+- A step takes the thread that has become idle last, so there are only as many threads as steps have run at once. Each handler
+  has its own pool. Otherwise one with few steps would, in time, open a connection in each thread of a busy one.
+- If none is idle, a new thread starts. The ``scheduler`` bounds the running steps, without the threads of cancelled ones. A
+  handler's `concurrency` bounds all its threads, because each may hold a connection.
+- An idle thread stays until the worker ends. Otherwise its thread-local connections would wait for a garbage collection.
 """
 
 import asyncio
@@ -81,7 +78,6 @@ class StepThreads:
         self._is_closed = False
 
     def start(self, job: ThreadJob) -> None:
-        """Begin the job at once."""
         with self._lock:
             inbox = self._idle.pop() if self._idle else None
         if inbox is None:

@@ -18,8 +18,6 @@ from trilogue.durable.workers.value_transfers import ValueRead
 
 
 class StepServices(Protocol):
-    """Runs the steps of a partition's calls."""
-
     def run_step(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Awaitable[Any]:
         """Call a step's function without blocking other sessions."""
 
@@ -28,8 +26,6 @@ class StepServices(Protocol):
 
 
 class Host(Protocol):
-    """The worker services that a handler call uses."""
-
     limits: Limits
     resources: Resources
 

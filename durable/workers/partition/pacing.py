@@ -1,6 +1,6 @@
 """Shares a worker's event loop between its partitions' queued calls and everything else.
 
-Paces the messages that a partition's handlers send, so that a wide fan-out does not delay other sessions' commits.
+It also paces the messages that handlers send, so that a wide fan-out does not delay other sessions' commits.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ type OnWritten = Callable[[SendEffect, RunOutcome | TrilogueError], None]
 class PartitionTurns:
     """Gives the partitions turns in rotation, one per loop iteration, so that the loop reads its sockets often.
 
-    A turn lasts `turn_s` while the worker serves one source (``scheduling``). Once it has served another, turns last
+    A turn lasts `turn_s` while the worker serves one source (``scheduler``). Once it has served another, turns last
     `SHARED_TURN_MS` for the next `SHARED_S`. Short turns cost throughput, because each writes its own commits.
     """
 
@@ -51,7 +51,6 @@ class PartitionTurns:
 
     @property
     def is_over(self) -> bool:
-        """Whether the current turn is used up."""
         return self._loop.time() > self._end_s or self._tasks >= self._tasks_max
 
     def task_started(self) -> None:
@@ -112,7 +111,6 @@ class Sends:
             self._waiting.append(send)
 
     def clear(self) -> None:
-        """Drop the sends that wait."""
         self._waiting.clear()
 
     def _wide_written(self, send: SendEffect, outcome: RunOutcome | TrilogueError) -> None:

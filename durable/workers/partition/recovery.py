@@ -1,15 +1,14 @@
-"""Detects that workers keep dying while they handle a share's backlog, at no cost per message.
+"""Decides when calls must claim their sessions first: after workers have died, and where a cancel contests a commit.
 
-When a worker gains shares, it marks them in the log before calling any handler. It clears the marks once the backlog is
-handled. So a worker that finds a mark on a gained share knows that its predecessor did not finish. Each call then claims its
-session before the handler runs (`set_careful`). If the worker crashes, the claim shows which session was running.
+**Marks** show that workers keep dying in a share's backlog, at no cost per message. When a worker gains shares, it marks them
+in the log before calling any handler. It clears the marks once the backlog is handled. So a worker that finds a mark on a
+gained share knows that its predecessor did not finish. Each call then claims its session before the handler runs
+(`set_careful`). If the worker crashes, the claim shows which session was running. The record is [count, packed marks], with a
+count above zero if anything is marked.
 
-The record is [count, packed marks]. The count is above zero if anything is marked.
-
-A worker's side of ``protocol.delivery.contests``: the commits on which it begins no event without a claim.
-
-The watchdog's thread answers for a blocked worker. So a contest is noted before the begun event is read, and an event is noted
-before the contests are read. At least one of the two threads then sees what the other has done.
+**Contests** are described in ``protocol.delivery.contests``. The watchdog's thread answers for a blocked worker. So a contest
+is noted before the begun event is read, and an event is noted before the contests are read. At least one of the two threads
+then sees what the other has done.
 """
 
 import asyncio

@@ -58,8 +58,6 @@ type _Read = ReadMessagesEffect | SearchMessagesEffect
 
 
 class SharedServices(Protocol):
-    """What the partitions of a worker share."""
-
     tasks: Tasks
     token: bytes
     states: StateLoader
@@ -143,7 +141,6 @@ class SessionIO:
 
     @property
     def is_divided(self) -> bool:
-        """Whether a division has ended the partition's log."""
         return self._access.links.routes.layout != self._access.layout
 
     def partition_of(self, session: str) -> Partition:

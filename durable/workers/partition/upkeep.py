@@ -1,8 +1,8 @@
-"""The periodic work of a worker. The jobs themselves are in ``bookkeeping``. Rules:
+"""The periodic work of a worker. The jobs themselves are in ``bookkeeping``.
 
-1. Each job has a task of its own, so that a slow one delays no other. Its pause begins when its run has ended.
-2. If a request fails, that is logged, and the job runs again after its last pause. Any other error stops the worker.
-3. The worker with share 0 is *responsible* for the upkeep of the whole partition.
+- Each job has a task of its own, so that a slow one delays no other. Its pause begins when its run has ended.
+- If a request fails, that is logged, and the job runs again after its last pause. Any other error stops the worker.
+- The worker with share 0 is *responsible* for the upkeep of the whole partition.
 """
 
 import asyncio

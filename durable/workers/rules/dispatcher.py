@@ -1,51 +1,47 @@
 """The state machine of a worker for one group and partition: decides which handlers to call and what to write.
 
-Pure: events are method calls, and outputs accumulate in `effects`. Several dispatchers may believe that they own a share,
-and each of them may stop at any point. Work is then duplicated, but takes effect once. Each session is in one of the
-``phases``. Rules:
+For example, `Order/1` has commit 4 with the cursor 9, and the feed brings message 10. The dispatcher calls the handler, writes
+the result as commit 5, and then writes that commit's sends. If another worker has written commit 5 first, it loads that
+instead.
 
-*Sessions*
-1. A call takes effect when its result is stored as commit k + 1, where k is the commit that it started from.
-2. If writing a commit gets any response other than "newly stored", the cached commit is dropped and the newest is loaded. Even
-   "duplicate" is no proof of success. Once commit k + 1 is trimmed, any write of that number is reported as a duplicate.
-3. A commit's sends are written once the commit is stored. The next commit is written once the sends are stored. A worker that
-   loads a commit resends its messages with the same n, so none is stored twice.
-4. A commit's *cursor* is the last handled seq, and handling continues after it. The *feed* of new runs may repeat or skip
-   messages. Skipped messages are read from a store.
-5. An unfinished event that has stored steps runs first. A due timer runs after the messages that were stored before its due
-   time, and before all others. Timers with equal due times run in the order in which they were set.
-6. A failed event is retried according to its handler's policy. The first few short delays are kept only in memory. Later delays
-   are committed with an alarm. After the last attempt, one commit skips the event, and also sends a dead letter or answers the
-   caller. If there is no dead-letter session and no caller, the session is parked instead. A session is also parked if its next
-   message was trimmed, or if its event needs other code. Messages that were deleted with their session are skipped.
-7. A session without a commit starts at its first message after the group's starting frame, and is parked if that was trimmed.
-   If this worker is the first to see the session's message 1, no commit can exist yet, so none is loaded. Only an import
-   writes a commit before the messages.
-8. Only commits below the newest one are trimmed. They are trimmed from time to time, and at once when a handler clears its
-   `dict` state. A commit keeps its predecessor's results, unless the predecessor has archived them.
+Pure: events are method calls, and outputs accumulate in `effects`. Several dispatchers may believe that they own a share, and
+each of them may stop at any point. Work is then duplicated, but takes effect once. Each session is in one of the ``phases``.
 
-*Timers* are stored in the commit. An *alarm*, or wake-up, makes the partition's worker check the session at a given time.
+- *Commits.* A call takes effect when its result is stored as commit k + 1, where k is the commit that it started from.
+- *Conflicts.* If writing a commit gets any response other than "newly stored", the cached commit is dropped and the newest is
+  loaded. Even "duplicate" is no proof of success. Once commit k + 1 is trimmed, any write of that number is reported as a
+  duplicate.
+- *Sends.* A commit's sends are written once the commit is stored. The next commit is written once the sends are stored. A
+  worker that loads a commit resends its messages with the same n, so none is stored twice.
+- *Cursor.* A commit's *cursor* is the last handled seq, and handling continues after it. The *feed* of new runs may repeat or
+  skip messages. Skipped messages are read from a store.
+- *Order.* An unfinished event that has stored steps runs first. A due timer runs after the messages that were stored before its
+  due time, and before all others. Timers with equal due times run in the order in which they were set.
+- *Failed events.* A failed event is retried according to its handler's policy. The first few short delays are kept only in
+  memory. Later delays are committed with an alarm. After the last attempt, one commit skips the event, and also sends a dead
+  letter or answers the caller. If there is no dead-letter session and no caller, the session is parked instead. A session is
+  also parked if its next message was trimmed, or if its event needs other code. Messages that were deleted with their session
+  are skipped.
+- *First message.* A session without a commit starts at its first message after the group's starting frame, and is parked if
+  that was trimmed. If this worker is the first to see the session's message 1, no commit can exist yet, so none is loaded. Only
+  an import writes a commit before the messages.
+- *Trimming.* Only commits below the newest one are trimmed. They are trimmed from time to time, and at once when a handler
+  clears its `dict` state. A commit keeps its predecessor's results, unless the predecessor has archived them.
+- *Alarms.* Timers are stored in the commit. An *alarm* makes the partition's worker load the session at a given time. A commit
+  sends one for its earliest timer, unless one is set for that time or earlier. If timers remain when it fires, the session sets
+  a new one before it becomes idle.
+- *Cancelled messages.* A message that a commit lists as cancelled never takes effect. If the only change in a newer commit is
+  that it cancels later messages, a call continues or commits on top of it. No event begins on a contested commit
+  (``partition.recovery``) without a claim.
+- *Awaited seqs.* A commit has the seq of each call that the unfinished event awaits, or else the numbers under which it sends
+  that call.
+- *Failing timers.* A failing timer is skipped once a later message cancels its schedule. So are the due times that have passed
+  meanwhile.
+- *Forgetting.* After a commit that forgets the session, nothing runs until the session's past is deleted.
 
-9. A commit with timers sends an alarm for the earliest timer, unless an alarm is already set for that time or earlier.
-10. When an alarm fires, the commit is reloaded. If timers remain, the session sets a new alarm before it becomes idle.
-
-Rules 11 to 16, about the partition's alarms and checkpoints, are in ``partition_progress``. ``scheduling`` decides when a
-session with new messages begins. Rules 17 to 21 are in ``pending_events``.
-
-*Actors*
-22. A message that a commit lists as cancelled never takes effect. If the only change in a newer commit is that it cancels
-    later messages, a call continues or commits on top of it. No event begins on a ``partition.recovery`` commit without a
-    claim.
-23. A commit has the seq of each call that the unfinished event awaits, or else the numbers under which it sends that call.
-24. A failing timer is skipped once a later message cancels its schedule. So are the due times that have passed meanwhile.
-25. After a commit that forgets the session, nothing runs until the session's past is deleted.
-26. An actor that begins with imported calls is paused before they run (``pending_events``).
-
-Rules 27 to 29, about states in change logs, are in ``state_keeper``.
-Rules 30 to 33, about journals and timers in record logs, are in ``state_keeper``.
-Rules 34 to 37, about sleeps, signals and stops, are in ``next_commits``.
-Rules 38 to 41, about failed calls and their continuations, are in ``endings``.
-Rule 42, about erased messages, is in ``next_commits``.
+The ``scheduler`` decides when a session with new messages begins, and ``partition_progress`` has the partition's alarms and
+checkpoints. ``pending_events`` watches claims, and ``state_keeper`` loads and stores large states. ``next_commits`` covers
+sleeps, signals and stops, and ``failed_events`` and ``endings`` cover failures.
 """
 
 from collections import OrderedDict
@@ -202,7 +198,7 @@ class Dispatcher:
         self._handler_of = handler_of
         self._limits = limits
         self._late_us = limits.late_call_us
-        self._unseen_after = NEVER  # No worker has seen the frames after this one (rule 7).
+        self._unseen_after = NEVER  # No worker has seen the frames after this one (*first message*).
         self.scheduler = CallScheduler(limits)
         self.backlog = self.scheduler.backlog
         self.states = StateKeeper(names, limits, cache or StateCache(limits.cached_states_bytes_max))
@@ -227,18 +223,17 @@ class Dispatcher:
         self.progress.restart()
 
     def owns(self, session: str) -> bool:
-        """Return whether this worker owns the session's share."""
         return self.shares == ALL_SHARES or bool(self.shares >> share_of(session) & 1)
 
     def owns_since(self, frame: int) -> None:
         """Declare that handlers may run.
 
-        `frame` is the partition's last frame at the time when this worker last gained a share (rule 7).
+        `frame` is the partition's last frame at the time when this worker last gained a share (*first message*).
         """
         self._unseen_after = max(frame, self.progress.frame or 0)
 
     def set_careful(self, is_careful: bool) -> None:
-        """Set whether calls claim their sessions first, because an earlier worker has died on this backlog (rule 20)."""
+        """Set whether calls claim their sessions first, because an earlier worker has died on this backlog."""
         self._is_careful = is_careful
 
     def cached_state(self, session: str, number: int) -> bytes | None:
@@ -304,7 +299,6 @@ class Dispatcher:
             self._keep(handled, run, headers)
 
     def begin_queued(self) -> None:
-        """See `Sessions`."""
         backlog = self.backlog
         for _ in range(TURNS_AT_ONCE_MAX):
             if (party := self.progress.next_party) is None:
@@ -317,13 +311,11 @@ class Dispatcher:
                 self._advance(handled)
 
     def defers(self, alarm: Alarm) -> bool:
-        """See `Sessions`."""
         if not self.scheduler.waiting or alarm.due_us <= SIGNALLED or alarm.session in self.busy:
             return False
         return (handler := self._handler_for(alarm.session)) is not None and self.scheduler.defers(handler.pattern, alarm)
 
     def fire_alarm(self, due_us: int, session: str, begins_after: int | None = None) -> None:
-        """See `Sessions`."""
         # An operator's wake-up pauses a busy session briefly. Otherwise the worker's commits would always beat the operator's.
         if due_us == AT_ONCE and session in self.busy:
             self.busy[session].delay_ms = self._limits.operator_ms
@@ -436,7 +428,7 @@ class Dispatcher:
         self._block(handled, Phase.READING, ReadMessagesEffect(handled, seq, upto))
 
     def _begin_next(self, handled: HandledSession, commit: HandlerCommit) -> bool:
-        """Start the session's next event (rules 4, 6, 10, 18, 25 and 34). Return False if there is nothing to do."""
+        """Start the session's next event. Return False if there is nothing to do."""
         parked, claim = commit.parked, commit.claim
         if commit.is_forgotten:
             self._block(handled, Phase.DELETING, DeletePastEffect(handled, commit.cursor, handled.number))
@@ -609,7 +601,6 @@ class Dispatcher:
         self._advance(handled)
 
     def delay_ended(self, handled: HandledSession) -> None:
-        """Resume the session after its delay."""
         handled.unblock(Phase.DELAYED)
         handled.delay_ms = 0
         self._advance(handled)
@@ -617,7 +608,7 @@ class Dispatcher:
     # ------------------------------------------------------------------ cancelling and forgetting
 
     def begin_message(self, handled: HandledSession, seq: int) -> bool:
-        """Note that a running call begins its next message, or return False if the call must end before it (rule 22)."""
+        """Note that a running call begins its next message, or return False if the call must end before it."""
         before, handled.begun_seq = handled.begun_seq, max(seq, handled.begun_seq)
         if self._contested and self._is_contested(handled, seq):
             handled.begun_seq = before
@@ -625,7 +616,7 @@ class Dispatcher:
         return True
 
     def begin_call(self, effect: CallHandlerEffect, *, has_claimed: bool = False) -> bool:
-        """Note that a call begins its first event, or return False if it must claim the session first (rule 22)."""
+        """Note that a call begins its first event, or return False if it must claim the session first."""
         handled, seq = effect.handled, 0
         before = handled.begun_seq, handled.begun_timer
         if effect.timer:
@@ -661,7 +652,7 @@ class Dispatcher:
         handled.commit = None
 
     def rebase(self, effect: RebaseEffect, number: int, body: bytes | None) -> None:
-        """Let the call continue or commit on the loaded commit if that only amends the former (rules 22 and 35)."""
+        """Let the call continue or commit on the loaded commit if that only amends the former."""
         handled, superseded, lost, waiter = effect
         handled.unblock(Phase.REBASING)
         newest = _NO_COMMIT if body is None else commit_of(body).renamed(self._names)
@@ -699,7 +690,7 @@ class Dispatcher:
         self._commit(handled, passed, sends)
 
     def past_deleted(self, handled: HandledSession) -> None:
-        """Resume a session whose handler has forgotten it (rule 25)."""
+        """Resume a session whose handler has forgotten it (*forgetting*)."""
         handled.unblock(Phase.DELETING)
         assert handled.commit is not None
         self._commit(handled, handled.commit._replace(is_forgotten=False))
@@ -720,7 +711,7 @@ class Dispatcher:
             self._advance(handled)
 
     def doubt_commits(self) -> None:
-        """Check the commits of all running calls, so that none that was superseded begins work after a wait (rule 21)."""
+        """Check the commits of all running calls, so that none that was superseded begins work after a wait."""
         for handled in [*self.busy.values()]:
             if handled.machine is not None:
                 handled.machine.commit_doubted()
@@ -739,7 +730,7 @@ class Dispatcher:
         self._advance(handled)
 
     def _watch_call(self, handled: HandledSession) -> None:
-        """Cancel a running call, check its commit or renew its claim, as needed (rules 18 and 21).
+        """Cancel a running call, check its commit or renew its claim, as needed.
 
         This method is used only while the call has no result that waits to be committed.
         """
@@ -865,7 +856,7 @@ class Dispatcher:
         self._commit(handled, commit, sends)
 
     def _commit_progress(self, handled: HandledSession, last: HandlerCommit, result: CallResult, state: bytes) -> None:
-        """Write the commit of a call that continues, with a claim (rule 17)."""
+        """Write the commit of a call that continues, with a claim."""
         deaths = deaths_of(handled, last) if result.is_claim else result.deaths
         is_further = has_progressed(last, result)
         progress_us = self.now_us if is_further else last.claim.progress_us if last.claim else 0
@@ -919,12 +910,11 @@ class Dispatcher:
         self._advance(handled)
 
     def values_written(self, handled: HandledSession) -> None:
-        """Resume a session whose next commit may now refer to its large values (``call_values``, rule 3)."""
+        """Resume a session whose next commit may now refer to its large values (``call_values``)."""
         handled.unblock(Phase.WRITING_VALUES)
         self._advance(handled)
 
     def logs_trimmed(self, handled: HandledSession) -> None:
-        """Resume a session whose spent chunks are trimmed (rule 32)."""
         handled.unblock(Phase.TRIMMING_LOGS)
         assert handled.commit is not None
         assert handled.commit.logs is not None
@@ -1008,7 +998,7 @@ class Dispatcher:
         self.effects.append(write)
 
     def _settle(self, session: str, number: int, size_bytes: int, outcome: RunOutcome | None) -> bool:
-        """Return whether a commit or a checkpoint is newly stored (rule 2). If so, trim its predecessors when that is due."""
+        """Return whether a commit or a checkpoint is newly stored. If so, trim its predecessors when that is due."""
         is_stored = outcome is not None and not outcome.code and not outcome.duplicate
         # Trim about once per `SUPERSEDED_BYTES_MAX` of commits. `n & -n` is the largest power of two that divides n.
         is_large = (number & -number) * size_bytes >= SUPERSEDED_BYTES_MAX

@@ -39,8 +39,6 @@ def named_run(item: Sequence[Any]) -> Run:
 
 
 class PendingRun(NamedTuple):
-    """A run of messages that are waiting to be handled."""
-
     first_seq: int
     sender_id: str
     stored_at_us: int
@@ -112,8 +110,6 @@ class CallResult:
 
 
 class Claiming(Enum):
-    """When a call claims its session."""
-
     ON_DEMAND = auto()  # Before the first step, or when the call turns out to be slow.
     FIRST = auto()  # Before the handler runs, because it may kill the worker.
     NEVER = auto()  # An unresponsive worker holds the claim. Both workers run the call, and the first to commit wins.
@@ -161,7 +157,7 @@ class HandledSession:
     waiting: list[PendingRun] = field(default_factory=list)  # Messages to be handled, as consecutive runs without gaps.
     waiting_bytes: int = 0
 
-    # the turn (``scheduling``)
+    # the turn (``scheduler``)
     party: PartyLoad | None = None  # The one that had the turn, or whose call runs in a task.
     source_key: Hashable = ()  # Of the source that had the last turn. It is empty if only alarms have woken the session.
     is_active: bool = False
@@ -254,7 +250,6 @@ class CallHandlerEffect(NamedTuple):
 
     @property
     def timer_body(self) -> bytes:
-        """The body of the timer's event."""
         return self.commit.timer_body(self.timer)
 
 

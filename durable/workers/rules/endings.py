@@ -1,16 +1,16 @@
-"""The dispatcher's part in failed calls (``commits.failures``). Pure. This continues the dispatcher's rules:
+"""How the ``dispatcher`` ends an actor's failed call, and continues it (``commits.failures``). Pure.
 
-*Failed calls*
-38. An actor's call that ends with an error is *kept*: its work is written, and then the commit with its note. Nothing else runs
-    until that note is published. A refusal without a journal is not kept while its kind comes too often.
-39. A continuation runs in a handler call of its own. It first gets the journal and the signals of its chain's newest failure.
-    If the chain is settled, it gets that outcome instead, and does not run. A signal that is stored while the failure is being
-    committed joins its note. The failures of children on which a call has acted are closed before that call's next commit.
-40. If nothing is kept of its chain, a continuation fails, because steps or the whole call may have taken effect. Only a recent
-    failure without a journal is known to have had none, unless it was imported. A withdrawn chain
-    (``commit_io.erased_failures``) is lost too.
-41. The commit that ends a continuation in any other way than by an error settles its chain. But if the continuation was
-    cancelled before it began, it continues nothing. Neither does a parent's continuation of a call that was called off.
+- *Keeping.* An actor's call that ends with an error is *kept*: its work is written, and then the commit with its note. Nothing
+  else runs until that note is published. A refusal without a journal is not kept while its kind comes too often.
+- *Inheritance.* A continuation runs in a handler call of its own. It first gets the journal and the signals of its chain's
+  newest failure. If the chain is settled, it gets that outcome instead, and does not run. A signal that is stored while the
+  failure is being committed joins its note. The failures of children on which a call has acted are closed before that call's
+  next commit.
+- *Lost chains.* If nothing is kept of its chain, a continuation fails, because steps or the whole call may have taken effect.
+  Only a recent failure without a journal is known to have had none, unless it was imported. A withdrawn chain
+  (``commit_io.erased_failures``) is lost too.
+- *Settling.* The commit that ends a continuation in any other way than by an error settles its chain. But if the continuation
+  was cancelled before it began, it continues nothing. Neither does a parent's continuation of a call that was called off.
 """
 
 from collections.abc import Mapping, Sequence
@@ -31,7 +31,7 @@ REFUSAL_KINDS_MAX: Final = 1_024
 
 
 class RefusalRates:
-    """Decides which refusals without a journal are kept (rule 38). Keeping one costs several writes."""
+    """Decides which refusals without a journal are kept (*keeping*). Keeping one costs several writes."""
 
     def __init__(self, burst_max: int) -> None:
         self._burst_max = burst_max
@@ -63,7 +63,7 @@ class RunningContinuation(NamedTuple):
 
 
 def inheriting(commit: HandlerCommit, inherited: InheritedWork) -> HandlerCommit:
-    """Return the commit whose next message has its inheritance (rule 39), which may be `commit` itself."""
+    """Return the commit whose next message has its inheritance (*inheritance*), which may be `commit` itself."""
     seq, known = commit.cursor + 1, {*commit.taken, *(one.token for one in commit.signals)}
     moved = (stop_of(seq) if one.name == STOP else one._replace(seq=seq) for one in inherited.signals)
     if signals := [*{one.token: one for one in moved if one.token not in known}.values()]:
@@ -75,7 +75,7 @@ def inheriting(commit: HandlerCommit, inherited: InheritedWork) -> HandlerCommit
 
 
 def without_chain(session: str, sender_id: str, continuation: Continuation, now_us: int) -> InheritedWork | TerminalError:
-    """Return an empty inheritance if a continuation may run although nothing is kept of its chain, or why not (rule 40)."""
+    """Return an empty inheritance if a continuation may run although nothing is kept of its chain, or why not."""
     if is_imported_id(sender_id):
         text = f"an imported continuation of a call to {session!r} does not run, because that call has not failed here"
         return TerminalError(f"{text}: it has taken effect when it ran again, or was not imported")
@@ -86,7 +86,6 @@ def without_chain(session: str, sender_id: str, continuation: Continuation, now_
 
 
 def lost_chain(session: str, continuation: Continuation) -> TerminalError:
-    """Return the error of a continuation whose chain has expired or was withdrawn."""
     call = f"call {continuation.failed_seq}" if continuation.failed_seq else "scheduled call"
     text = f"the failed {call} to {session!r} cannot be continued, because its journal has expired or was deleted"
     return TerminalError(f"{text}: a new call would repeat its steps under a new key")
@@ -107,13 +106,13 @@ def outcome_of_lost(error: TerminalError, continuation: Continuation) -> bytes:
 
 
 def called_off(failure: FailureNote) -> FailureNote:
-    """Return a note with the outcome that a parent gets for continuing a call that was called off (rule 41)."""
+    """Return a note with the outcome that a parent gets for continuing a call that was called off (*settling*)."""
     why = Cancellation.STOPPED if failure.continuation.has_journal else Cancellation.REQUESTED
     return failure.followed_by(NoteKind.CLOSED)._replace(outcome=cancelled_outcome(why))
 
 
 def with_late_signals(commit: HandlerCommit, added: Sequence[CallSignal]) -> HandlerCommit:
-    """Return the commit with those of these new signals in its note that are for the call that it ends as failed (rule 39)."""
+    """Return the commit with those of these new signals in its note that are for the call that it ends as failed."""
     note = None if commit.failure_note is None else unpack_note(commit.failure_note)
     if note is None or note.kind != NoteKind.FAILED or not (late := [one for one in added if one.seq == note.seq]):
         return commit
@@ -121,14 +120,14 @@ def with_late_signals(commit: HandlerCommit, added: Sequence[CallSignal]) -> Han
 
 
 def cancelling(commit: HandlerCommit, event: StoredEvent) -> HandlerCommit:
-    """Return the commit that passes this cancelled message, with the note of rule 41 if that applies."""
+    """Return the commit that passes this cancelled message, with a note if that settles a chain."""
     if (continuation := continuation_of(event)) is None:
         return commit
     return commit._replace(failure_note=pack(FailureNote(NoteKind.CANCELLED, continuation, event.seq)))
 
 
 def settling(commit: HandlerCommit, last: HandlerCommit, running: RunningContinuation) -> HandlerCommit:
-    """Return the commit after `last`, which passes the continuation, with the note of rule 41 if that applies."""
+    """Return the commit after `last`, which passes the continuation, with a note if that settles its chain."""
     if commit.failure_note is not None or last.cursor >= running.seq:
         return commit
     return commit._replace(failure_note=pack(FailureNote(NoteKind.SETTLED, running.continuation, running.seq)))

@@ -1,4 +1,4 @@
-"""Decides what follows a failed event or a refused send: a retry, a dead letter or parking (``dispatcher``, rule 6). Pure."""
+"""Decides what follows a failed event or a refused send: a retry, a dead letter or parking (``dispatcher``). Pure."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -58,8 +58,6 @@ class NextCommit(NamedTuple):
 
 
 class Failures:
-    """Counts the attempts of one group's sessions, and sets their delays."""
-
     def __init__(self, group: str, limits: Limits) -> None:
         self._group = group
         self._refusals = RefusalRates(limits.refusals_in_burst_max)
@@ -68,7 +66,7 @@ class Failures:
     def after_failure(
         self, handled: HandledSession, last: HandlerCommit, commit: HandlerCommit, result: CallResult, now_us: int
     ) -> NextCommit | None:
-        """Retry, park or dead-letter the failed event (rule 6). `commit` has the results of the call's earlier events.
+        """Retry, park or dead-letter the failed event. `commit` has the results of the call's earlier events.
 
         Return None if the retry needs no commit.
         """
@@ -105,14 +103,14 @@ class Failures:
         return None
 
     def after_stop(self, handled: HandledSession, commit: HandlerCommit, sends: Sequence[tuple[str, Content]]) -> NextCommit:
-        """End the stopped call that follows `commit`, and answer its caller or its `on_error` method (rule 36)."""
+        """End the stopped call that follows `commit`, and answer its caller or its `on_error` method."""
         outcome, runner = cancelled_outcome(Cancellation.STOPPED), handled.handler.runner
         replies = [] if runner is None else runner.error_replies(next_message(handled, commit.cursor), outcome)
         handled.tries = 0
         return NextCommit(passed_with(handled, commit, outcome, self._limits), [*sends, *replies])
 
     def after_deaths(self, effect: CallHandlerEffect, now_us: int) -> NextCommit:
-        """Give up on an event that keeps killing its workers (rule 19)."""
+        """Give up on an event that keeps killing its workers."""
         handled = effect.handled
         commit = effect.commit
         timer = effect.timer
@@ -212,7 +210,6 @@ def _stalling(handled: HandledSession, commit: HandlerCommit, failure: Parked, *
 
 
 def passed_with(handled: HandledSession, commit: HandlerCommit, outcome: bytes | None, limits: Limits) -> HandlerCommit:
-    """Return the commit that ends the message after `commit` without an effect, and with this outcome."""
     seq = commit.cursor + 1
     passed = commit._replace(parked=Parked("", 0, seq)).skipped()._replace(alarm_us=commit.alarm_us, sends=())
     return _answered(handled, passed, {} if outcome is None else {seq: outcome}, limits)
@@ -267,7 +264,7 @@ class FailedCalls:
             self._follow(last_send.handled, following)
 
     def _follow(self, handled: HandledSession, following: NextCommit) -> None:
-        """Write the commit that follows a failure, once that is kept (rule 38)."""
+        """Write the commit that follows a failure, once that is kept."""
         commit, sends, ended = following
         if ended is None:
             self._commit(handled, commit, sends)
@@ -275,13 +272,11 @@ class FailedCalls:
             self._block(handled, Phase.KEEPING, KeepFailureEffect(handled, ended, commit, sends))
 
     def kept(self, effect: KeepFailureEffect, note: FailureNote) -> None:
-        """Commit a failure whose work is stored."""
         effect.handled.unblock(Phase.KEEPING)
         self._commit(effect.handled, effect.commit._replace(failure_note=pack(note)), effect.sends)
         self._advance(effect.handled)
 
     def published(self, effect: PublishNoteEffect) -> None:
-        """Write the commit that drops a published note."""
         effect.handled.unblock(Phase.PUBLISHING)
         self._commit(effect.handled, effect.commit._replace(failure_note=None))
         self._advance(effect.handled)
@@ -292,7 +287,7 @@ class FailedCalls:
         self._advance(handled)
 
     def must_find_chain(self, handled: HandledSession, commit: HandlerCommit) -> bool:
-        """Look for the inheritance of the next message, if it is a continuation that may lack it (rule 39)."""
+        """Look for the inheritance of the next message, if it is a continuation that may lack it."""
         event = next_message(handled, commit.cursor)
         if handled.handler.runner is None or (continuation := continuation_of(event)) is None:
             return False
@@ -319,7 +314,7 @@ class FailedCalls:
         self._advance(handled)
 
     def search_cancellation(self, handled: HandledSession, commit: HandlerCommit, parked: Parked) -> None:
-        """Read the next waiting messages that were not yet searched for one that cancels the failing timer (rule 24)."""
+        """Read the next waiting messages that were not yet searched for one that cancels the failing timer."""
         if handled.searched_for_us != parked.since_us:
             handled.searched_for_us, handled.searched_upto = parked.since_us, commit.cursor
         if handled.searched_upto < handled.head:
@@ -327,7 +322,7 @@ class FailedCalls:
             self._block(handled, Phase.SEARCHING, SearchMessagesEffect(handled, handled.searched_upto, upto))
 
     def searched(self, effect: SearchMessagesEffect, runs: Sequence[Sequence[Any]]) -> None:
-        """Skip the failing timer if one of the messages that `effect` has read cancels it (rule 24)."""
+        """Skip the failing timer if one of the messages that `effect` has read cancels it."""
         handled = effect.handled
         handled.unblock(Phase.SEARCHING)
         commit, runner, messages = handled.commit, handled.handler.runner, messages_of(runs)

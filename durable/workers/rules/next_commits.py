@@ -1,20 +1,15 @@
 """Builds a session's next commit from its last one and from what a handler call reports. Pure.
 
-The dispatcher's part in sleeps, signals and stops (``commits.long_calls``). Pure. This continues the dispatcher's rules:
-
-*Long calls*
-34. A call whose branches all wait may end with a commit that *suspends* its event. The session is then idle, with an alarm for
-    the event's due time, and its later messages and timers wait. If the commit is due, the event runs again.
-35. A call continues or commits on top of a commit that only adds signals, as in rule 22. But if the call has not yet committed
-    the timeout of a wait for such a signal, the signal came first, and the event starts again.
-36. A stop that is stored before its event's end always takes effect: a call that has not known of it is discarded. A stopped
-    event ends without a retry or a dead letter. It runs again only if a journal or a claim shows that it may have begun a step.
-37. The journal of a long event has a copy of its message. That is used once retention has removed the original.
-
-The dispatcher's part in erasures. Pure. This continues the dispatcher's rules:
-
-42. A handler never gets an erased message: a commit skips it, like a deleted one. But a long event continues with its own copy
-    (rule 37), unless it is parked. An actor does get an erased call, so that its caller gets an error.
+- *Suspension.* A call whose branches all wait may end with a commit that *suspends* its event. The session is then idle, with
+  an alarm for the event's due time, and its later messages and timers wait. If the commit is due, the event runs again.
+- *Late signals.* A call continues or commits on top of a commit that only adds signals. But if the call has not yet committed
+  the timeout of a wait for such a signal, the signal came first, and the event starts again.
+- *Stops.* A stop that is stored before its event's end always takes effect: a call that has not known of it is discarded. A
+  stopped event ends without a retry or a dead letter. It runs again only if a journal or a claim shows that it may have begun a
+  step.
+- *Copied message.* The journal of a long event has a copy of its message. That is used once retention has removed the original.
+- *Erased messages.* A handler never gets an erased message: a commit skips it, like a deleted one. But a long event continues
+  with its own copy, unless it is parked. An actor does get an erased call, so that its caller gets an error.
 """
 
 from collections.abc import Sequence
@@ -60,7 +55,7 @@ _new = tuple.__new__  # Much faster than a `NamedTuple`'s constructor, but it ne
 
 
 def is_due(commit: HandlerCommit, now_us: int) -> bool:
-    """Return whether the commit's suspended event must run again (rule 34)."""
+    """Return whether the commit's suspended event must run again (*suspension*)."""
     assert commit.suspension is not None
     return 0 < commit.suspension.due_us <= now_us or unseen_signals(commit) > 0
 
@@ -121,24 +116,24 @@ def warning_of(handled: HandledSession, signal: Unreceived) -> WarnEffect:
 
 
 def precede(signals: Sequence[CallSignal], timed_out: Timeouts) -> bool:
-    """Return whether any of these stored signals has come before the commit of its timeout (rule 35)."""
+    """Return whether any of these stored signals has come before the commit of its timeout (*late signals*)."""
     return any(one.token not in timed_out.get((one.seq, one.name), (one.token,)) for one in signals)
 
 
 def overtakes_stop(signals: Sequence[CallSignal], cursor: int, failure: Parked | None, known_seq: int = 0) -> bool:
-    """Return whether progress up to `cursor`, or this failure, concerns a stopped event other than `known_seq` (rule 36)."""
+    """Return whether progress up to `cursor`, or this failure, concerns a stopped event other than `known_seq` (*stops*)."""
     upto = cursor if failure is None else max(cursor, failure.seq)
     return any(one.name == STOP and one.seq <= upto and one.seq != known_seq for one in signals)
 
 
 def is_late(signals: Sequence[CallSignal], result: CallResult) -> bool:
-    """Return whether the result must be discarded, because one of these signals was stored first (rules 35 and 36)."""
+    """Return whether the result must be discarded, because one of these signals was stored first."""
     report = result.waits or WaitReport()
     return precede(signals, report.timed_out) or overtakes_stop(signals, result.cursor, result.failure, report.stop_seq)
 
 
 def first_stopped(handled: HandledSession, commit: HandlerCommit) -> int | None:
-    """Return the seq of the first message that has a stop, and need not run again (rule 36). The next one must be buffered."""
+    """Return the seq of the first message that has a stop, and need not run again (*stops*). The next one must be buffered."""
     handler, has_begun = handled.handler, bool(commit.steps)
     if not has_begun and commit.claim is not None and handler.is_async:
         has_begun = handler.runner is None or handler.runner.may_wait(next_message(handled, commit.cursor).body)
@@ -147,7 +142,7 @@ def first_stopped(handled: HandledSession, commit: HandlerCommit) -> int | None:
 
 
 def kept_message(commit: HandlerCommit, logged: Sequence[bytes] | None = None) -> KeptMessage | None:
-    """Return the copy of the unfinished event's message, if it has one (rule 37). By default, the commit has its log read."""
+    """Return the copy of the unfinished event's message, if it has one. By default, the commit has its log read."""
     if not commit.steps or commit.steps_timer:
         return None
     entry = journal_of(commit.steps, (commit.logs or NO_LOGS).entries if logged is None else logged).get(Kind.MESSAGE, "")

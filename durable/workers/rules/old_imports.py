@@ -1,8 +1,8 @@
-"""Release 0.2.0 has stored its imports and its handlers' first sends under one id, `FORMER_IMPORTED_ID`. Pure. Rules:
+"""Release 0.2.0 has stored its imports and its handlers' first sends under one id, `FORMER_IMPORTED_ID`. Pure.
 
-1. That release announced that imported calls would run. So they wait only if the actor's first calls are missing.
-2. A committed send whose number an imported message has taken is stored under another sender id. That id depends only on the
-   number, so every worker chooses the same.
+- That release announced that imported calls would run. So they wait only if the actor's first calls are missing.
+- A committed send whose number an imported message has taken is stored under another sender id. That id depends only on the
+  number, so every worker chooses the same.
 """
 
 from trilogue.actors.protocol.ids import FORMER_IMPORTED_ID, OUTBOX_ID_HEX_DIGITS, sender_id_of, sender_of

@@ -1,15 +1,17 @@
-"""Whose work a session is. Work is counted on three levels:
+"""Whose work a session is, and how the pools share their places among those parties. Pure.
 
-1. A *method* is a handler, or one kind of call to one method of an actor class. Retries and timers count as further methods.
-2. A *source* is what one client, or one app, asks of a method. Work that was read from a store is a source of its own.
-3. A *party* is one sender of a source, such as a calling actor or a member of a gateway.
+Work is counted on three levels. If a gateway calls `Chat.post` for Ann and Bob, that is one method, one source and two parties.
 
-A pool of *places*: the slots of async calls, the threads of plain steps, or the permits of a class. Rules:
+- A *method* is a handler, or one kind of call to one method of an actor class. Retries and timers count as further methods.
+- A *source* is what one client, or one app, asks of a method. Work that was read from a store is a source of its own.
+- A *party* is one sender of a source, such as a calling actor or a member of a gateway.
 
-1. A free place goes to the method that holds the fewest. Its sources take turns, and so do their callers.
-2. Each method can hold `reserve` places even in a full pool, so that long work holds up no other method, timer or retry.
-3. A holder that only waits *lends* its place. It then reclaims that at once, or requests it again.
-4. A party holds, lends and queues for at most `party_max` places. Its other requests wait behind those.
+A pool has *places*: the slots of async calls, the threads of plain steps, or the permits of a class.
+
+- A free place goes to the method that holds the fewest. Its sources take turns, and so do their callers.
+- Each method can hold `reserve` places even in a full pool, so that long work holds up no other method, timer or retry.
+- A holder that only waits *lends* its place. It then reclaims that at once, or requests it again.
+- *Held back.* A party holds, lends and queues for at most `party_max` places. Its other requests wait behind those.
 """
 
 from collections import OrderedDict
@@ -37,8 +39,6 @@ NO_PATH: Final[TurnPath] = ("",)
 
 
 class MethodLoad:
-    """The sessions of a method."""
-
     __slots__ = ("active", "active_sources", "name", "pattern", "queued", "waiting")
 
     def __init__(self, name: str, pattern: str) -> None:
@@ -48,8 +48,6 @@ class MethodLoad:
 
 
 class SourceLoad:
-    """The sessions of a source."""
-
     __slots__ = ("active", "backlog", "is_awaited", "is_old", "key", "method")
 
     def __init__(self, key: Hashable, method: MethodLoad, *, is_old: bool, is_awaited: bool) -> None:
@@ -62,8 +60,6 @@ class SourceLoad:
 
 
 class PartyLoad:
-    """The sessions of a party."""
-
     __slots__ = ("active", "backlog", "path", "queued", "sender", "source", "waiting")
 
     def __init__(self, source: SourceLoad, origin: str, sender: str) -> None:
@@ -89,13 +85,11 @@ class Parties:
         self._prune_at = UNUSED_PARTIES_MAX
 
     def of_message(self, sender_id: str, body: bytes, handler: Handler, is_old: bool = False) -> PartyLoad:
-        """Return the party that has sent this message."""
         sender = sender_id[:_NAME_END] if sender_id[0] == "@" else sender_id  # An actor sends under many ids.
         key = sender, handler.pattern, b"" if handler.runner is None else kind_and_method(body), is_old
         return self._parties[key] if key in self._parties else self._add(*key)
 
     def of_alarm(self, handler: Handler, name: str) -> PartyLoad:
-        """Return the party of the handler's retries, or of one kind of its timers."""
         key = "", handler.pattern, name.encode(errors="replace"), False
         return self._parties[key] if key in self._parties else self._add(*key)
 
@@ -119,10 +113,8 @@ class Parties:
 
 
 class TicketState(Enum):
-    """What a ticket has of its pool."""
-
     NOTHING = auto()
-    HELD_BACK = auto()  # rule 4
+    HELD_BACK = auto()
     QUEUED = auto()
     HOLDING = auto()
     LENDING = auto()
@@ -133,7 +125,7 @@ _HOLDING: Final = TicketState.HOLDING
 
 
 class PlaceTicket:
-    """One user of a pool. Rule 4 applies only until its first release, because work that has begun must be able to end."""
+    """One user of a pool. It is held back only until its first release, because work that has begun must be able to end."""
 
     __slots__ = ("is_new", "path", "state")
 
@@ -158,7 +150,6 @@ class PlacePool:
 
     @property
     def held_back(self) -> Collection[TurnPath]:
-        """The parties that have reached the bound of rule 4."""
         return self._held_back.keys()
 
     def request(self, ticket: PlaceTicket) -> bool:
@@ -204,7 +195,6 @@ class PlacePool:
             self._hold(ticket)
 
     def release(self, ticket: PlaceTicket) -> None:
-        """Take back whatever the ticket has."""
         state, ticket.state = ticket.state, _NOTHING
         if state is _HOLDING:
             self._free(ticket)

@@ -1,26 +1,21 @@
 """How far a worker has come in one partition: its place in the feed, its alarms and its checkpoints. Pure.
 
-This continues the rules of the ``dispatcher``:
-
-*Alarms*
-11. Alarms arrive through the feed. They are grouped in ten-minute *spans*. The alarms of a future span are read when that span
-    begins.
-
-*Checkpoints*
-12. A checkpoint lists all *busy* sessions, which are those with unfinished work. A worker that resumes from it acts as if an
-    alarm had fired for each of them. The checkpoint's frame precedes the backlog's runs and the gap.
-13. Checkpoints are numbered like commits. A worker with a part of the partition merges its progress into the newest one
-    (``checkpoints``). If its shares change, or another worker has written their progress, it resumes from the newest.
-    The smaller its part, the less often it writes. After a conflict it waits for an arbitrary part of its interval, so the
-    workers soon write at different times.
-14. A span's alarms are trimmed once a checkpoint records that they have fired in all shares. This includes alarms that arrive
-    after their span has ended. The checkpoint's frame must have passed them.
-15. If the group has a new pattern, the log is scanned again from the group's starting frame.
-16. A busy session is *working* unless it is waiting. While more sessions are working than a checkpoint can list, no
-    checkpoint is written and no alarm fires. The dispatcher still consumes the feed, because each commit can then cover more
-    messages. It pauses the feed once the checkpoint is overdue. Waiting sessions that do not fit into the checkpoint get
-    bookmarks (``checkpoints``), once in each span. If they have no commit yet, the checkpoint's frame precedes their
-    first messages instead.
+- *Spans.* Alarms arrive through the feed. They are grouped in ten-minute *spans*. The alarms of a future span are read when
+  that span begins.
+- *Checkpoints.* A checkpoint lists all *busy* sessions, which are those with unfinished work. A worker that resumes from it
+  acts as if an alarm had fired for each of them. The checkpoint's frame precedes the backlog's runs and the gap.
+- Checkpoints are numbered like commits. A worker with a part of the partition merges its progress into the newest one
+  (``checkpoints``). If its shares change, or another worker has written their progress, it resumes from the newest. The smaller
+  its part, the less often it writes. After a conflict it waits for an arbitrary part of its interval, so the workers soon write
+  at different times.
+- A span's alarms are trimmed once a checkpoint records that they have fired in all shares. This includes alarms that arrive
+  after their span has ended. The checkpoint's frame must have passed them.
+- If the group has a new pattern, the log is scanned again from the group's starting frame.
+- *Overload.* A busy session is *working* unless it is waiting. While more sessions are working than a checkpoint can list, no
+  checkpoint is written and no alarm fires. The dispatcher still consumes the feed, because each commit can then cover more
+  messages. It pauses the feed once the checkpoint is overdue. Waiting sessions that do not fit into the checkpoint get
+  bookmarks (``checkpoints``), once in each span. If they have no commit yet, the checkpoint's frame precedes their first
+  messages instead.
 
 *The gap* is the range of frames with runs that the feed no longer had, or that the backlog has refused. It is read from a
 store, in order, while the feed goes on. Only a group that skips old messages pauses its feed instead, because each of its
@@ -80,15 +75,13 @@ class Sessions(Protocol):
         """Begin some of the backlog's sessions, if it is their turn."""
 
     def defers(self, alarm: Alarm) -> bool:
-        """Return whether a due alarm was deferred (``scheduling``)."""
+        """Return whether a due alarm was deferred (``scheduler``)."""
 
     def fire_alarm(self, due_us: int, session: str, begins_after: int | None = None) -> None:
         """Make the session reload its commit, and do whatever work is due."""
 
 
 class PartitionProgress:
-    """Decides when to fetch the feed, fire alarms and write checkpoints."""
-
     def __init__(self, sessions: Sessions, names: GroupSessionNames, patterns: Sequence[str], limits: Limits) -> None:
         self._sessions = sessions
         self._scheduler = sessions.scheduler
@@ -138,7 +131,7 @@ class PartitionProgress:
 
     @property
     def working(self) -> int:
-        """The number of busy sessions that count towards the pause of rule 16."""
+        """The number of busy sessions that are not waiting (*overload*)."""
         return len(self._sessions.busy) - len(self._scheduler.waiting)
 
     @property
@@ -342,7 +335,7 @@ class PartitionProgress:
         return found
 
     def _write_bookmarks(self, entries: Iterable[str], least_entries: int) -> bool:
-        """Write bookmarks and return True, unless few are possible and a checkpoint with `least_entries` fits (rule 16)."""
+        """Write bookmarks and return True, unless few are possible and a checkpoint with `least_entries` fits (*overload*)."""
         entries_max = self._limits.checkpoint_sessions_max
         sessions = [*islice(filter(self._may_bookmark, entries), min(BOOKMARKS_AT_ONCE_MAX, self._limits.run_messages_max))]
         if not sessions or (least_entries <= entries_max and len(sessions) <= entries_max // 8):
@@ -369,7 +362,6 @@ class PartitionProgress:
             self._bookmarked.update(write.sessions)
 
     def checkpoint_written(self, write: WriteCheckpointEffect, is_stored: bool) -> None:
-        """Handle the outcome of writing a checkpoint."""
         if write is not self._checkpointing:
             return
         if is_stored:

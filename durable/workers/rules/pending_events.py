@@ -1,28 +1,24 @@
-"""Finds a session's next events among the runs that the ``dispatcher`` has buffered. Pure.
+"""Finds a session's next events among the runs that the ``dispatcher`` has buffered, and decides how they may begin. Pure.
 
-How the ``dispatcher`` treats claims. Pure. This continues the dispatcher's rules:
+**Claims** prevent duplicate work, and find events that kill workers. No guarantee depends on them.
 
-*Claims* prevent duplicate work, and find events that kill workers. No guarantee of rules 1 to 16 depends on them.
+- Every commit that a call makes while it is still running has a claim. The call's last commit has none.
+- *Waiting.* If another worker has claimed a session, the session waits. The wait ends when the commit changes, when that worker
+  is dead, or after `feed_silent_ms`. To prevent this timeout, a worker that has lost the share renews the claims of its running
+  calls.
+- *Deaths.* A claim left by a dead worker counts as one *death* for the session. Any message that the dead worker's call may
+  have received is then handled in a call of its own, which claims the session first. After `DEATHS_MAX` deaths without progress
+  the event has failed permanently. While such a call waits for a named limit, its claim counts one death fewer.
+- *Careful.* While the dispatcher is *careful* (``recovery``), every call claims its session before it runs.
+- A call is cancelled when its commit is outdated. An operator's alarm makes the dispatcher check for a newer commit.
 
-17. Every commit that a call makes while it is still running has a claim. The call's last commit has none.
-18. If another worker has claimed a session, the session waits. The wait ends when the commit changes, when that worker is dead,
-    or after `feed_silent_ms`. To prevent this timeout, a worker that has lost the share renews the claims of its running
-    calls.
-19. A claim left by a dead worker counts as one *death* for the session. Any message that the dead worker's call may have
-    received is then handled in a call of its own, which claims the session first. After `DEATHS_MAX` deaths without progress
-    the event has failed permanently. While such a call waits for a named limit, its claim counts one death fewer.
-20. While the dispatcher is *careful* (``recovery``), every call claims its session before it runs.
-21. A call is cancelled when its commit is outdated. An operator's alarm makes the dispatcher check for a newer commit.
+**Imported calls** have already run in another system.
 
-Detects a handler that keeps causing its own next event, with no input from elsewhere. Pure.
-
-How a worker treats what an import has stored. Pure. Rules:
-
-1. An imported call has already run in another system. An actor that begins with such calls is paused, and an operator decides
-   whether they run again. ``old_imports`` has an exception.
-2. An imported call that runs again sends nothing, because its sends were imported with their own sessions. If it would
-   await a call, which cannot be left out, it is parked instead.
-3. Neither of these applies to the messages that were still waiting for a state that has moved (``commits.origins``).
+- An actor that begins with such calls is paused, and an operator decides whether they run again. ``old_imports`` has an
+  exception.
+- An imported call that runs again sends nothing, because its sends were imported with their own sessions. If it would await a
+  call, which cannot be left out, it is parked instead.
+- Neither of these applies to the messages that were still waiting for a state that has moved (``commits.origins``).
 """
 
 from bisect import bisect_left
@@ -65,13 +61,13 @@ CLAIM_POLL_MS: Final = 100
 ECHOES_MAX: Final = 100
 DUE_AT_ONCE_US: Final = 50_000
 IMPORTED: Final = "its calls were imported"
-"""The start of the `Parked.reason` of an actor that is paused by rule 1."""
+"""The start of the `Parked.reason` of an actor that begins with imported calls."""
 
 
 def next_events(
     handled: HandledSession, commit: HandlerCommit, runs: list[PendingRun], now_us: int
 ) -> tuple[str, list[PendingRun]]:
-    """Return the timer that runs next, or else "" and the messages that do (rule 5). This may set the session's delay."""
+    """Return the timer that runs next, or else "" and the messages that do. This may set the session's delay."""
     if commit.parked is not None:
         return commit.parked.timer, runs[:1]
     if commit.steps or (commit.claim is not None and commit.steps_timer):
@@ -92,7 +88,6 @@ def next_events(
 
 
 def failed_event(handled: HandledSession, commit: HandlerCommit, failure: Parked) -> StoredEvent:
-    """Return the failed event, which is the next one after `commit`."""
     if failure.timer:
         return StoredEvent(0, sender_id_of(handled.sender, SHARED_ID), commit.timer_body(failure.timer))
     return next_message(handled, commit.cursor)
@@ -106,7 +101,6 @@ def next_message(handled: HandledSession, cursor: int) -> StoredEvent:
 
 
 def messages_of(runs: Sequence[Sequence[Any]]) -> list[StoredEvent]:
-    """Return the messages in the runs that a store has returned."""
     return [
         StoredEvent(run.first_seq + at, run.sender_id, body, headers[at] if headers else b"")
         for run, headers in zip(map(named_run, runs), map(headers_of, runs), strict=True)
@@ -115,7 +109,6 @@ def messages_of(runs: Sequence[Sequence[Any]]) -> list[StoredEvent]:
 
 
 def policy_of(handled: HandledSession, commit: HandlerCommit, failure: Parked) -> RetryPolicy:
-    """Return the retry policy of the failed event."""
     policy = handled.handler.retry
     if (runner := handled.handler.runner) is not None:
         policy = runner.retry_of(failed_event(handled, commit, failure), is_stalled=failure.is_stalled)
@@ -123,7 +116,6 @@ def policy_of(handled: HandledSession, commit: HandlerCommit, failure: Parked) -
 
 
 def runs_up_to(runs: Sequence[PendingRun], seq: int) -> list[PendingRun]:
-    """Return the runs without the messages after `seq`."""
     return [run._replace(bodies=run.bodies[: seq + 1 - run.first_seq]) for run in runs if run.first_seq <= seq]
 
 
@@ -143,7 +135,7 @@ def runs_after(handled: HandledSession, cursor: int) -> list[PendingRun]:
 
 
 def watch_claim(handled: HandledSession, is_alive: bool, now_us: int, limits: Limits) -> None:
-    """Note that another worker still has its claim. Mark the claim as dead or expired, or else delay the session (rule 18)."""
+    """Note that another worker still has its claim. Mark the claim as dead or expired, or else delay the session."""
     assert handled.commit is not None
     if not is_alive:
         singly_upto = min(handled.head, handled.commit.cursor + CLAIMED_MESSAGES_MAX)
@@ -158,7 +150,7 @@ def watch_claim(handled: HandledSession, is_alive: bool, now_us: int, limits: Li
 
 
 def guarded(effect: CallHandlerEffect, is_careful: bool) -> CallHandlerEffect:
-    """Decide how a call claims its session, and limit its messages (rules 19 and 20)."""
+    """Decide how a call claims its session, and limit its messages."""
     handled = effect.handled
     cursor = effect.commit.cursor
     deaths = deaths_of(effect.handled, effect.commit)
@@ -199,7 +191,7 @@ def count_echo(
 
 
 def pause_before(runs: Sequence[PendingRun], cursor: int, now_us: int) -> Parked | None:
-    """Return the pause of an actor whose first calls are `runs`, after the seq `cursor`, or None if they may run (rule 1)."""
+    """Return the pause of an actor whose first calls are `runs`, after the seq `cursor`, or None if they may run."""
     for run in runs:
         if is_imported_id(run.sender_id) if cursor else run.sender_id.endswith(IMPORTED_ID):
             break
@@ -213,12 +205,11 @@ def pause_before(runs: Sequence[PendingRun], cursor: int, now_us: int) -> Parked
 
 
 def awaits_decision(commit: HandlerCommit) -> bool:
-    """Return whether the actor is paused before its imported calls, or until its state is imported."""
     return commit.parked is not None and commit.parked.cause in (ParkCause.IMPORTED, ParkCause.MOVING)
 
 
 def repeating_text(call: OutgoingCall) -> str:
-    """Return why an imported call is parked before it makes this call (rule 2)."""
+    """Return why an imported call is parked before it makes this call."""
     return (
         f"this imported call has already run in another system, and would call {call.method} of {call.session!r} a second "
         "time, with effects and an outcome that may differ. An export with states moves the actor without running it"

@@ -2,28 +2,27 @@
 
 A session is *active* from its turn until it is idle, needs a second call, or waits for a delay or for other actors. It is
 *starting* while it is active, except while its call runs in a task. It is *waiting* once its call or its delay has turned out
-to be long. It is also *queued*, and not active, while its call waits only for a permit, a thread or a named limit. Rules:
+to be long. It is also *queued*, and not active, while its call waits only for a permit, a thread or a named limit.
 
-1. Sources take turns, and so do the parties of a source. A party that may not begin a session is passed over.
-2. A source with fewer than `light_sessions_max` active sessions is served at once, and its sessions are *prompt*. Any other
-   waits while `starting_sessions_max` sessions are starting, or while its method could fill all slots and it has its share of
-   them. It leaves a few slots to its light parties, and room in the checkpoint, so that alarms keep firing.
-3. A party is *held back* while `party_sessions_max` of its sessions are queued: more would only take memory. While
-   `waiting_sessions_max` sessions wait, all its waiting sessions count.
-4. If small parties add a quarter to that, rule 3 applies to whole methods. Awaited calls end other waits, so they are held
-   back only by a method that has `waiting_sessions_max` queued sessions.
-5. An alarm has no party. So a handler's alarms are *deferred* while `waiting_sessions_max` of its sessions wait for anything
-   but actors.
+- Sources take turns, and so do the parties of a source. A party that may not begin a session is passed over.
+- A source with fewer than `light_sessions_max` active sessions is served at once, and its sessions are *prompt*. Any other
+  waits while `starting_sessions_max` sessions are starting, or while its method could fill all slots and it has its share of
+  them. It leaves a few slots to its light parties, and room in the checkpoint, so that alarms keep firing.
+- *Held back.* A party is *held back* while `party_sessions_max` of its sessions are queued: more would only take memory. While
+  `waiting_sessions_max` sessions wait, all its waiting sessions count.
+- If small parties add a quarter to that, whole methods are held back. Awaited calls end other waits, so they are held back only
+  by a method that has `waiting_sessions_max` queued sessions.
+- *Deferred alarms.* An alarm has no party. So a handler's alarms are *deferred* while `waiting_sessions_max` of its sessions
+  wait for anything but actors.
 
-The sessions that have new messages, but on which a partition's worker has not begun.
+A worker reads its feed much faster than it runs handlers. So it reads ahead, and keeps the sessions that have not begun in a
+*backlog*:
 
-A worker reads its feed much faster than it runs handlers. So it reads ahead, and begins only a few sessions at a time. Rules:
-
-1. Each party's sessions begin in the order of the log.
-2. A session that begins gets all its queued runs, from every party. So a party's backlog lists a session only once, and
-   under overload each turn handles more messages, instead of the backlog growing.
-3. If memory is full, the runs of parties with long backlogs are refused. They are read from a store later. Runs from a store
-   have memory of their own, so they advance however many new runs arrive.
+- Each party's sessions begin in the order of the log.
+- A session that begins gets all its queued runs, from every party. So a party's backlog lists a session only once, and under
+  overload each turn handles more messages, instead of the backlog growing.
+- If memory is full, the runs of parties with long backlogs are refused. They are read from a store later. Runs from a store
+  have memory of their own, so they advance however many new runs arrive.
 """
 
 from collections import Counter, OrderedDict
@@ -53,8 +52,6 @@ class Arrival(NamedTuple):
 
 
 class Backlog:
-    """One partition's queued runs, and the turns of their parties."""
-
     def __init__(self, limits: Limits) -> None:
         # The packed runs of each session. Unlike lists, bytes add nothing to the pauses of the garbage collector.
         self.queued: dict[str, bytearray] = {}
@@ -64,7 +61,6 @@ class Backlog:
 
     @property
     def is_full(self) -> bool:
-        """Whether the runs from the feed have used up their memory."""
         return self._new_bytes > self._bytes_max
 
     @property
@@ -79,7 +75,7 @@ class Backlog:
         return min((above for above, _ in heads), default=None)
 
     def add(self, party: PartyLoad, run: Run, headers: Sequence[bytes], arrival: Arrival, *, may_refuse: bool) -> bool:
-        """Queue a run. Return False if it is refused (rule 3)."""
+        """Queue a run. Return False if it is refused."""
         session, queue, source = run.session, party.backlog, party.source
         above, runs = queue.get(session) or (arrival.above, 0)
         if may_refuse and self.is_full:
@@ -102,7 +98,7 @@ class Backlog:
     def pop(self, party: PartyLoad) -> str:
         """Use up the party's turn, and return the session of its next run.
 
-        The session is no longer in `queued` if it has begun for another reason (rule 2).
+        The session is no longer in `queued` if it has begun for another reason.
         """
         session, _ = party.backlog.popitem(last=False)
         source, size = party.source, len(session) + TURN_OVERHEAD_BYTES
@@ -130,7 +126,6 @@ class Backlog:
             yield tuple.__new__(Run, run), headers, arrival
 
     def clear(self) -> None:
-        """Drop all queued runs."""
         for source in self.sources:
             for party in source.backlog:
                 party.backlog.clear()
@@ -155,13 +150,10 @@ class Alarm(NamedTuple):
 
 
 def pool_with_reserves(size: int, limits: Limits, party_max: int | None = None) -> PlacePool:
-    """Return a pool of slots or threads."""
     return PlacePool(size, reserve=size // limits.places_per_reserve_min, party_max=party_max)
 
 
 class CallScheduler:
-    """The order of one partition's work."""
-
     def __init__(self, limits: Limits) -> None:
         slots, threads = limits.calls_at_once_max, limits.step_threads_max
         self._light_max, self._starting_max = limits.light_sessions_max, limits.starting_sessions_max
@@ -174,7 +166,7 @@ class CallScheduler:
         self.waiting: dict[HandledSession, bool] = {}  # With whether it has awaited actors.
         self.deferred: dict[str, OrderedDict[str, Alarm]] = {}  # By handler and session.
         self._queued: dict[HandledSession, bool] = {}  # With whether it will be active again.
-        self._waiting_by_handler = Counter[str]()  # rule 5
+        self._waiting_by_handler = Counter[str]()
         self._heavy_slots = slots - slots // limits.places_per_reserve_min
         self._working_max = limits.checkpoint_sessions_max * 3 // 4
 
@@ -217,7 +209,7 @@ class CallScheduler:
         return has_slot and working < self._working_max and len(self.starting) < self._starting_max
 
     def _counted(self, party: PartyLoad) -> int:
-        """Return the number of the party's sessions that count for rule 3."""
+        """Return the number of the party's sessions that count towards holding it back."""
         return party.waiting if len(self.waiting) >= self._waiting_max else party.queued
 
     def _is_crowded_out(self, source: SourceLoad) -> bool:
@@ -298,7 +290,6 @@ class CallScheduler:
             _count_active(handled, party, 1)
 
     def begin_wait(self, handled: HandledSession, *, awaits_actors: bool = False) -> None:
-        """Count the session as waiting, until its call ends or it becomes idle."""
         if handled not in self.waiting:
             self.waiting[handled] = False
             self._count_waiting(handled, 1)
@@ -308,7 +299,6 @@ class CallScheduler:
             self._waiting_by_handler[handled.handler.pattern] -= 1
 
     def end_wait(self, handled: HandledSession) -> None:
-        """Stop counting one of the `waiting` sessions."""
         self.set_queued(handled, False)
         self._count_waiting(handled, -1)
         self._waiting_by_handler[handled.handler.pattern] -= not self.waiting.pop(handled)
@@ -318,7 +308,7 @@ class CallScheduler:
             party.waiting += change
             party.source.method.waiting += change
 
-    # ------------------------------------------------------------------ alarms (rule 5)
+    # ------------------------------------------------------------------ alarms (*deferred alarms*)
 
     def defers(self, pattern: str, alarm: Alarm) -> bool:
         """Keep a handler's due alarm and return True, or return False if it may fire now."""

@@ -1,18 +1,12 @@
-"""The dispatcher's part in change logs (``commits.state_log``). Pure. This continues the dispatcher's rules:
+"""The ``dispatcher``'s part in the chunked logs of states, journals and timers (``commits.chunked_log``), and their cache.
+Pure.
 
-*States*
-27. If a commit has a manifest, its state is loaded before a call begins. If that commit proves outdated, the newest is loaded.
-28. A result's chunks are stored before its commit is written. If that fails, the commit is outdated (rule 2).
+- A commit's record logs are read before its next event is chosen, and its state before a call begins. If that commit proves
+  outdated, the newest is loaded. If chunks of the newest are missing from a record log, the session is parked.
+- New chunks are stored before their commit is written. If that fails, the commit counts as a conflict.
+- A session stays busy until its spent chunks are trimmed. So the next worker trims them if this one crashes.
 
-The dispatcher's part in record logs (``commits.chunked_log``). Pure. This continues the dispatcher's rules:
-
-*Journals and timers*
-30. A commit's record logs are read before its next event is chosen. If that commit proves outdated, the newest is loaded. If
-    chunks of the newest are missing, the session is parked.
-31. A commit's new chunks are stored before it is written. If that fails, the commit counts as refused (rule 2).
-32. A session stays busy until its spent chunks are trimmed. So the next worker trims them if this one crashes.
-
-A worker's states and timers that have logs. An entry is valid for every commit that has the same manifest. Pure.
+A cached entry is valid for every commit that has the same manifest.
 """
 
 from operator import attrgetter
@@ -53,23 +47,19 @@ class StateCache:
         self._entries = BoundedCache[tuple[str, LogKind], _Entry](bytes_max, attrgetter("size_bytes"))
 
     def get(self, session: str, packed: bytes) -> StoredState | None:
-        """Return the state of a commit whose `state` field is `packed`, if it is cached."""
         stored: StoredState | None = self._get(session, LogKind.STATE, packed)
         return stored
 
     def put(self, session: str, stored: StoredState) -> None:
-        """Replace the session's state."""
         logged_bytes = 0 if stored.logged_root is root_of(stored.state) else len(stored.logged_root)
         size_bytes = stored.size_bytes + logged_bytes + 2 * len(stored.packed) + STATE_OVERHEAD_BYTES
         self._entries.put((session, LogKind.STATE), _Entry(stored.packed, stored, size_bytes))
 
     def get_timers(self, session: str, manifest: bytes) -> TimerIndex | None:
-        """Return the timers of the log with this manifest, if they are cached."""
         timers: TimerIndex | None = self._get(session, LogKind.TIMERS, manifest)
         return timers
 
     def put_timers(self, session: str, logs: RecordLogs | None) -> None:
-        """Replace the session's timers by those of a stored commit's logs, if it has any."""
         if logs is None or (timers := logs.logged_timers) is None:
             self.drop(session, LogKind.TIMERS)
         else:
@@ -77,7 +67,6 @@ class StateCache:
             self._entries.put((session, LogKind.TIMERS), _Entry(logs.timers, timers, size_bytes))
 
     def drop(self, session: str, kind: LogKind = LogKind.STATE) -> None:
-        """Forget the session's state, or its timers."""
         self._entries.drop((session, kind))
 
     def _get(self, session: str, kind: LogKind, manifest: bytes) -> Any:
@@ -134,13 +123,12 @@ class StateKeeper:
 
 
 def with_cached_timers(cache: StateCache, session: str, commit: HandlerCommit) -> HandlerCommit:
-    """Return the commit with the timers of its log, if they are cached."""
     index = cache.get_timers(session, commit.logs.timers) if commit.logs and commit.logs.logged_timers is None else None
     return commit if index is None else with_index(commit, index)
 
 
 def parked_without_log(commit: HandlerCommit, now_us: int) -> HandlerCommit:
-    """Return the commit that parks a session, because its `unread_log` lacks chunks (rule 30)."""
+    """Return the commit that parks a session, because its `unread_log` lacks chunks."""
     if isinstance(commit.timers, UnreadTimers):
         parked = Parked(MISSING_TIMERS, now_us, commit.cursor)
     else:

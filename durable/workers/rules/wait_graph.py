@@ -11,7 +11,6 @@ class WaitGraph:
         self._working: set[str] = set()
 
     def add(self, session: str, awaited: Collection[str], *, is_working: bool) -> None:
-        """Note what a look at an actor has found."""
         self._awaited[session] = awaited
         if is_working:
             self._working.add(session)

@@ -1,4 +1,4 @@
-"""A replay repeats its journal, or the call is parked before any new work. An operator can accept the difference (G12)."""
+"""A replay repeats its journal, or the call is parked before any new work. An operator can accept the difference."""
 
 import textwrap
 

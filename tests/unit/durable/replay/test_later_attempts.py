@@ -1,4 +1,4 @@
-"""What a later attempt does when its code, its arguments or its unrecorded waits differ from those of the first (G12)."""
+"""What a later attempt does when its code, its arguments or its unrecorded waits differ from those of the first."""
 
 import asyncio
 import time

@@ -1,4 +1,4 @@
-"""`ctx.patched` keeps a call on the branch that fits its past, through crashes, rollbacks and rebuilds (G12)."""
+"""`ctx.patched` keeps a call on the branch that fits its past, through crashes, rollbacks and rebuilds."""
 
 import textwrap
 

@@ -1,4 +1,4 @@
-"""Actors that await each other: once through every crash, in order, and without lasting deadlocks (G12)."""
+"""Actors that await each other: once through every crash, in order, and without lasting deadlocks."""
 
 import asyncio
 from dataclasses import dataclass, field

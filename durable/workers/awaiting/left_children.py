@@ -105,7 +105,7 @@ class LeftChildren:
         await asyncio.gather(*(self._called.stop(*child) for child in children if child is not None))
 
     async def _continuations(self, calls: Mapping[tuple[str, str], Collection[int]]) -> Mapping[tuple[str, int], bytes]:
-        """Return the entries that void the children which have failed since a failed attempt."""
+        """Return, by session and seq, the arguments that continue those of these calls which have failed."""
         failed = await self._called.ask(lambda caller: caller.stored.continuations(calls))
         seen = was_seen_done(self._journal, self._commit.call_seqs) if failed else ()
         return {call: argument for call, argument in failed.items() if call not in seen}

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 import pytest
 
+from handling import until
 from in_process_system import in_system
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import tuned
@@ -77,11 +78,6 @@ def capped(concurrency: int):
             return "seen"
 
     return app, Mailer, Other, service
-
-
-async def until(condition):
-    while not condition():  # noqa: ASYNC110
-        await asyncio.sleep(0.01)
 
 
 @pytest.fixture

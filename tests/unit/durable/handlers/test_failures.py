@@ -14,6 +14,7 @@ from typing import Any
 import msgpack
 import pytest
 
+from handling import handled, now
 from in_process_system import PARTITIONS, System, in_system
 from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.protocol.pattern_relations import covers
@@ -36,17 +37,8 @@ def note(event: Event, ctx: Context) -> None:
     ctx.state.setdefault("seen", []).append(event.seq)
 
 
-async def handled(system: System, app: App, *bodies: bytes, session: str = "s") -> Any:
-    acks = await asyncio.gather(*(system.client.post(session, body) for body in bodies))
-    return await app.state(system.client, session, after=acks[-1])
-
-
 async def status(system: System) -> dict[str, Any]:
     return await group_status.status(system.client, "g")
-
-
-def now() -> float:
-    return asyncio.get_running_loop().time()
 
 
 # ---------------------------------------------------------------------- deploys

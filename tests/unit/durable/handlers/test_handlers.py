@@ -10,6 +10,7 @@ from typing import Any
 import pydantic
 import pytest
 
+from handling import handled, now
 from in_process_system import PARTITIONS, System, in_system
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import Limits, tuned
@@ -38,18 +39,8 @@ def app_of(function: Any = note, name: str = "g", state: type = dict, **options:
     return app
 
 
-async def handled(system: System, app: App, *bodies: bytes, session: str = "s") -> Any:
-    """Send the bodies concurrently, and return the state after the last one."""
-    acks = await asyncio.gather(*(system.client.post(session, body) for body in bodies))
-    return await app.state(system.client, session, after=acks[-1])
-
-
 def commits_of(session: str) -> str:
     return GroupSessionNames("g", partition_of(session, PARTITIONS), PARTITIONS).commits(session)
-
-
-def now() -> float:
-    return asyncio.get_running_loop().time()
 
 
 # ---------------------------------------------------------------------- states

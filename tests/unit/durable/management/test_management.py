@@ -14,6 +14,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
+from handling import handled
 from in_process_system import System, in_system
 from trilogue.actors.protocol.limits import tuned
 from trilogue.client import HistoryTrimmed, InvalidSession, NoResult, SessionParked, UsageError
@@ -37,11 +38,6 @@ def app_of(function: Any = note, name: str = "g", **options: Any) -> App:
     app = App(name)
     app.on("s*", **options)(function)
     return app
-
-
-async def handled(system: System, app: App, *bodies: bytes, session: str = "s") -> Any:
-    acks = await asyncio.gather(*(system.client.post(session, body) for body in bodies))
-    return await app.state(system.client, session, after=acks[-1])
 
 
 # ---------------------------------------------------------------------- forgetting

@@ -2,11 +2,11 @@
 
 import asyncio
 import contextlib
-from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
 
+from handling import until
 from in_process_system import System, in_system
 from trilogue.client.client import parts_of
 from trilogue.client.commit_io.partition_io import all_partitions
@@ -23,11 +23,6 @@ def app_of(handled: list[tuple[str, int]], *patterns: str, begin=None) -> App:
     for pattern in patterns:
         app.on(pattern)(lambda message, ctx: handled.append((message.session, message.seq)))
     return app
-
-
-async def until(condition: Callable[[], object]) -> None:
-    while not condition():  # noqa: ASYNC110
-        await asyncio.sleep(0.01)
 
 
 @pytest.fixture

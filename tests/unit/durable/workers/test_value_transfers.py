@@ -7,6 +7,7 @@ from zlib import crc32
 
 import pytest
 
+from handling import until
 from in_process_system import PARTITIONS, in_system
 from trilogue import App, Context, exposed
 from trilogue.actors.protocol.limits import tuned
@@ -95,11 +96,6 @@ def patch(monkeypatch):
 @pytest.fixture
 def third_piece(monkeypatch):
     return Gate(monkeypatch, "_append", lambda number: number == 4)
-
-
-async def until(condition):
-    while not condition():  # noqa: ASYNC110
-        await asyncio.sleep(0.01)
 
 
 @in_system

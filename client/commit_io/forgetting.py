@@ -1,23 +1,23 @@
 """Forgets or deletes a session, so that the next owner of its name inherits nothing. No worker is needed.
 
-- Each group's commit is first replaced by an empty, paused one, the *hold*. After the hold, no commit can build on the old
-  state. The hold also keeps workers from reading the session while its messages are deleted.
-- Before the hold replaces a commit, that commit's sends are stored. They are committed, so they must not be lost. If the commit
-  moves results to the results session, that message is also stored first. Otherwise a slow worker could store it after the
-  deletion.
+- Each group's commit is first replaced by an empty, paused one, the *barrier*. After the barrier, no commit can build on the
+  old state. The barrier also keeps workers from reading the session while its messages are deleted.
+- Before the barrier replaces a commit, that commit's sends are stored. They are committed, so they must not be lost. If the
+  commit moves results to the results session, that message is also stored first. Otherwise a slow worker could store it after
+  the deletion.
 - Messages, results, chunks and commits are *deleted* (``protocol.sequencing.mutations``), which makes the stores erase their
   bodies. The next chunks' numbers are taken first, so that a slow worker cannot add a chunk afterwards (``chunk_io``). The
   messages go after the results and the state, so a session that looks deleted has neither, even after a crash.
-- A last commit ends the hold. Its state is empty, and its cursor is the session's last deleted seq. Commit numbers do not
+- A last commit ends the barrier. Its state is empty, and its cursor is the session's last deleted seq. Commit numbers do not
   restart. The handler's sender id is derived from a commit number, so no sender id is reused.
-- If anything else commits between the hold and the last commit, a new group appears, or the partitions are divided, the
+- If anything else commits between the barrier and the last commit, a new group appears, or the partitions are divided, the
   forgetting is repeated.
 - A member's grants and read positions have no handlers, but caches, which notice only new messages. So messages first remove
   all entries, and the session is deleted only at a seq at which it has none. A cache that is behind that seq begins again.
 - The grants of the session end before its messages are deleted, but after its committed sends, which may be grants.
-- A refused removal changes nothing: the holds that it has written are taken back.
-- `delete` finds no state, so it deletes only messages. It needs the holds all the same, because a worker may be about to commit
-  a state from those messages. Only a forgetting deletes all commits, by which a restore recognizes it.
+- A refused removal changes nothing: the barriers that it has written are taken back.
+- `delete` finds no state, so it deletes only messages. It needs the barriers all the same, because a worker may be about to
+  commit a state from those messages. Only a forgetting deletes all commits, by which a restore recognizes it.
 
 Forgetting and deleting are refused if the session's work would continue, or would stay half done:
 
@@ -245,11 +245,11 @@ class _Removal:
         self._session = session
         self._verb: Final = verb
         self._groups: list[str] = []  # Those that a deletion concerns.
-        self._replaced: dict[str, bytes | None] = {}  # By group: the commit before the first hold.
+        self._replaced: dict[str, bytes | None] = {}  # By group: the commit before the first barrier.
         self.access = access_to(parts, session)
 
     async def begin_deletion(self, if_head: int) -> None:
-        """Check the deletion, and hold the groups that handle the session, or have handled it."""
+        """Check the deletion, and write a barrier for the groups that handle the session, or have handled it."""
         session = self._session
         access = self.access = access_to(self._parts, session)
         if not (head := (await access.heads([session]))[session]):
@@ -263,17 +263,17 @@ class _Removal:
             if commits[access.names_of(group).commits(session)] or is_handled(session, body)
         ]
         if if_head in (ANY, head):
-            await self._hold_all(self._groups)
+            await self._write_barriers(self._groups)
 
     async def end_deletion(self, upto: int) -> None:
-        """End each hold, also that of an interrupted call. `upto` is the session's last deleted seq."""
+        """End each barrier, also that of an interrupted call. `upto` is the session's last deleted seq."""
         access = self.access = access_to(self._parts, self._session)
 
         async def end(newest: NumberedCommit) -> HandlerCommit | None:
-            return HandlerCommit(upto) if _is_hold(newest.commit) and newest.commit.cursor <= upto else None
+            return HandlerCommit(upto) if _is_barrier(newest.commit) and newest.commit.cursor <= upto else None
 
         for group in self._groups:
-            if _is_hold((await amend_commit(access, access.names_of(group), self._session, end)).commit):
+            if _is_barrier((await amend_commit(access, access.names_of(group), self._session, end)).commit):
                 await self._take_back(group)
 
     async def forget(self) -> int:
@@ -295,23 +295,23 @@ class _Removal:
                 return await self._delete(session, await access.parts.positions.clear(session.removeprefix(POSITIONS)))
         groups = await access.groups()
         names = {group: access.names_of(group) for group in groups}
-        holds = await self._hold_all([group for group, exists in groups.items() if exists])
+        barriers = await self._write_barriers([group for group, exists in groups.items() if exists])
         self._replaced.clear()  # Their chunks are deleted next.
         for group, one in names.items():
-            growing = [states_of(one, session, kind) for kind in LogKind] if group in holds else []
+            growing = [states_of(one, session, kind) for kind in LogKind] if group in barriers else []
             for name in _beside_commits(one, session):
                 await self._delete_chunks(name, may_grow=name in growing)
-            if group in holds and (last := holds[group].number - 1):
+            if group in barriers and (last := barriers[group].number - 1):
                 await access.delete(one.commits(session), IMPOSSIBLE_HEAD, last)
         await access.parts.grants.end(session)
         upto = (await access.parts.mutations.delete_as_forgotten(session)).properties.after
         for group, one in names.items():
-            await self._delete(one.commits(session), holds[group].number if group in holds else ANY)
+            await self._delete(one.commits(session), barriers[group].number if group in barriers else ANY)
             heads = await access.heads(kept_sessions(one, session))  # These follow the commits, which a slow worker checks.
             for kept in filter(heads.get, heads):
                 await self._delete(kept)
-        for group, hold in holds.items():
-            await amend_commit(access, names[group], session, partial(_end_hold, group, hold, upto))
+        for group, barrier in barriers.items():
+            await amend_commit(access, names[group], session, partial(_end_barrier, group, barrier, upto))
         await self._delete_values()
         if await access.groups() != groups:
             raise Unavailable("an app was started or removed concurrently")
@@ -329,25 +329,25 @@ class _Removal:
             await grants.change(member, dict.fromkeys(table.levels))
         return table.upto
 
-    async def _hold_all(self, groups: list[str]) -> dict[str, Amendment]:
-        """Write a hold for each group, or raise `UsageError`."""
+    async def _write_barriers(self, groups: list[str]) -> dict[str, Amendment]:
+        """Write a barrier for each group, or raise `UsageError`."""
         access = self.access
-        for group in groups[1:]:  # A hold checks its own group.
+        for group in groups[1:]:  # A barrier checks its own group.
             await removable_commit(access, access.names_of(group), self._session, self._verb)
         try:
-            return {group: await retry_until(access.links.deadline(), partial(self._hold, group)) for group in groups}
+            return {group: await retry_until(access.links.deadline(), partial(self._write_barrier, group)) for group in groups}
         except UsageError:
             for group in groups:
                 await self._take_back(group)
             raise
 
     async def _take_back(self, group: str) -> None:
-        """Store the commit again that the group's hold has replaced."""
+        """Store the commit again that the group's barrier has replaced."""
         if group not in self._replaced:
             return
         access, names = self.access, self.access.names_of(group)
         number, commit = await access.newest_commit(names, self._session)
-        if not _is_hold(commit):
+        if not _is_barrier(commit):
             return
         if (body := self._replaced[group]) is None:
             await access.history.trim(names.commits(self._session), number + 1)
@@ -355,11 +355,11 @@ class _Removal:
             raise Unavailable(f"{group} changed the session concurrently")
         await access.wake(names, self._session)
 
-    async def _hold(self, group: str) -> Amendment:
+    async def _write_barrier(self, group: str) -> Amendment:
         access, session = self.access, self._session
         names = access.names_of(group)
         _, body = newest = await removable_commit(access, names, session, self._verb)
-        if group not in self._replaced or not (body and _is_hold(commit_of(body))):  # A lost response may hide a hold.
+        if group not in self._replaced or not (body and _is_barrier(commit_of(body))):  # A lost response may hide a barrier.
             self._replaced[group] = body
 
         async def change(newest: NumberedCommit) -> HandlerCommit:
@@ -371,10 +371,10 @@ class _Removal:
             reason = f"it is being {self._verb}: if that was interrupted, repeat the command"
             return HandlerCommit(head, parked=Parked(reason, wall_us(), head, is_paused=True, cause=ParkCause.FORGETTING))
 
-        hold = await amend_commit(access, names, session, change, newest=newest)  # Its wake-up cancels a running call.
-        # List the session as parked, so that the group's status shows the hold if the removal is interrupted.
+        barrier = await amend_commit(access, names, session, change, newest=newest)  # Its wake-up cancels a running call.
+        # List the session as parked, so that the group's status shows the barrier if the removal is interrupted.
         await access.note(names.parked, session.encode())
-        return hold
+        return barrier
 
     async def _delete_chunks(self, states: str, *, may_grow: bool) -> None:
         access = self.access
@@ -398,11 +398,11 @@ class _Removal:
         return result.properties.after
 
 
-def _is_hold(commit: HandlerCommit) -> bool:
+def _is_barrier(commit: HandlerCommit) -> bool:
     return commit.parked is not None and commit.parked.cause == ParkCause.FORGETTING
 
 
-async def _end_hold(group: str, hold: Amendment, upto: int, newest: NumberedCommit) -> HandlerCommit:
-    if newest.number != hold.number:
+async def _end_barrier(group: str, barrier: Amendment, upto: int, newest: NumberedCommit) -> HandlerCommit:
+    if newest.number != barrier.number:
         raise Unavailable(f"{group} changed the session concurrently")
-    return HandlerCommit(upto, late=hold.commit.late)
+    return HandlerCommit(upto, late=barrier.commit.late)

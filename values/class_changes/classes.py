@@ -22,6 +22,7 @@ logger = logging.getLogger(__name__)
 
 NAMES_CACHED_MAX: Final = 65_536  # A caller can invent any number of former modules for a class.
 _STORED_AS: Final = {
+    "trilogue.client.commit_io.amending:CommitConflict": "trilogue.client.commits.amending:CommitConflict",
     "trilogue.durable.handlers.event:Event": "trilogue.client.handlers.calls:Event",
     "trilogue.durable.handlers.event:EventWithHeaders": "trilogue.client.handlers.calls:EventWithHeaders",
     "trilogue.durable.retries:RetryPolicy": "trilogue.client.handlers.retries:RetryPolicy",

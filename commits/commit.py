@@ -53,7 +53,7 @@ from trilogue.actors.protocol.format.stored_kinds import StoredKind
 from trilogue.actors.protocol.ids import RESERVED, partition_of, plain_text, sender_id_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
-from trilogue.commits.calls.schedules import PastRuns, with_run
+from trilogue.commits.calls.schedule_rules import PastRuns, with_run
 from trilogue.commits.long_calls import CallSignal, Suspension, Taken, failing_steps_of, remaining
 from trilogue.commits.origins import Moved, with_skipped, with_timer
 from trilogue.commits.timers import TimerIndex, Timers, UnreadTimers, first_of, without

@@ -25,7 +25,8 @@ from trilogue.client.commit_io.resuming import check_not_parked, find_continuati
 from trilogue.client.parts import ClientParts
 from trilogue.commits.calls.call_messages import SCHEDULE, SEND, UNSCHEDULE, CallMessage, OutgoingSignal, unpack_call
 from trilogue.commits.calls.continuations import Choice
-from trilogue.commits.calls.schedules import has_run, is_same_schedule, replacing_error, schedule_of
+from trilogue.commits.calls.schedule_rules import has_run, is_same_schedule, replacing_error
+from trilogue.commits.calls.schedules import schedule_of
 from trilogue.commits.commit import KEPT_MESSAGE, GroupSessionNames, HandlerCommit
 from trilogue.commits.timers import UnreadTimers
 

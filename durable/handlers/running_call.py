@@ -22,7 +22,7 @@ from trilogue.client.calls.one_way import HandleRequests
 from trilogue.client.calls.unfinished import Expressions
 from trilogue.commits.calls.call_messages import Arguments, CallMessage, Party, StoredEvent
 from trilogue.commits.calls.continuations import Continuation
-from trilogue.commits.calls.schedules import PastRuns
+from trilogue.commits.calls.schedule_rules import PastRuns
 from trilogue.commits.commit import Parked
 from trilogue.durable.handlers.emitting import Emitter
 from trilogue.durable.handlers.event import Event

@@ -35,18 +35,8 @@ from trilogue.commits.calls.call_messages import (
     setting_of_timer,
     unpack_call,
 )
-from trilogue.commits.calls.schedules import (
-    TIMES_FIELDS,
-    UNSET,
-    PastRuns,
-    SameArguments,
-    Schedule,
-    check_schedule_name,
-    has_run,
-    is_same_schedule,
-    replacing_error,
-    schedule_of,
-)
+from trilogue.commits.calls.schedule_rules import PastRuns, SameArguments, has_run, is_same_schedule, replacing_error
+from trilogue.commits.calls.schedules import TIMES_FIELDS, UNSET, Schedule, check_schedule_name, schedule_of
 from trilogue.durable.handlers.timer_table import VARIANT, TimerTable
 
 

@@ -38,7 +38,7 @@ from trilogue.client.commit_io.value_review import ValueReview, classes_with_val
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.commits.calls.call_messages import StoredEvent
 from trilogue.commits.calls.continuations import Choice
-from trilogue.commits.calls.schedules import with_run
+from trilogue.commits.calls.schedule_rules import with_run
 from trilogue.commits.chunked_log import MISSING_JOURNAL, with_journal
 from trilogue.commits.commit import NO_LOGS, REMOVED, SIGNALLED, GroupSessionNames, HandlerCommit, ParkCause, Parked, pack
 from trilogue.commits.commit_codec import commit_of

@@ -2,12 +2,14 @@
 
 import pytest
 
+from trilogue.client.commit_io.amending import CommitConflict
 from trilogue.cluster import DeadLetter, Event, RebuildReport, RetryPolicy
 from trilogue.durable.catalogue.entries import NotInCatalogue
 from trilogue.durable.handlers.event import EventWithHeaders
 from trilogue.values.class_changes.classes import class_named, name_of
 
 STORED = {
+    "trilogue.client.commits.amending:CommitConflict": CommitConflict,
     "trilogue.client.handlers.calls:Event": Event,
     "trilogue.client.handlers.calls:EventWithHeaders": EventWithHeaders,
     "trilogue.client.handlers.retries:RetryPolicy": RetryPolicy,

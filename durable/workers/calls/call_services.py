@@ -18,7 +18,7 @@ from trilogue.client.calls.unfinished import Expressions
 from trilogue.client.direct.value_store import ValueStore
 from trilogue.commits.calls.call_messages import OutgoingCall
 from trilogue.commits.calls.large_values import ValueRef
-from trilogue.commits.calls.schedules import PastRuns
+from trilogue.commits.calls.schedule_rules import PastRuns
 from trilogue.durable.call_machine import RUNNING, CallPhase
 from trilogue.durable.handlers.context import Context
 from trilogue.durable.handlers.emitting import Emitter

@@ -9,7 +9,6 @@ from zlib import crc32
 from trilogue.actors.protocol.errors import CallFailed, TerminalError
 from trilogue.actors.protocol.format.handler_sessions import Results
 from trilogue.actors.protocol.format.headers import Content, unpack_headers
-from trilogue.actors.protocol.format.records import messages_of
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
@@ -42,7 +41,7 @@ from trilogue.durable.workers.rules.effects import (
 )
 from trilogue.durable.workers.rules.endings import InheritedWork, RefusalRates, RunningContinuation, inheriting, outcome_of_lost
 from trilogue.durable.workers.rules.next_commits import inherited, reporting
-from trilogue.durable.workers.rules.pending_events import failed_event, next_message, policy_of, runs_after
+from trilogue.durable.workers.rules.pending_events import failed_event, messages_of, next_message, policy_of, runs_after
 from trilogue.durable.workers.rules.phases import Phase
 
 UNDO_ATTEMPTS_MIN: Final = 10

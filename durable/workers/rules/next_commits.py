@@ -22,7 +22,7 @@ from trilogue.actors.protocol.format.call_standing import waits_of_suspension
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.commits.calls.call_messages import cause_of_timer
-from trilogue.commits.calls.schedules import with_run
+from trilogue.commits.calls.schedule_rules import with_run
 from trilogue.commits.commit import (
     NO_LOGS,
     Claim,

@@ -7,7 +7,7 @@ import pytest
 
 from trilogue import App, Context
 from trilogue.client import UsageError
-from trilogue.commits.calls import schedules
+from trilogue.commits.calls import schedule_rules
 from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.real_clock
@@ -110,7 +110,7 @@ def test_a_named_schedule_with_another_time_or_other_arguments_runs(system, ann)
 
 
 def test_a_past_schedule_whose_run_may_be_forgotten_is_refused(system, ann):
-    for k in range(schedules.RUNS_MAX - 2):  # These are the newest, so they leave room for two others.
+    for k in range(schedule_rules.RUNS_MAX - 2):  # These are the newest, so they leave room for two others.
         ann.pay.schedule(at=NOW - DAY, name=f"other {k}")("other")
     system.settle()
     paid.clear()

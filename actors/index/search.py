@@ -1,112 +1,128 @@
-"""Searches a partition's index: for sessions by name, and for a session's messages by time. Rules:
+"""Searches a partition's index: for sessions by name, and for their messages by time or by sender."""
 
-1. A listing reads only the ranges of names that can match. It stops when its work budget is used up, even if it has found
-   nothing. It then reports the name at which to continue.
-2. A session is listed if it exists (rule 1 of ``protocol.sequencing.mutations``), even if all of its messages are trimmed.
-3. The index holds the time of a session's last message, so a listing rarely reads the journal. To find a message by its time, a
-   binary search is used. This works because log time never decreases. Each step of the search reads one record.
-4. The records of trimmed messages are read only on request. Compaction may have moved such a record within its frame, so the
-   whole frame may have to be decoded to find it. Folded records are gone, but the trimmed run after them stays (``folds``).
-"""
+from collections.abc import Iterator
+from heapq import merge
+from itertools import groupby, islice
+from typing import Any
 
-from collections.abc import Iterable
-from typing import Any, Final
-
-import msgpack
-
-from trilogue.actors.index.disk_index import DiskIndexDamaged
-from trilogue.actors.index.entries import RecordLocation
-from trilogue.actors.index.partition import MayContinue, PartitionIndex, ReadRecord
-from trilogue.actors.protocol.format.records import FIRST_SEQ, RUN_FIELDS, SESSION, STORED_AT_US
-from trilogue.actors.protocol.name_filter import NameFilter, just_after
-
-HEAD_BYTES: Final = 1024
-"""Enough bytes for the leading items of a packed run: the session's name, the sender_id and four numbers."""
+from trilogue.actors.index.entries import ReadRecord
+from trilogue.actors.index.folds import read_fold
+from trilogue.actors.index.partition import MayContinue, PartitionIndex
+from trilogue.actors.index.rows import DiskIndexDamaged
+from trilogue.actors.protocol.format.folds import FoldedNumbers
+from trilogue.actors.protocol.ids import sender_of
+from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES, NameFilter, just_after
+from trilogue.wire import Among, Fact
 
 
-def list_sessions(
-    index: PartitionIndex, wanted: NameFilter, start: str, count: int, may_continue: MayContinue, read: ReadRecord
-) -> list[Any]:
-    """Build the NAMES response: up to `count` selected sessions from the name `start` on, and where to continue."""
-    found: list[list[Any]] = []
-    is_selected = wanted.predicate()
-    examined = 0
-    for low, high in wanted.ranges(start):
-        if examined and not may_continue(examined):
-            return [found, low]
-        for name, segments in index.names_between(low, high):
-            if is_selected(name) and (entry := _describe(index, name, segments, read)) is not None:
-                found.append(entry)
-            examined += 1
-            if len(found) >= count or not may_continue(examined):
-                return [found, just_after(name)]
-        examined += 1
-    return [found, None]
+def list_names(
+    index: PartitionIndex, among: Among, wanted: NameFilter | None, start: str, count: int, may_continue: MayContinue
+) -> tuple[list[str], list[Any], str | None]:
+    """Build the NAMES response. It reads only the ranges of names that `wanted` can select, and no record.
 
-
-def _describe(index: PartitionIndex, session: str, segments: list[int], read: ReadRecord) -> list[Any] | None:
-    """Return [session, first_seq, last_seq, the last message's time or None], or None if the session does not exist."""
-    part = index.newest_part(session, segments)
-    first_seq = index.first_available(session)
-    if part is None:
-        raise DiskIndexDamaged(f"session {session!r} has a name in the index, but no entries")
-    if first_seq > part.last_seq:
-        return [session, first_seq, part.last_seq, None] if index.exists(session, part.last_seq) else None
-    if part.last_stored_at_us:
-        return [session, first_seq, part.last_seq, part.last_stored_at_us]
-    last = part.place(len(part) - 1)
-    if not last.messages:
-        last = next(index.run_locator(session)(part.last_seq))
-    return [session, first_seq, part.last_seq, _stored_at_us(session, last, read) or None]
-
-
-def find_times(
-    index: PartitionIndex, sessions: Iterable[str], time_us: int, with_gone: bool, may_continue: MayContinue, read: ReadRecord
-) -> list[list[int]]:
-    """Build the TIMES response: for each session, [first available seq, first seq stored since `time_us`, last seq].
-
-    The second seq is an available one, unless `with_gone` is set. The first session is always included.
-    The response ends early once `may_continue` returns False.
+    It ends once `may_continue` refuses the number of examined names, even if it has found nothing.
     """
-    found: list[list[int]] = []
-    for session in sessions:
-        if found and not may_continue(len(found)):
-            break
-        part = index.newest_part(session)
-        first_seq = index.first_available(session)
-        last_seq = part.last_seq if part is not None else 0
-        seq = _first_since(index, session, first_seq, last_seq + 1, time_us, read)
-        if with_gone and seq == first_seq > 1:
-            seq = min(seq, _first_since(index, session, max(1, index.folded_before(session)), seq, time_us, read))
-        found.append([first_seq, seq, last_seq])
-    return found
+    if among in (Among.KNOWN, Among.WITH_PROPERTIES):
+        # A session that was created without messages may have no entries.
+        others = index.names_between(start, ABOVE_ALL_NAMES) if among is Among.KNOWN else ()
+        listed = merge(index.names_with_properties(start, count + 1), (name for name, _ in others))
+        names = [*islice((name for name, _ in groupby(listed)), count + 1)]
+        return names[:count], [], names[count] if len(names) > count else None
+    names, extents, examined = [], list[Any](), 0
+    is_selected = wanted.predicate() if wanted else bool
+    for low, high in wanted.ranges(start) if wanted else [(start, ABOVE_ALL_NAMES)]:
+        if examined and not may_continue(examined):
+            return names, extents, low
+        for name, segments in index.names_between(low, high):
+            if is_selected(name):
+                first_seq, last_seq, _ = extent = _extent_of(index, name, segments)
+                if last_seq if among is Among.WITH_MESSAGES else first_seq <= last_seq or index.exists(name, last_seq):
+                    names.append(name)
+                    extents.append(extent)
+            examined += 1
+            if len(names) >= count or not may_continue(examined):
+                return names, extents, just_after(name)
+        examined += 1
+    return names, extents, None
 
 
-def _first_since(index: PartitionIndex, session: str, low: int, high: int, time_us: int, read: ReadRecord) -> int:
+def _extent_of(index: PartitionIndex, session: str, segments: list[int]) -> tuple[int, int, int | None]:
+    if (part := index.newest_part(session, segments)) is None:
+        raise DiskIndexDamaged(f"session {session!r} has a name in the index, but no entries")
+    first_seq, last = index.first_available(session), part.place(-1)
+    if first_seq > (last_seq := last.first_seq + last.messages - 1):
+        return first_seq, last_seq, None
+    if not last.messages:
+        last = next(index.locations_from(session, last_seq))
+    return first_seq, last_seq, last.stored_at_us or None
+
+
+def fact_of(index: PartitionIndex, session: str, fact: Fact, point: int, upto: int) -> int:
+    """Return a fact about a session in a log that is committed up to the frame `upto`."""
+    match fact:
+        case Fact.FIRST:
+            return index.first_available(session)
+        case Fact.LAST:
+            return index.last_seq(session)
+        case Fact.DELETED_UPTO:
+            return index.deleted_upto(session)
+        case Fact.LAST_AT_FRAME:
+            return index.head_at(session, max(0, min(point, upto)))
+    first_seq = index.first_available(session)
+    seq = _first_since(index, session, first_seq, index.last_seq(session) + 1, point)
+    if fact is Fact.ANY_SINCE and seq == first_seq > 1:  # Folded records are gone, but the trimmed run after them stays.
+        return min(seq, _first_since(index, session, max(1, index.folded_before(session)), seq, point))
+    return seq
+
+
+def _first_since(index: PartitionIndex, session: str, low: int, high: int, time_us: int) -> int:
     """Return the first seq in [`low`, `high`) that was stored at or after `time_us`, or `high` if there is none."""
     if not time_us and low < high:
         return low
-    runs_from = index.run_locator(session)
-    while low < high:
+    while low < high:  # Log time never decreases.
         middle = (low + high) // 2
         # If all stores have lost a run, its time reads as 0, which would mislead the search. Use the next run's time instead.
-        timed = ((one, _stored_at_us(session, one, read)) for one in runs_from(middle))
-        location, stored_at_us = next(((one, at_us) for one, at_us in timed if at_us), (None, 0))
+        location = next((one for one in index.locations_from(session, middle) if one.stored_at_us), None)
         if location is None:
             high = middle
-        elif stored_at_us >= time_us:
+        elif location.stored_at_us >= time_us:
             high = max(low, min(middle, location.first_seq))
         else:
             low = location.first_seq + location.messages
     return low
 
 
-def _stored_at_us(session: str, location: RecordLocation, read: ReadRecord) -> int:
-    """Return the time at which a run was stored, without decoding its bodies."""
-    unpacker = msgpack.Unpacker(max_buffer_size=HEAD_BYTES)
-    unpacker.feed(read(session, location)[:HEAD_BYTES])
-    items = unpacker.read_array_header()
-    head = [unpacker.unpack() for _ in range(STORED_AT_US + 1)] if items >= RUN_FIELDS else []
-    if not head or (head[SESSION], head[FIRST_SEQ]) != (session, location.first_seq):
-        raise DiskIndexDamaged(f"another record is where seq {location.first_seq} of session {session!r} should be")
-    return int(head[STORED_AT_US])
+def sent_by(
+    index: PartitionIndex, session: str, sender: str, after: int, may_continue: MayContinue, read: ReadRecord
+) -> list[Any]:
+    """Build the SENT_BY response: the sender's next seqs that are neither erased nor deleted, and the next `after` or None."""
+    after = max(after, index.deleted_upto(session))
+    own: list[int] = []
+    most = index.limits.sent_by_messages_max
+    is_cut = False
+    for sender_id, seqs in _runs_from(index, session, after + 1, read):
+        if seqs.stop <= after + 1:
+            continue
+        if sender_of(sender_id) == sender:
+            seqs = range(max(seqs.start, after + 1), seqs.stop)[: most - len(own)]
+            own += seqs
+        after = seqs[-1]
+        if is_cut := len(own) == most or not may_continue(0):
+            break
+    left = [seq for seq in own if (edit := index.edit_in_force(session, seq)) is None or not edit.erases]
+    return [left, after if is_cut else None]
+
+
+def _runs_from(index: PartitionIndex, session: str, seq: int, read: ReadRecord) -> Iterator[tuple[str, range]]:
+    """Yield the sender id and the seqs of each run, from that with `seq` or an earlier one."""
+    folds = []
+    entry = index.folds.newest(session)
+    while entry is not None and entry.before > seq:
+        folds.append(entry)
+        entry = index.folds.newest(session, (entry.after_frame, 0))
+    for entry in reversed(folds):
+        fold = read_fold(session, entry, read)
+        yield from FoldedNumbers.of(fold).runs(fold)
+        seq = fold.before
+    for location in index.locations_from(session, seq):
+        yield location.sender_id, range(location.first_seq, location.first_seq + location.messages)

@@ -18,7 +18,6 @@ from trilogue.actors.protocol.format.handler_sessions import (
     is_handled,
     name_in_partition,
 )
-from trilogue.actors.protocol.format.records import run_of
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.session.open_partition import OpenPartition
@@ -72,10 +71,10 @@ class ClassNames:
 
     async def is_handled(self, session: str) -> bool:
         """Return whether any app handles the session. Raises `Unavailable` or `Refused`."""
-        log, above = self._partition.log, CHECKPOINTS
-        while above.startswith(CHECKPOINTS):
-            found, above = await log.ask(wire.Sessions(above))
-            for name, *_ in found:
+        start: str | None = CHECKPOINTS
+        while start and start.startswith(CHECKPOINTS):
+            names, _, start = await self._partition.log.ask(wire.Names(wire.Among.WITH_MESSAGES, start))
+            for name in names:
                 if name.startswith(CHECKPOINTS) and is_handled(session, (await self._newest(name))[1]):
                     return True
         return False
@@ -88,7 +87,6 @@ class ClassNames:
             if not isinstance(page, int):  # Otherwise a newer message may just have replaced it.
                 if not page:
                     raise Unavailable(f"a store did not return message {head} of session {session!r}")
-                run = run_of(page[0])
-                return head, run.bodies[head - run.first_seq]
+                return head, page.bodies[0]
             seen = head
         return head, b""

@@ -17,7 +17,7 @@ from trilogue.actors.protocol.delivery.fan_out import SHORT_PAGE_MESSAGES_MAX
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.grant_index import GrantIndex
 from trilogue.actors.protocol.format.grants import GRANTS, SENDER, changes_in, ending_body
-from trilogue.actors.protocol.format.records import BODIES, FIRST_SEQ, SESSION, Run
+from trilogue.actors.protocol.format.records import BODIES, SESSION, Run
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RELAYED, sender_id_of
 from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation, MutationOutcome, MutationResult, number_of
 from trilogue.actors.session.open_partition import OpenPartition
@@ -76,13 +76,13 @@ class GrantHolders:
     async def _read_all(self) -> None:
         log = self._partition.log
         while self._read_upto is not None:
-            listed, above = await log.ask(wire.Sessions(self._read_upto))
-            listed = [bounds for bounds in listed if bounds[0].startswith(GRANTS)]
+            names, extents, start = await log.ask(wire.Names(wire.Among.WITH_MESSAGES, self._read_upto))
+            listed = [(name, *extent[:2]) for name, extent in zip(names, extents, strict=True) if name.startswith(GRANTS)]
             for at in range(0, len(listed), MEMBERS_AT_ONCE_MAX):
                 some = listed[at : at + MEMBERS_AT_ONCE_MAX]
                 for messages in await asyncio.gather(*(self._read(*bounds) for bounds in some)):
                     self._take(*messages, may_remove=False)
-            self._read_upto = above if above.startswith(GRANTS) else None
+            self._read_upto = start if start and start.startswith(GRANTS) else None
 
     async def _read(self, holder: str, first_seq: int, last_seq: int) -> tuple[str, list[bytes]]:
         """A trim meanwhile loses nothing: it follows a snapshot, which is either read here or committed later."""
@@ -95,8 +95,8 @@ class GrantHolders:
             elif not page:
                 raise Unavailable(f"a store did not return message {after + 1} of session {holder!r}")
             else:
-                bodies += (body for run in page for body in run[BODIES])
-                after = page[-1][FIRST_SEQ] + len(page[-1][BODIES]) - 1
+                bodies += page.bodies
+                after = page.last_seq
         return holder, bodies
 
     def _take(self, holder: str, bodies: Iterable[bytes], *, may_remove: bool) -> None:

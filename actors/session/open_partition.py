@@ -21,9 +21,10 @@ from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.net.server import Server
 from trilogue.actors.protocol.delivery.feeds import Feeds
 from trilogue.actors.protocol.errors import Unavailable, UsageError
+from trilogue.actors.protocol.format.blocks import reader_runs_of
 from trilogue.actors.protocol.format.handler_sessions import move_state_name
 from trilogue.actors.protocol.format.move_states import NO_MOVE, MoveStage, MoveState
-from trilogue.actors.protocol.format.records import ClockJumps, Numbered, Run, Unnumbered, part_of, run_of, unpack_record
+from trilogue.actors.protocol.format.records import ClockJumps, Numbered, Run, Unnumbered, unpack_record
 from trilogue.actors.protocol.format.setbacks import Setbacks
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.layout import Layout, partition_number
@@ -41,7 +42,7 @@ from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.session.frame_cutter import FrameCutter
 from trilogue.actors.session.log_time import LogTime
 from trilogue.actors.session.lookups import Lookups, time_at_end
-from trilogue.actors.session.page_reads import Page, PageReads
+from trilogue.actors.session.page_reads import PageReads
 from trilogue.actors.session.router import NotHere
 
 SINGLE_LOADS_MAX: Final = 128
@@ -63,8 +64,8 @@ async def read_log_end(log: ReplicatedLog, layout: Layout, upto: int, waits: Cal
     last_us, jumps, seq = await time_at_end(log, upto, waits, session)
 
     async def read_move() -> MoveState:
-        match await log.ask(wire.Runs(session, seq - 1, 1), upto):
-            case [run] if body := run_of(run).bodies[-1]:
+        match await log.ask(wire.Pages([wire.PageRange(session, seq - 1, 1)]), upto):
+            case [wire.ReaderBatch(bodies=[body])] if body:
                 return MoveState.of(msgpack.unpackb(body))
         return NO_MOVE  # All stores have lost the frame.
 
@@ -121,7 +122,7 @@ class OpenPartition:
         """Act on a new state of a move."""
         self.move = move
         self._move_refusal = move.refusal
-        self.sequencer.is_clock_held = move.stage == MoveStage.RECEIVING
+        self.sequencer.queue.is_clock_held = move.stage == MoveStage.RECEIVING
         self.set_back(self.setbacks)
 
     def closed_to(self, connection: Connection) -> str:
@@ -194,7 +195,7 @@ class OpenPartition:
     @property
     def last_frame_with_records(self) -> int:
         """The last committed frame that may have records. Any committed frames after it are empty."""
-        return min(self.log.committed, self.sequencer.last_cut)
+        return min(self.log.committed, self.sequencer.queue.last_cut)
 
     async def load[T](self, sessions: list[str], then: Callable[[list[int]], T]) -> T:
         """Call `then` with each session's last readable seq, and return its result. Raises `Unavailable` if no store responds.
@@ -228,9 +229,9 @@ class OpenPartition:
         """Return each session's last readable seq. Raises `Unavailable` if no store responds."""
         return await self.load(sessions, lambda heads: heads)
 
-    def page(self, session: str, after: int, limit: int, size_bytes: int) -> Awaitable[Page]:
-        """Read the runs after seq `after` from a store, as arrays. Return the first available seq if they were trimmed."""
-        return self._pages.read(wire.Runs(session, after, limit, size_bytes))
+    def page(self, session: str, after: int, limit: int, size_bytes: int) -> Awaitable[wire.HistoryPage]:
+        """Read the messages after seq `after` from a store."""
+        return self._pages.read(wire.PageRange(session, after, limit, size_bytes))
 
     async def message(self, session: str, seq: int) -> Run | int:
         """Return a run with only this message, or the session's first available seq if the message was trimmed."""
@@ -239,7 +240,7 @@ class OpenPartition:
             return page
         if not page:
             raise Unavailable(f"a store did not return message {seq} of session {session!r}")
-        return part_of(run_of(page[0]), seq, 1)
+        return reader_runs_of(page)[0]
 
     async def newest_body(self, session: str) -> bytes:
         """Return the body of the session's newest message, which is empty if there is none."""
@@ -259,10 +260,7 @@ class OpenPartition:
         log = self.log
         try:
             async with asker.turn():
-                if len(wanted) > 1:
-                    pages = await log.ask(wire.Recalls(wanted))
-                else:
-                    pages = [await log.ask(wire.Recall(*wanted[0]))]
+                pages = await log.ask(wire.Recalls(wanted))
         except Unavailable, Refused:
             return []
         found = [[one for one in map(unpack_record, page) if not isinstance(one, Unnumbered)] for page in pages]

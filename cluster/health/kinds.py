@@ -1,16 +1,21 @@
-"""The kinds of problems, and the type of a problem. Pure. Rules:
+"""The kinds of problems, and the type of a problem. Pure. Every actor imports this module, so it needs no client.
 
-1. Whatever needs an operator's attention is a `HealthProblem` of a kind in `KINDS`. The commands, the console and the metric
-   `problems` show these, and decide nothing themselves.
-2. Each kind has an alert (``metrics.alerts``), and says which commands exit with 1 because of it.
-3. A new kind needs an entry here, a function that yields it (``problems``, ``groups`` or ``doctor``), a cause in
-   `tests/integration/test_problems.py`, and `make reference`. The names of kinds and alerts are public.
+Whatever needs an operator's attention is a `HealthProblem` of a kind in `KINDS`. The commands, the console and the metric
+`problems` show these, and decide nothing themselves. Each kind has an alert, and says which commands exit with 1 because of it.
+
+A new kind needs an entry here, a function that yields it (``problems``, ``groups`` or ``doctor``), a cause in
+`tests/integration/test_problems.py`, and `make reference`. The names of kinds and alerts are public.
 """
 
 from collections.abc import Iterable
-from typing import Final, Literal, NamedTuple
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from trilogue.cluster.status_types import ProblemStatus, Severity
+from trilogue.durable.management.statuses import CallStatus
+
+if TYPE_CHECKING:
+    from trilogue.durable.management.group_status import GroupStatus
+    from trilogue.durable.management.observations import FailingSession
 
 type Command = Literal["status", "handlers status", "doctor"]
 Label = Literal["", "actor", "partition", "group", "machine"]
@@ -23,8 +28,6 @@ BACKLOG_AGE_MINUTES_MAX: Final = 15
 
 
 class ProblemKind(NamedTuple):
-    """A kind of problem, and its alert."""
-
     name: str
     severity: Severity
     lasts: str  # How long the problem must last before its alert fires, in Prometheus's notation.
@@ -376,3 +379,14 @@ ROTATION_UNFINISHED: Final = _add(ProblemKind(
     topic="tokens",
 ))
 # fmt: on
+
+
+PERSISTENT_S: Final = 10
+
+
+def persistently_failing(group: GroupStatus) -> list[FailingSession]:
+    """Return the sessions that have been failing for `PERSISTENT_S`.
+
+    Health checks count only these, because a brief retry of a step is routine.
+    """
+    return [one for one in group.get("failing", ()) if one["status"] == CallStatus.FAILING and one["for_s"] >= PERSISTENT_S]

@@ -1,9 +1,10 @@
 """Starts and stops a system on the Ray that this process is connected to, and cleans up after a system that died.
 
-1. The settings, the data directory, the addresses and the Redis servers are checked before any actor is created.
-2. A system is alive if one of its actors responds. This check first waits briefly for restarting or exiting processes.
-3. A failed start stops the actors that it created. There is one exception: `up` leaves them running if `trilogue rescue` needs
-   them. Only processes that were started for the system are stopped, and data is never removed.
+The settings, the data directory, the addresses and the Redis servers are checked before any actor is created. A system is alive
+if one of its actors responds, after a brief wait for restarting or exiting processes.
+
+A failed start stops the actors that it created, unless `trilogue rescue` needs them after `up`. Only processes that were
+started for the system are stopped, and data is never removed.
 """
 
 import contextlib
@@ -33,12 +34,11 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.locks import DirectoryLock
 from trilogue.actors.runtime.platforms import check_platform
 from trilogue.actors.status import StoreStatus
-from trilogue.cluster import files
-from trilogue.cluster.config.hosts import check_node_addresses
-from trilogue.cluster.config.lasting_nodes import marked
+from trilogue.cluster import files, restoring
+from trilogue.cluster.autoscaling import marked, marked_for_start, scaling_of, warn_of_autoscaler
+from trilogue.cluster.config.addresses import check_host, check_node_addresses, choose_ports, listening
 from trilogue.cluster.config.partitions import partitions_for
 from trilogue.cluster.config.placement import RayNode, check_on, homes_for, own_directory, plan, spot_warning
-from trilogue.cluster.config.ports import check_host, choose_ports, listening
 from trilogue.cluster.config.settings import Settings, open_data, redis_credentials, split_listen
 from trilogue.cluster.control.register_keeper import SILENT
 from trilogue.cluster.directory_owners import owners_in
@@ -59,16 +59,12 @@ from trilogue.cluster.machines import (
 )
 from trilogue.cluster.on_ray.head import AUTO, alive, boot_mark, end_head, keep_logs, members, name_of, wait_for_actors
 from trilogue.cluster.ray_support.node_tasks import wait_until_installed
-from trilogue.cluster.restoring import first_start
-from trilogue.cluster.restoring.manifest import FOLDER
-from trilogue.cluster.restoring.unpacking import check_no_backup
+from trilogue.cluster.restoring import FOLDER, check_no_backup
 from trilogue.cluster.running.locate import LocatedSystem, first_responding_address, stop_workers, wait_for
-from trilogue.cluster.running.outside_stores import check_new_servers, former_directory, note_home, refuse_copy, retire
-from trilogue.cluster.running.setbacks import noting_copy, witness
-from trilogue.cluster.scaling.autoscaling import marked_for_start, scaling_of, warn_of_autoscaler
-from trilogue.cluster.settings_warnings import SettingsWarning, warn
+from trilogue.cluster.running.outside_stores import check_new_servers, former_directory, refuse_copy, retire
+from trilogue.cluster.starting import credentials_for, record_start, wait_for_partitions
 from trilogue.cluster.status_types import STILL_STARTING, RegisterStatus, SupervisorStatus
-from trilogue.cluster.terminal import Progress, one_line, run, shell_command_line, write_lines
+from trilogue.cluster.terminal import Progress, one_line, run, shell_command_line, warn, write_lines
 
 
 class NeedsRescue(LaunchError):
@@ -237,7 +233,6 @@ def _check_copy(settings: Settings) -> None:
 
 
 def _check_start(settings: Settings, record: ClusterRecord) -> None:
-    """Raise for the usual mistakes in the settings."""
     if settings.listen is not None:
         host, first = split_listen(settings.listen)
         check_host(host)
@@ -248,11 +243,11 @@ def _check_start(settings: Settings, record: ClusterRecord) -> None:
     if record.places is None:
         _check_disk(settings)
     if record.is_from_backup:
-        if not settings.expire_restored and (danger := first_start.retention_danger(record)):
+        if not settings.expire_restored and (danger := restoring.retention_danger(record)):
             raise InvalidSettings(danger)
-        first_start.check_directories(str(settings.data), record)
+        restoring.check_directories(str(settings.data), record)
         if (settings.data / FOLDER).exists() and any(map(record.server_of, store_names(record))):
-            first_start.check_servers(settings.data, record, redis_credentials())
+            restoring.check_servers(settings.data, record, redis_credentials())
         if (settings.data / FOLDER).exists():  # The first store stays on this machine.
             _check_disk(replace(settings, data=Path(own_directory(record, FOLDER, settings.data))))
 
@@ -385,22 +380,16 @@ def _desired(settings: Settings, run_files: tuple[str, ...], started_by: str) ->
     record, _ = open_data(settings)
     check_node_addresses((node.host for node in homes_for(record, nodes)), (node.host for node in nodes))
     record, token = open_data(settings, len(homes_for(record, nodes)))
-    on_servers = any(map(record.server_of, store_names(record)))
-    credentials = redis_credentials() if on_servers else NOBODY
+    credentials = credentials_for(record)
     with placing_restored_store(record, settings, credentials, nodes):
         hosts = plan(record, nodes, here, find_stores(record, settings.data, nodes))
         check_on(record, hosts, nodes)
         _warn_of_shared_fates(record, settings.data, hosts, nodes)
         warn_of_autoscaler(settings, record, hosts, nodes)
         host, first = listening(settings.listen, len({here.host, *hosts.values()}), here.host)
-        before = record.places.ports if record.places is not None else {}
-        record = noting_copy(record, settings.data).started_at(files.Places(hosts, before))
-        record = record._replace(places=files.Places(hosts, choose_ports(files.actor_names(record), host, first, before)))
         if record.tls:
-            on_all(others(record, nodes), check_tls, record)
-        files.write_record(settings.data, record)
-        witness(settings.data)
-        note_home(record, settings.data)
+            on_all(others(record._replace(places=files.Places(hosts, {})), nodes), check_tls, record)
+        record = record_start(settings, record, hosts, host, first)
         keep_on_all(others(record, nodes), settings.data, System(record, token))
     return Desired(record, str(settings.data), token, host, run_files, started_by, settings.allow_tmpfs, credentials)
 
@@ -408,11 +397,11 @@ def _desired(settings: Settings, run_files: tuple[str, ...], started_by: str) ->
 def _warn_of_shared_fates(record: ClusterRecord, data: Path, hosts: dict[str, str], nodes: list[RayNode]) -> None:
     """Warn if copies on different machines would still be lost together."""
     if warning := spot_warning(record, hosts, nodes):
-        warn(warning, SettingsWarning)
+        warn(warning)
     homes = [node for node in nodes if node.host in hosts.values()]
     if len(set(hosts.values())) > 1 and not record.urls and len(shared := sharing(data, homes)) > 1:
         advice = "for independent copies, give --data a directory on each machine's own disk"
-        warn(f"{', '.join(sorted(shared))} share {data}, so their copies are on one file system: {advice}", SettingsWarning)
+        warn(f"{', '.join(sorted(shared))} share {data}, so their copies are on one file system: {advice}")
 
 
 def _wait_for_places(handles: dict[str, Any], deadline: float, progress: Progress) -> dict[str, Any]:
@@ -458,31 +447,19 @@ def _report_unopened(stores: dict[str, Any]) -> list[str]:
 
 
 def _wait_for_partitions(desired: Desired, supervisor: Any, deadline: float, progress: Progress, unopened: list[str]) -> None:
-    """Wait until every partition accepts messages.
-
-    On timeout, raise a `LaunchError` that describes one waiting partition, and the first store waiting for Redis (`unopened`).
-    """
-    waiting = {0: "the Supervisor does not respond; see the logs"}
+    """On timeout, the `LaunchError` also names the first store that waits for Redis (`unopened`)."""
     silence_counts_s = time.monotonic() + DEFAULT_LIMITS.register_gone_ms / 1000
 
-    def poll() -> bool:
-        nonlocal waiting
-        results = call_actor(supervisor, "status")
-        if results is None:
-            return False
-        status: SupervisorStatus = results[0]
-        partitions, register = status["partitions"], status["register"]
-        waiting = {int(number): str(one["state"]) for number, one in partitions.items() if one["state"] != "open"}
-        progress(f"{len(partitions) - len(waiting)} of {len(partitions)} partitions are open")
+    def is_certain(register: RegisterStatus) -> bool:
         # The stores have just started, and the Supervisor may have counted their silence from its own start.
-        is_certain = SILENT not in register["gone"].values() or time.monotonic() >= silence_counts_s
-        if waiting and register["lost"] and is_certain:
-            raise _needs_rescue(desired.data, register)
-        return not waiting
+        return SILENT not in register["gone"].values() or time.monotonic() >= silence_counts_s
 
-    if not wait_for(poll, int(1000 * (deadline - time.monotonic()))):
-        number, state = next(iter(waiting.items()))
-        raise LaunchError("; ".join([f"partition {number} does not open: {state}", *unopened[:1]]))
+    def status() -> SupervisorStatus | None:
+        return results[0] if (results := call_actor(supervisor, "status")) else None
+
+    problem, lost = wait_for_partitions(status, deadline, DEFAULT_LIMITS.wait_look_ms / 1000, is_certain, progress)
+    if problem:
+        raise _needs_rescue(desired.data, lost) if lost else LaunchError("; ".join([problem, *unopened[:1]]))
 
 
 def _needs_rescue(data: str, register: RegisterStatus) -> NeedsRescue:

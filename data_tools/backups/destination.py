@@ -1,41 +1,130 @@
-"""Adds a state to a place, and removes what no kept state needs, without renames, appends or locks. Rules:
+"""Adds a snapshot to a place, and removes what no kept snapshot needs, without renames, appends or locks.
 
-1. A run first writes its *claim*, under a name that is higher than all that it sees. Only then does it read the newest
-   manifest.
-2. It adds pieces under its own name, and then its manifest. A run that is killed earlier has changed nothing that is in use.
-3. Then it lists the place. Unless a higher run has begun, it removes the files of all runs that its manifest does not list.
-   A run that begins after that listing builds on this manifest or on a later one (rule 1), so it needs none of those files.
-4. So concurrent runs leave the highest manifest whole. Where there is a lock, the second run is refused instead, and a run can
-   remove the files of interrupted runs and of expired states before it needs their space.
-5. Without a lock, an unfinished run leaves its pieces, and the next run uses those that have the right content. It takes only
-   those of runs above the newest manifest, because by rule 3 nobody is removing these.
-6. A run whose pieces do not fit continues without writing, so that its error can say how much space is missing.
+**Claims.** Run 7 first writes its *claim*, under a name that is higher than all that it sees. Only then does it read the newest
+manifest. It adds pieces under its own name, and then its manifest, so a kill before that changes nothing that is in use. Then
+it lists the place. Unless run 8 has begun, it removes the files of all runs that its manifest does not list. If run 8 begins
+later, it builds on manifest 7 or a later one, and needs none of those files. So concurrent runs leave the highest manifest
+whole.
+
+Where there is a lock, the second run is refused instead, and a run can remove leftovers and expired snapshots before it needs
+their space. Without a lock, the next run uses the intact pieces of an unfinished one. It takes only those of runs above the
+newest manifest, because nobody is removing these.
+
+**Expiry.** A snapshot serves every moment until the next one, so it is kept for `keep_s` from then on: with a period of a day,
+Monday's snapshot goes a day after Tuesday's was made. The newest one never expires, and a snapshot can also be *held* until a
+fixed time (``writing``). The period belongs to the place. A place without one keeps every snapshot, because any of them may be
+the last copy of something. A period of 0 applies to its own run only.
+
+The snapshots that share a piece are consecutive. The newest manifest lists the piece with the last of them, so a run reads no
+other manifest.
 """
 
 import contextlib
+import math
 import re
 import secrets
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
 from trilogue.actors.protocol.errors import Corrupt, DirectoryInUse, DirectoryUnusable, TrilogueError, WrongCluster
-from trilogue.cluster.files import PRIVATE_FILES, ClusterRecord, record_text
-from trilogue.cluster.restoring import manifest as names
-from trilogue.cluster.restoring.manifest import (
-    APPS,
-    RECORD,
-    TOKEN,
+from trilogue.cluster.files import APPS, PRIVATE_FILES, RECORD, TOKEN, ClusterRecord, record_text
+from trilogue.cluster.restoring import BUILT, backed_up_cluster
+from trilogue.cluster.terminal import size
+from trilogue.data_tools.backups import manifest as names
+from trilogue.data_tools.backups.manifest import (
+    FOREVER_S,
     BackupManifest,
     ChainEnd,
-    KeptState,
+    KeptSnapshot,
     Piece,
     checksum,
+    is_backup,
+    read_manifest,
     run_of,
 )
-from trilogue.cluster.restoring.places import BackupPlace, is_backup, read_file, read_manifest
-from trilogue.cluster.restoring.unpacking import BUILT, OF_A_REFUSED_START
-from trilogue.cluster.terminal import size
-from trilogue.data_tools.backups.history import files_of
+from trilogue.data_tools.backups.places import BackupPlace, read_file
+from trilogue.data_tools.backups.unpacking import OF_A_REFUSED_START
+
+SNAPSHOTS_MAX: Final = 2_500
+"""Every manifest lists the earlier snapshots. This bound allows a run every five minutes for a week."""
+
+
+def period_s(asked_s: int | None, previous: BackupManifest | None) -> int:
+    if asked_s is not None:
+        return asked_s
+    return previous.keep_s if previous is not None and previous.keep_s else FOREVER_S
+
+
+def as_earlier(path: str, manifest: BackupManifest, shared: Collection[str], held_until_ms: int = 0) -> list[KeptSnapshot]:
+    """Return all snapshots of a place whose newest manifest is `manifest`, once a snapshot with the pieces `shared` follows.
+
+    If the newest snapshot is held, the others are held for as long as they would have been kept.
+    """
+    earlier = list(manifest.earlier)
+    if held_until_ms:
+        ends = period_ends(earlier, manifest.keep_s, manifest.made_ms)
+        earlier = [one._replace(held_until_ms=max(one.held_until_ms, ends[one.manifest])) for one in earlier]
+    own = tuple(piece.path for piece in manifest.pieces if piece.path not in shared)
+    return [*earlier, KeptSnapshot(path, manifest.made_ms, held_until_ms, own)]
+
+
+def period_ends(snapshots: Sequence[KeptSnapshot], keep_s: int, newest_ms: int) -> dict[str, int]:
+    """Return when each snapshot's period ends, in Unix ms, by its manifest. A snapshot of `newest_ms` follows them."""
+    times = [*(snapshot.made_ms for snapshot in snapshots), newest_ms]
+    return {
+        snapshot.manifest: next_ms + 1000 * keep_s if keep_s else 0
+        for snapshot, next_ms in zip(snapshots, times[1:], strict=True)
+    }
+
+
+def unexpired(snapshots: Sequence[KeptSnapshot], keep_s: int, newest_ms: int, now_ms: int) -> list[KeptSnapshot]:
+    ends = period_ends(snapshots, keep_s, newest_ms)
+    return [snapshot for snapshot in snapshots if now_ms < max(ends[snapshot.manifest], snapshot.held_until_ms)]
+
+
+def _thinned(snapshots: Sequence[KeptSnapshot], now_ms: int, snapshots_max: int) -> list[KeptSnapshot]:
+    """Drop the snapshots that leave the smallest gaps, so that the rest still cover the whole period.
+
+    A snapshot stays if it is the first to cover the period, or is held for longer than the next one.
+    """
+    left = list(snapshots)
+
+    def gap_ms(index: int) -> float:
+        snapshot, following = left[index], left[index + 1]
+        if snapshot.held_until_ms > max(now_ms, following.held_until_ms):
+            return math.inf
+        if index == 0:
+            return math.inf if snapshot.made_ms < following.made_ms else 0
+        return following.made_ms - left[index - 1].made_ms
+
+    while len(left) > snapshots_max:
+        del left[min(range(len(left) - 1), key=gap_ms)]
+    return left
+
+
+def kept_snapshots(
+    snapshots: Sequence[KeptSnapshot], keep_s: int, now_ms: int, files: Collection[str], snapshots_max: int = SNAPSHOTS_MAX
+) -> tuple[KeptSnapshot, ...]:
+    """Return the snapshots that stay, with the pieces that they need. A snapshot whose manifest is not in `files` is gone."""
+    present = [snapshot for snapshot in snapshots if snapshot.manifest in files]
+    if keep_s < FOREVER_S:
+        present = _thinned(unexpired(present, keep_s, now_ms, now_ms), now_ms, snapshots_max)
+    staying = {snapshot.manifest for snapshot in present}
+    kept: list[KeptSnapshot] = []
+    for snapshot in snapshots:
+        if snapshot.manifest in staying:
+            kept.append(snapshot)
+        elif kept:
+            last = kept[-1]
+            older = (path for path in snapshot.pieces if run_of(path) <= run_of(last.manifest))
+            kept[-1] = last._replace(pieces=(*last.pieces, *older))
+    return tuple(kept)
+
+
+def files_of(snapshots: Sequence[KeptSnapshot]) -> set[str]:
+    """Return the files that these snapshots need beyond those of the newest snapshot."""
+    return {path for snapshot in snapshots for path in (snapshot.manifest, *snapshot.pieces)}
+
 
 IGNORE_FILES: Final = ".gitignore", ".rayignore"
 SMALL_FILES_BYTES: Final = 256 << 10
@@ -67,7 +156,7 @@ class Destination:
         self.previous_path = names.newest_manifest(self.files)
         unfinished = [] if is_locked else sorted(path for path in self.files if run_of(path) > run_of(self.previous_path))
         self.leftovers = {end: path for path in unfinished if (end := names.piece_end(path)) is not None}
-        """The pieces of rule 5, by their log and last frame."""
+        """The pieces of unfinished runs, by their log and last frame."""
 
     def _check_ownership(self) -> None:
         name = self.place.name
@@ -78,7 +167,7 @@ class Destination:
         if foreign := [path for path in present if not (run_of(path) or path in _OWN or path in OF_A_REFUSED_START)]:
             raise DirectoryInUse(f"{name} holds {min(foreign)}, which is no part of a backup: move it, or use another place")
         if RECORD in present:
-            self._check_cluster(names.backed_up_cluster(read_file(self.place, RECORD)) or self._cluster)
+            self._check_cluster(backed_up_cluster(read_file(self.place, RECORD)) or self._cluster)
 
     def _check_cluster(self, cluster: str) -> None:
         if cluster != self._cluster:
@@ -98,8 +187,8 @@ class Destination:
         self._check_cluster(previous.record.cluster)
         return previous
 
-    def make_room(self, earlier: Sequence[KeptState]) -> None:
-        """Remove all but the newest state and `earlier`, if that is safe before the new manifest (rule 4)."""
+    def make_room(self, earlier: Sequence[KeptSnapshot]) -> None:
+        """Remove all but the newest snapshot and `earlier`, if that is safe before the new manifest."""
         if self._is_locked:
             pieces = {piece.path for piece in self.previous.pieces} if self.previous is not None else set()
             self._remove_all_but(self.files, {names.claim_path(self._run), self.previous_path} | pieces | files_of(earlier))
@@ -119,7 +208,7 @@ class Destination:
         digest = checksum(content)
         if replaced is not None and replaced.sha256 == digest:
             if not self.has(replaced) and self._fits(content):
-                self._write(replaced.path, content)  # With the same name, it repairs the earlier states too.
+                self._write(replaced.path, content)  # With the same name, it repairs the earlier snapshots too.
             return replaced
         leftover_run = run_of(self.leftovers.get((log, end.frame), ""))
         piece = Piece(names.piece_path(leftover_run, log, end.frame, digest), len(content), digest, end)
@@ -130,6 +219,7 @@ class Destination:
         return piece
 
     def _fits(self, content: bytes) -> bool:
+        """Once a piece does not fit, the run continues without writing, so that its error can say how much space is missing."""
         room_bytes = self.room_bytes()
         if room_bytes is not None and (self._unwritten_bytes or room_bytes < len(content)):
             self._unwritten_bytes += len(content)

@@ -1,17 +1,14 @@
 """Pure descriptions of an export: its files, and the seq ranges in each file.
 
-1. The manifest, `partition=00000/_trilogue.parquet`, lists every file of the export. Any other file is a leftover of an
-   interrupted export.
-2. Each data file `part-….parquet` has a sidecar `_part-….parquet` with its ranges: (session, first_seq, last_seq) in row order,
-   as an Arrow file. This keeps the manifest small for any number of sessions.
-3. A later export adds the seqs that no file has. Rows are removed only if their session was deleted. The
-   data file then gets a sidecar with a new name, which also records the deletions (`deletions_in`).
-4. Some programs, such as Polars, read every file in a directory as data, regardless of its name. The manifest and the ranges
-   are therefore stored as *notes*. A note is a Parquet file with the message columns and no rows. Its content is in the Parquet
-   metadata (``target``).
-5. Ranges are read sorted by session name, and converted to Python objects in small batches.
-6. A division changes no file. A file that was written before it is *shared* by the partitions that descend from its own. Each
-   of them has its ancestor's mark, and applies the edits and deletions of its own sessions.
+The manifest, `partition=00000/_trilogue.parquet`, lists every file of the export. Any other is a leftover of an interrupted
+run. Each data file `part-….parquet` has a sidecar `_part-….parquet` with its ranges: (session, first_seq, last_seq) in row
+order, as an Arrow file. This keeps the manifest small for any number of sessions. Both are notes (``target``).
+
+A later run adds the seqs that no file has. Rows are removed only if their session was deleted. The data file then gets a
+sidecar with a new name, which also records the deletions.
+
+A division changes no file. If 2 partitions become 4, an earlier file is *shared* by the two that descend from its own. Each has
+its ancestor's mark, and applies the edits and deletions of its own sessions.
 """
 
 import json
@@ -28,12 +25,12 @@ from pydantic import TypeAdapter, ValidationError
 
 from trilogue.actors.protocol.errors import NewerFormat, UsageError, WrongCluster
 from trilogue.actors.protocol.format.marks import Mark
-from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.ids import HIDDEN, POSITIONS, partition_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.retention_policy import RetentionPolicy
 from trilogue.data_tools.external_files.file_trees import UNFINISHED
+from trilogue.wire import ReaderBatch
 
 FORMAT: Final = 7
 MANIFEST: Final = "partition=00000/_trilogue.parquet"
@@ -87,16 +84,13 @@ class ExportScope:
     """(partition, number of partitions). The pair (0, 1) selects all sessions."""
 
     def including(self, other: ExportScope) -> ExportScope:
-        """Return the union of both scopes."""
         return ExportScope(*((*sorted({*ours, *theirs}),) for ours, theirs in zip(astuple(self), astuple(other), strict=True)))
 
     @property
     def is_everything(self) -> bool:
-        """Whether the scope has all partitions of some layout."""
         return any(all((one, count) in self.partitions for one in range(count)) for _, count in self.partitions)
 
     def predicate(self) -> Callable[[str], bool]:
-        """Return a function that tests whether a session is in the scope."""
         names = {*self.names}
         return lambda session: (
             session in names
@@ -113,9 +107,9 @@ class Round:
         began_us: The export has every message that was stored before this log time.
         restore: The id of the system's last restore, if it had one.
         closing: In the last round, the system's `MoveState.closing`.
-        key_files: They hold the idempotency keys (``keys``).
+        key_files: They hold the idempotency keys (``survey``).
         keys_listed_us: The `began_us` of the run that has written those files.
-        marks: For each partition, a `Mark` from before the run has read it (``changes``).
+        marks: For each partition, a `Mark` from before the run has read it (``selection``).
     """
 
     began_us: int
@@ -188,7 +182,6 @@ class ExportManifest:
     """None until a run with an unrestricted token has ended, and for a system that has never had a group."""
 
     def as_json(self) -> bytes:
-        """Serialize the manifest. The inverse of `of_json`."""
         return json.dumps({"trilogue_export": FORMAT, **asdict(self)}, indent=1).encode()
 
     @classmethod
@@ -208,7 +201,7 @@ class ExportManifest:
         raise UsageError(f"{where} has a {path} that is no manifest: {why}; name another directory")
 
     def continued_in(self, cluster: str, layout: Layout, where: str) -> ExportManifest:
-        """Return the manifest for the system's current partitions (rule 6). Raises `WrongCluster` if it cannot fit them."""
+        """Return the manifest for the system's current partitions. Raises `WrongCluster` if it cannot fit them."""
         if self.cluster != cluster:
             raise WrongCluster(f"{where} is an export of the system {self.cluster}, not of {cluster}: name another one")
         if self.partitions == layout.partitions:
@@ -228,11 +221,9 @@ class ExportManifest:
         )
 
     def next_run(self, run_id: str) -> ExportManifest:
-        """Return the manifest with which the next execution of `trilogue export` starts."""
         return replace(self, run=self.run + 1, run_id=run_id, states=None, is_unfinished=True)
 
     def with_file(self, file: DataFile) -> ExportManifest:
-        """Return the manifest with `file` added."""
         return replace(self, files=(*self.files, file))
 
     def edited(self, partition: int, upto: int) -> ExportManifest:
@@ -253,7 +244,6 @@ class ExportManifest:
         return replace(self, files=tuple(file if one.path == file.path else one for one in self.files))
 
     def mark_of(self, partition: int) -> Mark:
-        """Return the partition's mark, which is `NO_MARK` if it has none."""
         return Mark(*self.marks.get(partition, ()))
 
     def marked(self, partition: int, mark: Mark) -> ExportManifest:
@@ -262,27 +252,22 @@ class ExportManifest:
 
     @property
     def grant_files(self) -> tuple[str, ...]:
-        """The paths of the files that hold the grants."""
         return self.survey.files if self.survey is not None else ()
 
     @property
     def session_files(self) -> tuple[str, ...]:
-        """The paths of the files that describe the sessions."""
         return self.survey.session_files if self.survey is not None else ()
 
     @property
     def key_files(self) -> tuple[str, ...]:
-        """The paths of the files that hold the idempotency keys."""
         return self.survey.round.key_files if self.survey is not None and self.survey.round is not None else ()
 
     @property
     def state_files(self) -> tuple[str, ...]:
-        """The paths of the files that hold the states."""
         return (*self.states.index, *self.states.data) if self.states is not None else ()
 
     @property
     def names(self) -> set[str]:
-        """The paths of all files in the manifest."""
         notes = {*self.grant_files, *self.session_files, *self.key_files, *self.state_files}
         return {name for file in self.files for name in (file.path, file.ranges)} | notes
 
@@ -317,7 +302,7 @@ def is_read(path: str) -> bool:
 
 
 class Ranges:
-    """Merges runs of consecutive messages into (session, first_seq, last_seq) ranges, keeping their order."""
+    """Merges batches of consecutive messages into (session, first_seq, last_seq) ranges, keeping their order."""
 
     def __init__(self) -> None:
         self._sessions: list[str] = []
@@ -325,21 +310,21 @@ class Ranges:
         self._last_seqs: list[int] = []
         self.sessions = 0  # number of distinct sessions
 
-    def take(self, runs: Iterable[Run]) -> None:
-        """Add the runs' seqs, extending the last seq range if a run continues it."""
+    def take(self, batches: Iterable[ReaderBatch]) -> None:
+        """Add the seqs of batches that each have one session, extending the last seq range if a batch continues it."""
         sessions = self._sessions
         first_seqs = self._first_seqs
         last_seqs = self._last_seqs
-        for run in runs:
-            last = run.first_seq + len(run.bodies) - 1
-            if sessions and sessions[-1] == run.session:
-                if last_seqs[-1] == run.first_seq - 1:
+        for batch in batches:
+            last = batch.last_seq
+            if sessions and sessions[-1] == batch.session:
+                if last_seqs[-1] == batch.first_seq - 1:
                     last_seqs[-1] = last
                     continue
             else:
                 self.sessions += 1
-            sessions.append(run.session)
-            first_seqs.append(run.first_seq)
+            sessions.append(batch.session)
+            first_seqs.append(batch.first_seq)
             last_seqs.append(last)
 
     @property
@@ -348,7 +333,6 @@ class Ranges:
 
     @property
     def table(self) -> pa.Table:
-        """All seq ranges, as a table with the `RANGES` schema."""
         return pa.table([self._sessions, self._first_seqs, self._last_seqs], schema=RANGES)
 
 
@@ -407,7 +391,6 @@ def per_row(rows: pa.Table, seqs: Mapping[str, int]) -> pa.ChunkedArray:
 
 
 def rows_in[Rows: (pa.Table, pa.RecordBatch)](rows: Rows, partition: int, partitions: int) -> Rows:
-    """Return the rows whose sessions are in the partition."""
     sessions = rows["session"].cast(pa.string())
     names = [name for name in pc.unique(sessions).to_pylist() if name and partition_of(name, partitions) == partition]
     selected: Rows = rows.filter(pc.is_in(sessions, pa.array(names, pa.string())))

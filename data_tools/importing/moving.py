@@ -1,14 +1,13 @@
-"""One round of a move: imports the export of another system into a system that is closed for it (``move_states``). Rules:
+"""One round of a move: imports the export of another system into a system that is closed for it (``move_states``).
 
-1. The first round closes a system that has never been used, and binds it to the export. Only later runs of that export follow.
-   The export in turn refuses a source that has lost what it has exported (``history_checks``).
-2. Each round copies messages, deletions, trims and edits. The last one adds the states, the grants and the retention rules,
-   and then opens the system. It can be repeated until that is done, and changes nothing afterwards.
-3. A round is the last one if its run has closed the source, or if the user says that the source is stopped. See also
-   ``old_exports``.
-4. A round passes over the files that an earlier one has copied whole (``copied_files``), unless it excludes sessions.
+The first round closes a system that has never been used, and binds it to the export. Only later runs of that export follow, and
+the export in turn refuses a source that has lost what it has exported (``history_checks``). Each round copies messages
+(``copying``), deletions, trims and edits. The last one adds the states (``states``), the grants and the retention rules, and
+then opens the system. It can be repeated until that is done, and changes nothing afterwards. A round is the last one if its run
+has closed the source, or if the user says that the source is stopped. See also ``old_exports``.
 """
 
+import asyncio
 import math
 from collections import Counter
 from collections.abc import Callable
@@ -17,38 +16,145 @@ from functools import partial
 from typing import Any, Final
 
 from trilogue import wire
-from trilogue.actors.protocol.errors import ImportConflict, InvalidImport, counted
+from trilogue.actors.protocol.errors import ImportConflict, InvalidImport, Unavailable, counted
 from trilogue.actors.protocol.format.handler_sessions import MOVE_STATE
 from trilogue.actors.protocol.format.move_states import NO_MOVE, MoveStage, MoveState
 from trilogue.actors.protocol.provenance import form_of
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, policy_in
+from trilogue.actors.protocol.sequencing.mutations import EPOCH_MAX, MutationOutcome, MutationResult, number_of
+from trilogue.actors.protocol.sequencing.placements import Origin, Placement, merged
 from trilogue.actors.runtime.tasks import for_each
 from trilogue.client.client import Client, parts_of
+from trilogue.client.direct.mutation_requests import creator_id
+from trilogue.client.parts import ClientParts
 from trilogue.cluster.running.changes import request_supervisor
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.running.setbacks import note_setback
 from trilogue.data_tools.export.closing import move_states, set_move
 from trilogue.data_tools.export.manifest import ExportManifest, Round
-from trilogue.data_tools.export.sessions import ExportedEdit, ExportedSession, crc_of_body
-from trilogue.data_tools.export.target import ExportTarget
-from trilogue.data_tools.importing.copied_files import Present, copied_in, present_of
-from trilogue.data_tools.importing.copying import BEGIN_AGAIN, Copier
-from trilogue.data_tools.importing.descriptions import Descriptions
-from trilogue.data_tools.importing.findings import InputFindings
-from trilogue.data_tools.importing.grants import GrantImport
-from trilogue.data_tools.importing.handled import WITHOUT_STATES
-from trilogue.data_tools.importing.loading import SESSIONS_AT_ONCE
-from trilogue.data_tools.importing.meter import Meter, share
+from trilogue.data_tools.export.sessions import ERASED_CRC, ExportedEdit, ExportedSession, crc_of_body
+from trilogue.data_tools.export.survey import GrantsOfMember, concurrently, grants_of, read_grants
+from trilogue.data_tools.importing import loading
+from trilogue.data_tools.importing.copying import BEGIN_AGAIN, Copier, Present, copied_in, present_of
+from trilogue.data_tools.importing.descriptions import Descriptions, ImportedExport
+from trilogue.data_tools.importing.findings import InputFindings, Meter, share
+from trilogue.data_tools.importing.loading import SESSIONS_AT_ONCE, WITHOUT_STATES
 from trilogue.data_tools.importing.old_exports import identity_of, is_whole, warnings_about
 from trilogue.data_tools.importing.requests import Requests, patiently
-from trilogue.data_tools.importing.revising import Reviser
 from trilogue.data_tools.importing.states import StateImport
+
+
+class GrantImport:
+    """Imports the grants of one export: await `check`, and then `give`. The target has no others, since it is closed."""
+
+    def __init__(self, parts: ClientParts, export: ImportedExport) -> None:
+        self._parts = parts
+        self._export = export
+        self._paths = export.manifest.grant_files
+        self._is_wanted = export.is_wanted
+        self.count = self.left_out = 0
+
+    async def check(self) -> None:
+        """Count the grants. Raises `InvalidImport` if a file is unreadable."""
+        for path in self._paths:
+            wanted = [self._is_wanted(session) for member in await self._read(path) for session in member.levels]
+            self.count += sum(wanted)
+            self.left_out += wanted.count(False)
+
+    async def give(self, on_step: Callable[[], object]) -> None:
+        """Give the grants that are missing. Raises `Unavailable`."""
+
+        async def give_to(exported: GrantsOfMember) -> None:
+            here = await grants_of(self._parts, exported.member, self._is_wanted)
+            if missing := {one: level for one, level in exported.levels.items() - here.levels.items() if self._is_wanted(one)}:
+                await self._parts.grants.change(exported.member, missing)
+            on_step()
+
+        for path in self._paths:
+            await concurrently(lambda one: patiently(partial(give_to, one)), await self._read(path))
+
+    async def _read(self, path: str) -> list[GrantsOfMember]:
+        return await asyncio.to_thread(self._export.read, read_grants, path, "has the grants")
+
+
+_OUTDATED_ROW: Final = "these sessions were edited during the export, which lacks the new bodies"
+
+
+class Reviser:
+    """Repeats the described deletions, trims, edits and properties. `edited` counts changed messages that were present.
+
+    Only the last round skips the trimmed seqs at a session's end, and closes sessions: until then, rows and keys may follow. A
+    replacement is made under a marker of its body, so it is made once. If a row is older than its edit, the edit waits for the
+    next round.
+    """
+
+    def __init__(
+        self, requests: Requests, copier: Copier, descriptions: Descriptions, findings: InputFindings, *, is_last: bool
+    ) -> None:
+        self._requests = requests
+        self._copier = copier
+        self._descriptions = descriptions
+        self._findings = findings
+        self._is_last = is_last
+        self.edited = 0
+        self.has_waiting_edits = False
+
+    async def delete(self, described: ExportedSession) -> None:
+        """Repeat the session's deletion before the rows, which belong to its next life, unless those bring its calls' keys."""
+        if described.properties.was_deleted and not self._copier.has_deleted_calls(described):
+            origin = Origin(described.properties._replace(closed=False), [])
+            await self._place(described.name, await self._requests.look(described.name), described.properties.after, origin)
+
+    async def revise(self, described: ExportedSession) -> None:
+        """Make all other changes, after the rows are stored."""
+        name, properties = described.name, described.properties
+        creators = [creator_id(described.creator, properties.life)] if described.creator else []
+        here = await self._requests.look(name)
+        if described.first_seq > 1 and await self._requests.first_seq(name) < (
+            before := min(described.first_seq, here.head + 1)
+        ):
+            await self._requests.trim(name, before)
+        upto = described.first_seq - 1 if self._is_last else 0
+        here = await self._place(name, here, upto, Origin(properties._replace(closed=False), creators))
+        await self._edit(described, here.head)
+        if self._is_last and properties.closed:
+            await self._place(name, await self._requests.look(name), 0, Origin(properties, []))
+
+    async def _place(self, session: str, here: MutationResult, upto: int, origin: Origin) -> MutationResult:
+        """Merge the origin into the session, and skip its seqs up to `upto`."""
+        head = max(here.head, upto)
+        if head == here.head and merged(here.properties, origin.properties, head) == here.properties and not origin.markers:
+            return here
+        marker = loading.revised(head, origin)
+        result = await self._requests.place(Placement(session, marker, here.head, head + 1, [], origin))
+        if result.outcome != MutationOutcome.DONE:
+            raise Unavailable(f"another import has changed session {session!r} meanwhile")
+        return result
+
+    async def _edit(self, described: ExportedSession, head: int) -> None:
+        name = described.name
+        for edit in [*self._descriptions.edits(name)]:
+            if not described.properties.after < edit.seq <= head:
+                continue
+            if edit.body_crc == ERASED_CRC:
+                await self._requests.erase(name, edit.seq)
+            elif edit.seq < described.first_seq:
+                continue
+            elif (body := self._copier.body(name, edit.seq)) is not None and crc_of_body(body) == edit.body_crc:
+                marker, n = loading.edited(edit.seq, edit.body_crc), number_of(min(edit.revision, EPOCH_MAX), 0)
+                await self._requests.replace(name, edit.seq, body, edit.form, marker, n)
+            else:
+                self.has_waiting_edits = True
+                if self._is_last:
+                    self._findings.warn(_OUTDATED_ROW, session=name)
+                continue
+            self.edited += described.first_seq <= edit.seq <= self._copier.done(name)
+
 
 _OR_MESSAGES: Final = "To add only the export's messages to a live system, pass --messages-only"
 
 
 def system_of(client: Client) -> LocatedSystem:
-    """Return the system that an open client has reached."""
     routes = parts_of(client).links.routes
     return LocatedSystem([*routes.addresses], routes.trust.token, None, routes.trust.token_file, routes.trust.tls)
 
@@ -60,23 +166,19 @@ async def note_move(client: Client, manifest: ExportManifest) -> None:
 
 
 class MoveRound:
-    """One round, through a client that is not open yet. `is_wanted` is false for an excluded session.
-
-    The constructor raises `InvalidImport` for an export that cannot be moved.
-    """
+    """One round, through a client that is not open yet. Raises `InvalidImport` for an export that cannot be moved."""
 
     def __init__(
         self,
         client: Client,
-        target: ExportTarget,
-        manifest: ExportManifest,
-        is_wanted: Callable[[str], bool],
+        export: ImportedExport,
         findings: InputFindings,
         meter: Meter,
         *,
         is_source_stopped: bool,
         has_exclusions: bool,
     ) -> None:
+        target, manifest, _ = export
         survey = manifest.survey
         if survey is None or survey.run != manifest.run or manifest.is_unfinished or (is_whole(manifest) and not survey.round):
             raise InvalidImport(
@@ -84,17 +186,16 @@ class MoveRound:
                 f"before its system was upgraded: export again. {_OR_MESSAGES}"
             )
         self._client = client
-        self._target = target
+        self._export = export
         self._manifest = manifest
-        self._is_wanted = is_wanted
         self._is_complete = is_whole(manifest) and not has_exclusions
         self._findings = findings
         self._meter = meter
         self._round = survey.round or Round(0)
         self._left_behind = survey.left_behind
         self.is_last = bool(self._round.closing) or is_source_stopped or survey.round is None
-        export = identity_of(manifest)
-        self._receiving = MoveState(MoveStage.RECEIVING, "", manifest.cluster, self._round.restore, export, manifest.run)
+        identity = identity_of(manifest)
+        self._receiving = MoveState(MoveStage.RECEIVING, "", manifest.cluster, self._round.restore, identity, manifest.run)
         self._finishing = self._receiving._replace(stage=MoveStage.FINISHING, closing=self._round.closing or manifest.run_id)
 
     async def run(self, check_options: Callable[[], None], *, dry_run: bool) -> dict[str, Any]:
@@ -102,10 +203,7 @@ class MoveRound:
         async with self._client as client:
             parts_of(client).links.name_export(self._receiving.export)
             await parts_of(client).links.layout()
-            with (
-                closing(Descriptions()) as descriptions,
-                closing(Copier(client, self._target, self._manifest, descriptions, self._is_wanted)) as copier,
-            ):
+            with closing(Descriptions()) as descriptions, closing(Copier(client, self._export, descriptions)) as copier:
                 return await self._run(descriptions, copier, check_options, dry_run=dry_run)
 
     async def _run(
@@ -118,17 +216,17 @@ class MoveRound:
         has_arrived = any(one.stage == MoveStage.ARRIVED for one in found)
         has_messages = has_arrived or any(one.stage == MoveStage.FINISHING for one in found)
         retention = RetentionPolicy() if has_arrived else await self._retention()
-        grants = GrantImport(parts, self._target, manifest, self._is_wanted)
-        states = StateImport(client, self._target, manifest, findings, self._is_wanted, lambda one: bool(descriptions.of(one)))
+        grants = GrantImport(parts, self._export)
+        states = StateImport(client, self._export, findings, lambda one: bool(descriptions.of(one)))
 
         meter.begin("reading", *share(lambda: copier.files_read, len(manifest.files), "file"))
         present = present_of(manifest, found) if self._is_complete else Present()
         if self.is_last or present.sessions is None or not present.has_keys:  # Otherwise an earlier round has applied them all.
-            descriptions.read(self._target, manifest, self._is_wanted)
+            descriptions.read(self._export)
             await self._drop_present_edits(descriptions)
         await copier.read(None if self.is_last else self._round.began_us, present, meter.tick)
         await grants.check()
-        await states.read()
+        await asyncio.to_thread(states.read)
         for warning in warnings_about(manifest, is_finishing=self.is_last and not has_arrived):
             findings.warn(warning)
         check_options()
@@ -209,7 +307,7 @@ class MoveRound:
         """Return a session of the system, or "" if it has never been used."""
         parts = parts_of(self._client)
         for log in parts.links.known_layout.logs:
-            names, _ = await patiently(partial(parts.tables.stores_of(log).get, wire.Known("", 2)))
+            names, _, _ = await patiently(partial(parts.tables.stores_of(log).get, wire.Names(wire.Among.KNOWN, "", 2)))
             if name := next((one for one in names if not one.startswith(MOVE_STATE)), ""):
                 return name
         return ""

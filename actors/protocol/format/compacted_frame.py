@@ -2,7 +2,7 @@
 
 1. A compacted frame contains the original frame's header byte for byte, so the CRC chain that stores compare does not change.
    The compacted frame also has its own CRCs, which cover the remaining content.
-2. Unaffected records keep their bytes and order. A trimmed run loses its bodies, but keeps its seqs and sender numbers
+2. Unaffected records keep their content and order. A trimmed run loses its bodies, but keeps its seqs and sender numbers
    (`TrimmedRun`). The log therefore still has everything that is needed to order messages, detect duplicates and respond to
    retries.
 3. Only committed frames are compacted, and only if that saves space or erases a body. A frame can be compacted repeatedly.
@@ -16,13 +16,15 @@ number and offset), as the journal's control records do. Its payload is the orig
 """
 
 import math
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any, Final
 
 import msgpack
+import msgspec
 from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.format.blocks import as_stored
 from trilogue.actors.protocol.format.frames import (
     ANY_FRAME_BYTES,
     HEADER_BYTES,
@@ -53,6 +55,7 @@ from trilogue.actors.protocol.format.records import (
     SESSION,
     STORED_AT_US,
     headers_of,
+    items_in,
     keys_of,
     pack_records,
     unpack_record,
@@ -60,9 +63,10 @@ from trilogue.actors.protocol.format.records import (
 from trilogue.actors.protocol.messages import Edit
 
 FLAG_COMPACTED: Final = 32
-NO_SENDER: Final = -1
-A_FOLD: Final = -2
-_WITHOUT_SENDER: Final = {EDIT: NO_SENDER, FOLD: A_FOLD}
+AN_EDIT: Final = "edit"
+A_FOLD: Final = "fold"
+_WITHOUT_SENDER: Final = {EDIT: AN_EDIT, FOLD: A_FOLD}
+_split: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _FLAGS_AT: Final = 6
 
 
@@ -107,7 +111,10 @@ def _unpacker_of(frame: bytes | memoryview) -> msgpack.Unpacker:
 
 
 def items_of(frame: bytes | memoryview) -> Iterator[tuple[list[Any], int, int]]:
-    """Yield (record as an array, byte offset in the frame, size in bytes) for each record of an intact frame."""
+    """Yield (record as an array, byte offset in the frame, size in bytes) for each record of an intact frame.
+
+    A block yields each of its runs, all with the block's offset and size.
+    """
     unpacker = _unpacker_of(frame)
     at = records_at(frame)
     try:
@@ -117,7 +124,8 @@ def items_of(frame: bytes | memoryview) -> Iterator[tuple[list[Any], int, int]]:
             item = unpacker.unpack()
             start = end
             end = unpacker.tell()
-            yield item, at + start, end - start
+            for one in items_in(item):
+                yield one, at + start, end - start
     except (ValueError, msgpack.exceptions.UnpackException) as error:
         raise ProtocolError(f"a frame's payload cannot be decoded as records: {error}") from None
 
@@ -129,7 +137,7 @@ def last_stored(frame: bytes | memoryview) -> int | None:
         return None
     for _ in range(count - 1):  # Skipping a record is much faster than decoding it.
         unpacker.skip()
-    return unpack_record(unpacker.unpack()).stored_at_us
+    return unpack_record(items_in(unpacker.unpack())[-1]).stored_at_us
 
 
 def holds_only_watermarks(frame: bytes | memoryview) -> bool:
@@ -158,11 +166,9 @@ def compact_frame(
             return keys if run[FIRST_SEQ] + len(keys) - 1 > released_upto(run[SESSION]) else []
         return keys
 
-    parts: list[bytes | memoryview] = []
-    view = memoryview(frame)
-    saved = 0
-    erases = False
-    for item, offset, size in items_of(frame):
+    records: list[list[Any]] = []
+    is_changed = erases = False
+    for item, _, _ in items_of(frame):
         left = item
         if item[KIND] in (RUN, KEYED):
             first_seq = item[FIRST_SEQ]
@@ -182,19 +188,19 @@ def compact_frame(
         elif item[KIND] == EDIT and type(Edit._make(item).body) is bytes and erased(item):
             left = [*item[:-1], ""]  # The body is an edit's last item.
             erases = True
-        parts.append(view[offset : offset + size] if left is item else pack_records(left))
-        saved += size - len(parts[-1])
-    if not saved and not erases:
+        records.append(left)
+        is_changed |= left is not item
+    if not is_changed:
         return frame
-    compacted = with_records(frame, parts)
+    compacted = with_records(frame, records)
     return compacted if len(compacted) < len(frame) or erases else frame
 
 
-def with_records(frame: bytes, parts: Sequence[bytes | memoryview]) -> bytes:
-    """Return a compacted frame with the frame's original header and these packed records."""
+def with_records(frame: bytes, records: Iterable[Sequence[Any]]) -> bytes:
+    """Return a compacted frame with the frame's original header and these records."""
     at = records_at(frame)
     header = frame[at - HEADER_BYTES : at]
-    return _encode(header, b"".join((header, msgpack.Packer().pack_array_header(len(parts)), *parts)), 0, 0)
+    return _encode(header, header + pack_records(as_stored(records)), 0, 0)
 
 
 def encode_at_location(frame: bytes, segment: int, offset: int) -> bytes:
@@ -251,7 +257,7 @@ def with_forged_header(like: Header, crc: int, records: list[list[Any]]) -> byte
         wanted = (wanted ^ _CRC_TABLE[entry]) << 8 & 0xFFFFFFFF | entry
     payload_crc = wanted ^ crc32(fields) ^ 0xFFFFFFFF
     header = fields + payload_crc.to_bytes(4, "little") + crc.to_bytes(4, "little")
-    return _encode(header, header + pack_records(records), 0, 0)
+    return _encode(header, header + pack_records(as_stored(records)), 0, 0)
 
 
 def _crc_entry(byte: int) -> int:
@@ -264,14 +270,15 @@ _CRC_TABLE: Final = [_crc_entry(byte) for byte in range(256)]
 _BY_TOP_BYTE: Final = {entry >> 24: byte for byte, entry in enumerate(_CRC_TABLE)}
 
 
-def find_record(frame: bytes, session: str, sender_crc: int, first_n: int, crc_of_id: Callable[[str], int]) -> bytes | None:
+def find_record(frame: bytes, session: str, sender_id: str, first_n: int) -> bytes | None:
     """Return the packed record of this session and sender that starts at number `first_n`, or None if the frame has none.
 
-    If `sender_crc` is `NO_SENDER`, return the edit with revision `first_n` instead. If it is `A_FOLD`, return the fold whose
-    `upto_frame` is `first_n`.
+    For the sender `AN_EDIT`, that number is the revision. For `A_FOLD`, it is the `upto_frame`.
     """
-    for item, offset, size in items_of(frame):
-        is_near = len(item) > FIRST_SEQ and item[SESSION] == session and item[FIRST_N] == first_n
-        if is_near and sender_crc == (_WITHOUT_SENDER.get(item[KIND]) or crc_of_id(item[SENDER_ID])):
-            return frame[offset : offset + size]
+    name = pack_records([session])[1:]
+    for record in map(bytes, _split(payload_of_records(frame))):
+        for item in items_in(msgpack.unpackb(record)) if name in record else ():
+            is_near = len(item) > FIRST_SEQ and item[SESSION] == session and item[FIRST_N] == first_n
+            if is_near and sender_id == _WITHOUT_SENDER.get(item[KIND], item[SENDER_ID]):
+                return pack_records(item)
     return None

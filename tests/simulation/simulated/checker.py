@@ -14,6 +14,8 @@ from typing import Any, NamedTuple
 
 import msgpack
 
+from history_checker.batches import records_in
+
 BODY_BYTES_MAX = 64
 NO_FACTS = {
     "opened", "followed", "subscribed", "pushed", "heads", "begun", "answered",
@@ -63,7 +65,7 @@ def read_log(frames: list[bytes]) -> Log:
     over: set[tuple[str, int]] = set()
     jumps: list[list[int]] = []
     for index, thin, payload in _payloads(frames, wrong):
-        for record in msgpack.unpackb(payload):
+        for record in records_in(msgpack.unpackb(payload)):
             if record[0] in (2, 4, 5, 13):  # Skips, low watermarks and trims also carry the log time (seed 4506).
                 now_us = record[-1]
             if record[0] in (4, 13):
@@ -210,7 +212,7 @@ def _check_posted_order(history: list[tuple[Any, ...]], placed: list[Placed]) ->
     latest: dict[tuple[str, str], int] = {}
     for message in placed:
         if (at := calls.get((message.session, message.sender_id, message.n))) is not None:
-            _, outbox_id = message.sender_id.rsplit("/", 1)
+            outbox_id = message.sender_id.rsplit("/", 1)[0].partition("-")[0]  # A client's senders begin with its name.
             if at < latest.get((message.session, outbox_id), 0):
                 found.append(f"sender order: {message.seq} of {message.session} was posted before an earlier message")
             latest[message.session, outbox_id] = at

@@ -18,7 +18,7 @@ system = partial(fake_session_actor.system, sender="ann")
 
 def sizes(actor):
     """Return the number of messages in each submission."""
-    return [sum(len(run[4]) for run in message.runs) for message in actor.received(wire.Submit)]
+    return [len(message.batch) for message in actor.received(wire.Submit)]
 
 
 @in_loop
@@ -82,7 +82,7 @@ async def test_only_an_urgent_message_is_submitted_before_a_backlog_of_posts_to_
             client.post(f"room-{number}", b"")
         client.post("late", b"", **urgent)
         await until(lambda: not client.waiting, "all are acked")
-        sessions = [run[0] for message in actor.received(wire.Submit)[1:] for run in message.runs]
+        sessions = [session for rows in actor.submitted()[1:] for session, _, _ in rows]
         assert sessions.index("late") == (0 if urgent else 1_000)
 
 
@@ -113,12 +113,17 @@ def test_the_batching_delay_is_bounded_even_while_messages_keep_coming():
 
 
 def test_while_a_frame_is_in_flight_the_next_frame_is_written_only_if_it_is_full():
-    sequencer, sender = Sequencer(0, 1, DEFAULT_LIMITS), f"ann/{0:032x}"
+    sequencer = Sequencer(0, 1, DEFAULT_LIMITS)
+
+    def submit(n, body):
+        effects = sequencer.submit("client", wire.Submit(n, wire.Batch("room", "ann", "", n, 0, 0, 0, [body]), "secret"), 1)
+        while effects:
+            effects += sequencer.handle(LookupResultEvent(effects.pop().asked, [StoredSessionState(0, {}, True)], 1))
+
     assert not sequencer.is_frame_due(0)
-    [look_up] = sequencer.submit("client", [["room", sender, 1, [0], [b"small"]]], 1)
-    sequencer.handle(LookupResultEvent(look_up.asked, [StoredSessionState(0, {}, True)], 1))
+    submit(1, b"small")
     assert (sequencer.is_frame_due(0), sequencer.is_frame_due(1)) == (True, False)
-    sequencer.submit("client", [["room", sender, 2, [0], [bytes(DEFAULT_LIMITS.frame_bytes_target)]]], 1)
+    submit(2, bytes(DEFAULT_LIMITS.frame_bytes_target))
     assert sequencer.is_frame_due(1)
 
 

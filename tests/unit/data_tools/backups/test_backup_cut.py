@@ -16,8 +16,8 @@ from trilogue.actors.protocol.replication.partition_record import decode_record,
 from trilogue.actors.replication.register_client import RegisterClient
 from trilogue.cluster.files import ClusterRecord
 from trilogue.cluster.running.locate import ask, connection_to
-from trilogue.data_tools.backups import cut as backup_cut
-from trilogue.data_tools.backups.cut import Cut, read_cut
+from trilogue.data_tools.backups import copying as backup_cut
+from trilogue.data_tools.backups.copying import Cut, read_cut
 
 LAYOUT = Layout(PARTITIONS)
 ROOMS = [next(name for n in count() if LAYOUT.log_of(name := f"room-{n}") == log) for log in LAYOUT.logs]
@@ -88,8 +88,11 @@ async def relay(system: System) -> None:
 
 
 async def messages_in(system: System, cut: Cut) -> list[int]:
-    heads = (ask(system.store_address, TOKEN, wire.HeadsAt([ROOMS[log]], end).at(log, end)) for log, end in cut.ends.items())
-    return [head for [head] in await asyncio.gather(*heads)]
+    heads = (
+        ask(system.store_address, TOKEN, wire.Facts([ROOMS[log]], [wire.Fact.LAST_AT_FRAME], end).at(log, end))
+        for log, end in cut.ends.items()
+    )
+    return [head for [[head]] in await asyncio.gather(*heads)]
 
 
 def delay_requests(monkeypatch: pytest.MonkeyPatch, address: str, delayed: type, seconds: float) -> None:

@@ -2,8 +2,6 @@
 
 import asyncio
 
-import pytest
-
 
 def now():
     return asyncio.get_running_loop().time()
@@ -18,9 +16,3 @@ async def handled(system, app, *bodies, session="s"):
     """Send the messages, and return the session's state after them."""
     acks = await asyncio.gather(*(system.client.post(session, body) for body in bodies))
     return await app.state(system.client, session, after=acks[-1])
-
-
-def raised(function, *arguments):
-    with pytest.raises(Exception) as caught:  # noqa: PT011
-        function(*arguments)
-    return caught.value

@@ -12,7 +12,6 @@ from unittest import mock
 import msgpack
 import pytest
 
-from handling import raised
 from trilogue import client
 from trilogue.client import CallFailed, CallTimeout, InvalidArguments, UsageError
 from trilogue.client.calls.interface import interface_of
@@ -50,6 +49,12 @@ def received(error):
 
 def replayed(error):
     return restore(msgpack.unpackb(msgpack.packb(describe(error))))
+
+
+def raised(function, *arguments):
+    with pytest.raises(Exception) as caught:  # noqa: PT011
+        function(*arguments)
+    return caught.value
 
 
 ROUTES = pytest.mark.parametrize(

@@ -28,7 +28,6 @@ import pydantic
 import pytest
 import requests
 
-from handling import raised
 from trilogue import App, CallFailed, Context, RetryPolicy
 from trilogue.commits.calls.outcomes import describe_error
 from trilogue.durable.replay.recorded_errors import describe
@@ -173,6 +172,12 @@ class Keyed(Exception):
 class Empty(Exception):
     def __len__(self):
         return 0
+
+
+def raised(function, *arguments):
+    with pytest.raises(Exception) as caught:  # noqa: PT011
+        function(*arguments)
+    return caught.value
 
 
 @pytest.mark.parametrize(

@@ -118,7 +118,7 @@ async def commits_of_random_calls(system, seed, prefix):
 @pytest.fixture
 def equal_causes(monkeypatch):
     """A cause derives from an actor's name and a time, which differ between twins."""
-    monkeypatch.setattr(call_messages, "_pack", lambda _: b"")
+    monkeypatch.setattr(call_messages, "_pack_any_text", lambda _: b"")
 
 
 @pytest.mark.part("programs")

@@ -26,10 +26,10 @@ from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.cluster.running.locate import LocatedSystem, locate
 from trilogue.cluster.terminal import reporting_interruption, run, size
 from trilogue.commits.calls.continuations import Choice
-from trilogue.durable.management.failures.failed_calls import OpenFailedCall
-from trilogue.durable.management.failures.failure_counts import kinds_among
-from trilogue.durable.management.failures.resuming import Included, LeftOutCounts, left_out_counts
+from trilogue.durable.management.failed_calls import OpenFailedCall
+from trilogue.durable.management.failure_counts import kinds_among
 from trilogue.durable.management.group_status import FailedKind
+from trilogue.durable.management.resuming import Included, LeftOutCounts, left_out_counts
 from trilogue.durable.management.unfinished_calls import FAILED, CallQuery
 
 AppOrActor = Annotated[str, typer.Argument(metavar="ACTOR|APP", help="An actor such as Order/4, or an app's name.")]

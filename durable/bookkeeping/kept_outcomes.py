@@ -1,19 +1,21 @@
-"""Keeps the outcomes that actors and handlers await, however long they take to fetch them. Rules:
+"""Keeps the outcomes that actors and handlers await, however long they take to fetch them.
 
-1. Retention deletes archived results. So a commit that archives such outcomes also copies them to the actor's session of *kept
-   outcomes*, which never expires. Each message there is a list of `KeptOutcome`.
-2. A caller looks there only if the SessionActor has no result for its call.
-3. A worker of the called actor regularly *releases* the copies whose callers have finished the event that made the call. That
-   is certain once a caller has no unfinished event, or another one than at an earlier review.
-4. A review appends the remaining copies again before it trims, so that a parked caller holds only its own outcomes.
-5. A caller's kept failure holds the outcomes that its journal lacks, until it expires or its chain is settled.
-6. The outcome that settles a child's chain is kept too, for each earlier seq of that chain (`of_chain`).
+- Retention deletes archived results. So a commit that archives such outcomes also copies them to the actor's session of *kept
+  outcomes*, which never expires. Each message there is a list of `KeptOutcome`.
+- A caller looks there only if the SessionActor has no result for its call.
+- A worker of the called actor regularly *releases* the copies whose callers have finished the event that made the call. That is
+  certain once a caller has no unfinished event, or another one than at an earlier review.
+- A review appends the remaining copies again before it trims, so that a parked caller holds only its own outcomes.
+- A caller's kept failure holds the outcomes that its journal lacks, until it expires or its chain is settled.
+- The outcome that settles a child's chain is kept too, for each earlier seq of that chain (`of_chain`).
 """
 
 from collections.abc import AsyncGenerator, Callable, Collection
 from contextlib import aclosing
+from itertools import batched
 from typing import Any, Final, NamedTuple
 
+from trilogue.actors.protocol.caches import BoundedCache
 from trilogue.actors.protocol.format.handler_sessions import COMMITS, name_in_partition
 from trilogue.client.commit_io.kept_failures import log_time_us, read_failures, read_work
 from trilogue.client.commit_io.partition_io import PartitionAccess, partitions_of_handler
@@ -22,7 +24,7 @@ from trilogue.commits.commit import GroupSessionNames, pack, unpack
 from trilogue.commits.commit_codec import commit_of
 from trilogue.commits.failures import GRACE_US, ActorFailures, FailedWork
 from trilogue.commits.timers import first_due_us
-from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS
+from trilogue.durable.bookkeeping.session_lists import PAGE_SESSIONS
 
 CACHED_WORKS_MAX: Final = 10_000
 
@@ -40,12 +42,11 @@ class KeptOutcome(NamedTuple):
 
 
 def of_chain(seq: int) -> int:
-    """Return what stands for the seq under rule 6. The seq itself has its own error."""
+    """Return the key under which an earlier seq of a chain has the chain's outcome. The seq itself has its own error."""
     return -seq
 
 
 async def find_kept(access: PartitionAccess, names: GroupSessionNames, session: str, seqs: Collection[int]) -> dict[int, bytes]:
-    """Return those outcomes of these calls that are kept (rule 2)."""
     name, after = names.kept_outcomes(session), 0
     found: dict[int, bytes] = {}
     # A concurrent review may move an outcome beyond the head.
@@ -58,13 +59,13 @@ async def find_kept(access: PartitionAccess, names: GroupSessionNames, session: 
 
 
 class _FailedCallers:
-    """Applies rule 5 during one review."""
+    """Finds the outcomes that the callers' kept failures hold, during one review."""
 
     def __init__(self, access: PartitionAccess, names: GroupSessionNames, awaited_calls: AwaitedCalls) -> None:
         self._access = access
         self._names = names
         self._awaited_calls = awaited_calls
-        self._by_work: dict[tuple[str, bytes], set[tuple[str, int | None]]] = {}
+        self._by_work = BoundedCache[tuple[str, bytes], set[tuple[str, int | None]]](CACHED_WORKS_MAX)
 
     async def awaiting(self, name: str, callers: Collection[str]) -> set[tuple[str, int | None]]:
         """Return the callers and the seqs of the outcomes that their failures hold in the session of kept outcomes `name`."""
@@ -94,16 +95,13 @@ class _FailedCallers:
             if not failure.is_kept(now_us - GRACE_US):
                 continue
             if (key := (names.sender(actor.session), failure.work)) not in self._by_work:
-                if len(self._by_work) >= CACHED_WORKS_MAX:
-                    self._by_work.clear()
                 work = await read_work(access, names, actor.session, failure)
-                self._by_work[key] = set() if work is None else self._awaited_calls(work)
+                self._by_work.put(key, set() if work is None else self._awaited_calls(work))
             calls |= self._by_work[key]
         return calls
 
 
 async def release_kept(access: PartitionAccess, names: GroupSessionNames, awaited_calls: AwaitedCalls) -> None:
-    """Review the kept outcomes of a group's actors in one partition (rules 3 to 5)."""
     failed = _FailedCallers(access, names, awaited_calls)
     async with aclosing(access.named(names.all_kept_outcomes)) as sessions:
         async for name, first_seq, last_seq in sessions:
@@ -170,8 +168,7 @@ async def _unfinished_events(access: PartitionAccess, callers: Collection[str]) 
     events = {}
     for partition, here in by_partition.items():
         there = PartitionAccess(access.parts, partition, access.layout)
-        for at in range(0, len(here), PAGE_SESSIONS):
-            page = here[at : at + PAGE_SESSIONS]
+        for page in batched(here, PAGE_SESSIONS, strict=False):
             names = [name_in_partition(COMMITS + caller.removeprefix("@"), partition, partitions) for caller in page]
             for caller, (_, body) in zip(page, await there.newest(names), strict=True):
                 if body and (commit := commit_of(body)).steps:

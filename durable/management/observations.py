@@ -3,25 +3,95 @@
 The first of these rules that applies decides:
 
 1. A session that waits for an operator is paused or parked.
-2. A call is hung if it has made no progress for `hung_ms`, unless it sleeps or waits for the retry of a step. Nothing
-   excuses a call that blocks its worker.
+2. A call is hung if it has made no progress for `hung_ms`, unless it sleeps or waits for the retry of a step. Nothing excuses a
+   call that blocks its worker.
 3. A call with a failed attempt is retrying, also during its next attempt, so that its status does not flicker.
 4. A call that a connected worker runs is failing if one of its steps is retried, and is running otherwise.
 5. A call without a task is suspended until it is due. Any other call is waiting.
 """
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypedDict
 
 from trilogue.actors.protocol.errors import Forbidden
 from trilogue.actors.status import BlockingCall
 from trilogue.client.commit_io.partition_io import PartitionAccess
 from trilogue.commits.commit import Claim, GroupSessionNames, HandlerCommit
-from trilogue.commits.long_calls import FailingSteps
-from trilogue.durable.bookkeeping.parked_list import commits_of
-from trilogue.durable.management.failing_calls import explains_stall, failing_steps_in
+from trilogue.commits.long_calls import REPORTS_APART_S, FailingSteps, failing_steps_of
+from trilogue.durable.bookkeeping.session_lists import commits_of
 from trilogue.durable.management.statuses import CallStatus
 from trilogue.durable.workers.awaiting.sleeping_calls import Sleep, sleeps_of
+
+
+class FailingStepStatus(TypedDict):
+    """A step that is retried under its own policy. `retry_in_s` is 0 if its next run is due or has begun."""
+
+    name: str
+    attempts: int
+    error: str
+    for_s: float
+    retry_in_s: float
+
+
+class ClaimedSession(TypedDict):
+    """A session in which `worker` runs a call. The call is message `seq` or `timer`, if that is known."""
+
+    session: str
+    status: CallStatus
+    seq: int | None
+    timer: str | None
+    for_s: float
+    waiting: int  # The unhandled messages, including the running one.
+    worker: str
+
+
+class FailingSession(ClaimedSession):
+    """A session whose call has failing steps."""
+
+    steps: list[FailingStepStatus]  # The first has been failing the longest.
+    steps_more: int
+
+
+_NONE: Final = FailingSteps(())
+
+
+def failing_steps_in(claim: Claim | None) -> FailingSteps:
+    """Return the failing steps that a claim reports. They end with its worker, because the next one starts over."""
+    return failing_steps_of(claim.failing) if claim is not None and claim.failing else _NONE
+
+
+def explains_stall(failing: FailingSteps, now_us: int, patience_s: float) -> bool:
+    """Return whether any step waits for its next run, or may be in one that takes about as long as its last.
+
+    Otherwise the call may be hung. The claim may lack the newest failures.
+    """
+    return any(now_us < one.due_us + 2 * one.took_us + 1e6 * (patience_s + REPORTS_APART_S) for one in failing.steps)
+
+
+def failing_session(session: str, status: CallStatus, commit: HandlerCommit, waiting: int, now_us: int) -> FailingSession:
+    assert commit.claim is not None
+    failing = failing_steps_in(commit.claim)
+    steps = [
+        FailingStepStatus(
+            name=one.name,
+            attempts=one.attempts,
+            error=one.error,
+            for_s=max(0.0, (now_us - one.since_us) / 1e6),
+            retry_in_s=max(0.0, (one.due_us - now_us) / 1e6),
+        )
+        for one in failing.steps
+    ]
+    return FailingSession(
+        session=session,
+        status=status,
+        seq=None if commit.steps_timer else commit.cursor + 1,
+        timer=commit.steps_timer or None,
+        for_s=steps[0]["for_s"],
+        waiting=waiting,
+        worker=commit.claim.worker,
+        steps=steps,
+        steps_more=failing.more,
+    )
 
 
 class Observation(NamedTuple):
@@ -71,7 +141,7 @@ class Observation(NamedTuple):
 
     @property
     def hung_s(self) -> float | None:
-        """For how long the call has made no progress, if it is hung (rule 2)."""
+        """For how long the call has made no progress, if it is hung."""
         claim = self.live_claim
         stalled_s = self.blocked_s if claim is None or self.sleep.wait else self.sleep.stalled_s(claim, self.now_us)
         if stalled_s is None or stalled_s < self.hung_after_s:
@@ -101,7 +171,6 @@ class PartitionWorkers(NamedTuple):
     blocking: Mapping[str, BlockingCall]
 
     def blocked_s(self, session: str) -> float | None:
-        """Return for how long the session's call has blocked its worker, if it does."""
         return self.blocking[session]["for_s"] if session in self.blocking else None
 
 

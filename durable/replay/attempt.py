@@ -1,22 +1,23 @@
-"""One attempt at an event that makes requests: what steps, awaited calls and waits have in common. Rules:
+"""One attempt at an event that makes requests: what steps, awaited calls and waits have in common.
 
-1. A request first replays the recorded failures of its subject, one for each time that it is made. It then gets the recorded
-   result. If there is none, its work runs.
-2. A failure is recorded when another request acts on it (``caught``). Repeating the failed step does not count as that
-   until a repetition succeeds. So if all repetitions fail, the next attempt has them all again.
-3. Whatever a branch has got is committed before further work begins, or else within `UNSAVED_S_MAX`.
-4. A recorded cancellation waits to recur. If a timeout does not recur, the request raises `TimeoutError`. If another
-   cancellation does not, its cause was a failure that is now retried, so the work runs. In a branch that is not fully
-   followed, the cause may also have been an unseen timeout, so the attempt fails instead.
-5. A step's function may absorb a cancellation. A replay, which skips the function, ignores that cancellation too.
-6. A request is committed with the next outcome. It is committed before its work only after a pause of
-   `unrecorded_pause_ms`, or if it handles an error.
-7. If a step fails after the stop, and its error ends the handler, it is retried even if a `finally` block has acted on that.
-8. If the journal is full, the event fails with that error and without a retry, whatever the handler makes of it.
-9. Work begins only once a commit or a check has shown that no other worker has taken over. A fresh ack counts (``last_ack``).
-10. If this code cannot continue the journal, the attempt begins no new work, whatever the handler makes of that error.
-11. A closed attempt begins no work, and its steps end with it (``step_endings``).
-12. A branch gets a failure as a replay will get it (``originals``).
+Say a method runs `a = await ctx.once("a", f)` and then `await ctx.once("b", g)`, and its worker dies in `g`. The next attempt
+runs the method from its start. The *request* for `a` finds its result in the journal, and that for `b` finds none, so `g` runs.
+
+- A request first replays the recorded failures of its subject, one for each time that it is made. It then gets the recorded
+  result. If there is none, its work runs.
+- A failure is recorded when another request acts on it (``caught``). Repeating the failed step does not count as that until a
+  repetition succeeds. So if all repetitions fail, the next attempt has them all again.
+- A recorded cancellation waits to recur. If a timeout does not recur, the request raises `TimeoutError`. If another
+  cancellation does not, its cause was a failure that is now retried, so the work runs. In a branch that is not fully followed,
+  the cause may also have been an unseen timeout, so the attempt fails instead.
+- *Absorbed cancellations.* A step's function may absorb a cancellation. A replay, which skips the function, ignores that
+  cancellation too.
+- A request is committed with the next outcome. It is committed before its work only after a pause of `unrecorded_pause_ms`, or
+  if it handles an error.
+- *Full journal.* If the journal is full, the event fails with that error and without a retry, whatever the handler makes of it.
+- *Obstacle.* If this code cannot continue the journal, the attempt begins no new work, whatever the handler makes of that
+  error.
+- A closed attempt begins no work, and its steps end with it (``step_runs``).
 
 An attempt is *straight* while its journal began empty, and the handler's own task has only run new steps, one after the other,
 without a failure or a timer. There is then nothing to order, to match or to doubt, so the parts that do this are built on first
@@ -25,6 +26,7 @@ use (`Attempt.build_parts`). That may happen at any time, even within a step, an
 
 import asyncio
 import contextlib
+import weakref
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextvars import Context
 from functools import cached_property, partial
@@ -32,39 +34,42 @@ from types import CodeType
 from typing import Any, Final, Protocol
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
-from trilogue.durable.call_machine import CallMachine, CallPhase
+from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.replay.asyncio_internals import fail_join
+from trilogue.durable.replay.attempt_commits import AttemptCommits, CommitHost
 from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
 from trilogue.durable.replay.caught import OpenFailure, OpenFailures
-from trilogue.durable.replay.frames import release_frames
-from trilogue.durable.replay.half_done import Compensations
 from trilogue.durable.replay.journal import (
     FAILURES,
     REQUESTED,
     RETURNED,
     CallTooLong,
+    Compensations,
     JournalEntry,
     Kind,
     RequestOrigin,
     Subject,
 )
-from trilogue.durable.replay.last_ack import LastAck
 from trilogue.durable.replay.look_ahead import LookAhead
-from trilogue.durable.replay.matching.lookup import Record, Wanted
-from trilogue.durable.replay.originals import conceal, stand_in, with_originals
+from trilogue.durable.replay.matching import Record, Wanted
 from trilogue.durable.replay.premises import Premises, asking_choice
+from trilogue.durable.replay.recorded_errors import (
+    conceal,
+    describe,
+    lineage_in,
+    release_frames,
+    restore,
+    stand_in,
+    with_originals,
+)
 from trilogue.durable.replay.recorder import Recorder
 from trilogue.durable.replay.replay_order import BranchRequest, ReplayOrder
-from trilogue.durable.replay.shared_work import SharedWork
 from trilogue.durable.replay.stalls import PATIENCE_S, Stalls
-from trilogue.durable.replay.step_endings import StepEnding
-from trilogue.durable.replay.step_errors import describe, lineage_in, restore
-from trilogue.durable.replay.step_runs import RetryListener, WorkingStep, interrupt
+from trilogue.durable.replay.step_runs import RetryListener, StepEnding, WorkingStep, interrupt
 from trilogue.durable.replay.unwanted_tasks import UnwantedTasks
 from trilogue.durable.retries import CannotCompensate, CannotContinue
 from trilogue.values.class_changes.classes import why_lost
 
-UNSAVED_S_MAX: Final = 1.0
 TIMERS_MAX: Final = 100_000
 _UNRECORDED_ON_ARRIVAL: Final = frozenset({*FAILURES, Kind.WOKEN, Kind.HANDED})
 _STOPPING: Final = CallPhase.STOPPING  # A global is faster to read than an enum's attribute.
@@ -75,27 +80,15 @@ class Superseded(BaseException):
     """The attempt has ended, as when another worker takes over, so its results are discarded. Handlers must not catch this."""
 
 
-class AttemptHost(Protocol):
-    """The services that a handler call provides to its attempt."""
-
-    machine: CallMachine
+class AttemptHost(CommitHost, Protocol):
     session: str
-
-    def now_us(self) -> int:
-        """Return the Unix time in microseconds."""
-
-    async def check_newest(self) -> None:
-        """Claim the session. End the call if another worker has written a newer commit."""
-
-    async def keep(self) -> None:
-        """Commit the journal. End the call if the commit fails."""
 
     def retry_listener(self) -> RetryListener:
         """Return what reports the attempt's failing steps."""
 
 
 class PatchRecords(Protocol):
-    """Answers `Context.patched` (``patches``)."""
+    """Answers `Context.patched` (``code_changes``)."""
 
     @property
     def has_new_answer(self) -> bool: ...
@@ -106,7 +99,7 @@ class PatchRecords(Protocol):
 
 
 class Undoing(Protocol):
-    """Orders the work of a handler that has got its stop (``compensation``)."""
+    """Orders the work of a handler that has got its stop (``stopping``)."""
 
     def goes_on(self, branch: Branch) -> None: ...
     def branch_ended(self, branch: Branch, running: Iterable[Branch]) -> None: ...
@@ -114,8 +107,6 @@ class Undoing(Protocol):
 
 
 class _OpenRequest:
-    """Ends a request with its `with` block."""
-
     __slots__ = ("_attempt", "_request")
 
     def __init__(self, attempt: Attempt, request: BranchRequest) -> None:
@@ -137,17 +128,9 @@ class Attempt:
     compensation: Undoing | None = None  # Set once the handler has got its stop.
     on_caught: Callable[[], None] | None = None  # Is called when a request has acted on failures.
     must_restart = False  # True if the next attempt is due at once, and this one does not count.
-    obstacle: CannotContinue | None = None  # rule 10
+    obstacle: CannotContinue | None = None  # *obstacle*
     ahead: LookAhead | None = None  # Set once the attempt only looks ahead.
     patches: PatchRecords | None = None  # Set if the code or the journal has any.
-    _last_caught: tuple[BaseException, JournalEntry] | None = None  # rule 7
-    _saving: asyncio.TimerHandle | None = None
-    _saving_s = 0.0  # When that timer is due.
-    # `build_parts` sets these.
-    _by_subject: dict[Subject, list[OpenFailure]]
-    _timeouts: dict[Branch, tuple[BranchTimer, OpenFailure]]  # Each branch's last.
-    _slept: list[JournalEntry]  # The sleeps that have ended since the last request.
-    _replayed: dict[Subject, int]  # How many of each subject's recorded failures this attempt has got.
 
     def __init__(self, host: AttemptHost, recorder: Recorder, branches: Branches, *, may_lag: bool = False) -> None:
         """`may_lag` says that an earlier attempt may have begun work that the journal lacks."""
@@ -163,19 +146,14 @@ class Attempt:
         self.advanced: dict[bytes, None] = {}  # The branches that have got an outcome which no earlier attempt has had.
         self.notes: list[JournalEntry] = []  # They are recorded with the next work, because only then is the code trusted.
         self.is_closed = False
-        self.overflow = ""  # The text of rule 8's error.
+        self.overflow = ""  # The text of the error of a *full journal*.
         self.host = host
         self._open_requests = 0
         self._straight_step: BranchRequest | None = None  # The open request, while the attempt is straight.
         self._began_s = self._active_s = branches.root.resumed_s  # The latter is when a request last ended.
         self._mistake: UsageError | None = None
-        self.committed = 0  # At least this many entries are stored.
-        self._checks = 0  # How often the commit has proved to be the newest.
         self.compensations = Compensations()
-        self._last_ack = LastAck()
-        self._checking = SharedWork()
-        self._committing = SharedWork()
-        self._saves: set[asyncio.Task[None]] = set()
+        self.commits = AttemptCommits(host, recorder, branches)
         if self.journal.entries or not branches.is_sequential:
             self.build_parts(is_replay=True)
         branches.listener = self
@@ -187,13 +165,12 @@ class Attempt:
         if not self.is_straight:
             return self
         journal, branches, step = self.journal, self.branches, self._straight_step
-        self._by_subject, self._timeouts, self._slept, self._replayed = {}, {}, [], {}
+        self.failures = failures = FailureRecords(self)
         self.order = order = ReplayOrder(
-            journal, journal.in_order() if is_replay else (), branches, self._began_s, self._timer_fires
+            journal, journal.in_order() if is_replay else (), branches, self._began_s, failures.timer_fires
         )
         self.premises = Premises(self.recorder, order.line, self.host.session, is_replay=is_replay)
         self.stalls = Stalls(journal, branches, order, self.premises)
-        self.failures = OpenFailures(branches)
         order.on_stall = self.stalls.look
         if step is not None and step.entry is not None:
             order.enqueue(step, step.entry)
@@ -211,7 +188,6 @@ class Attempt:
 
     @cached_property
     def premises(self) -> Premises:
-        """Whether the recorded past fits the attempt."""
         return self.build_parts().premises
 
     @cached_property
@@ -220,7 +196,7 @@ class Attempt:
         return self.build_parts().stalls
 
     @cached_property
-    def failures(self) -> OpenFailures:
+    def failures(self) -> FailureRecords:
         """The failures on which no request has acted."""
         return self.build_parts().failures
 
@@ -251,7 +227,7 @@ class Attempt:
         return self._mistake
 
     def cannot_continue(self, text: str) -> UsageError:
-        """Like `mistake`, for a journal that other code may be able to continue (rule 10)."""
+        """Like `mistake`, for a journal that other code may be able to continue (*obstacle*)."""
         self._mistake = self.obstacle = self.obstacle or self.premises.obstacle() or CannotContinue(text)
         return self._mistake
 
@@ -293,7 +269,6 @@ class Attempt:
             raise self.cannot_continue(f"the recorded failure of {label} cannot be loaded: {reason}")
 
     def obstacle_to_failed(self, error: BaseException, *, is_retried: bool) -> CannotContinue | None:
-        """Return why this code cannot continue the event, whose handler has raised this error."""
         if self.ahead is not None:
             self.end_look_ahead(f"the method raises {type(error).__name__}", is_cut=True)
         if self.obstacle is None and self.has_past:
@@ -318,7 +293,7 @@ class Attempt:
             raise self.lacks_room(what, error) from None
 
     def lacks_room(self, what: str, error: CallTooLong) -> UsageError:
-        """Like `mistake`, for something that cannot be recorded (rule 8)."""
+        """Like `mistake`, for something that cannot be recorded (*full journal*)."""
         if not self.overflow:
             self.overflow = f"{what}: {error}"
             if self.branches.root.task is not None:
@@ -355,8 +330,7 @@ class Attempt:
             if not self.is_straight:
                 self.order.close()
                 self.stalls.close()
-            if self._saving is not None:
-                self._saving.cancel()
+            self.commits.close()
             if self.ahead is not None:
                 self.end_look_ahead("the method is interrupted", is_cut=True)
 
@@ -371,9 +345,7 @@ class Attempt:
         if self.is_straight:
             return
         self.branches.failed.clear()
-        self._last_caught = self.compensation = self.on_caught = self.obstacle = self.ahead = None
-        self._by_subject.clear()
-        self._timeouts.clear()
+        self.compensation = self.on_caught = self.obstacle = self.ahead = None
         self.failures.clear()
         self.premises.release()
 
@@ -425,20 +397,14 @@ class Attempt:
         """Record the failures on which a new request acts, and the sleeps that have ended."""
         caught = self.failures.acted_on_by(branch)
         if caught and any(one.subject != repeated for one in caught):
-            self.record_failures(caught)
+            self.failures.record(caught)
             if self.on_caught is not None:
                 self.on_caught()
         if branch.last_error is not None:
             release_frames(branch.last_error)
-        if self._slept:
-            self._record_sleeps()
-
-    def _record_sleeps(self) -> None:
-        while self._slept:
-            self.recorder.add(self._slept.pop())
+        self.failures.record_sleeps()
 
     def end_request(self, request: BranchRequest, error: BaseException | None) -> None:
-        """Note that the branch gets the request's result, or this error."""
         branches, branch = self.branches, request.branch
         if error is not None:
             self.build_parts()
@@ -448,7 +414,7 @@ class Attempt:
             branch.last_error = None if self.is_closed else error
             is_cancelled = isinstance(error, asyncio.CancelledError) and branch.task is not None and branch.task.cancelling()
             if is_cancelled and not self.is_closed and not request.is_given_up:
-                self.note_cancellation(request)
+                self.failures.note_cancellation(request)
         branch.is_inside = request.was_inside
         branch.outcomes += not request.was_inside
         branch.resumed_s = self._active_s = branches.now_s()
@@ -464,7 +430,6 @@ class Attempt:
             self._record_timers()
 
     def identify(self, request: BranchRequest, subject: Subject) -> None:
-        """Note the request's subject."""
         request.subject = subject
         request.branch.requests(subject)
         if self.is_straight:
@@ -473,13 +438,12 @@ class Attempt:
         self.reach(subject, request.branch)
 
     def reach(self, subject: Subject, branch: Branch) -> None:
-        """Note that a branch has come to this request."""
         if (place := self.premises.reached(subject, branch)) and self.ahead is not None:
             self.ahead.reached(branch, place)
         self.order.drop(self.journal.requested.get(subject))
 
     async def find(self, wanted: Wanted, request: BranchRequest | None = None) -> Record | None:
-        """Return the record of a request that is identified by its arguments, or None if it is new (``lookup``)."""
+        """Return the record of a request that is identified by its arguments, or None if it is new (``matching``)."""
         lookup = self.premises.lookup
         if (record := wanted.record or lookup.own(wanted)) is None and any(lookup.left_for(wanted)):
             with self.request() if request is None else contextlib.nullcontext(request) as seeking:
@@ -499,21 +463,17 @@ class Attempt:
         request.is_seeking = False
         self.check()
 
-    def next_failure(self, name: str) -> bytes:
-        """Return the subject of the `BASIS` of the step's next failure."""
-        return b"%d %s" % (self._replayed.get(name, 0), name.encode(errors="surrogatepass"))
-
     def work_requested(self, running: Branch) -> None:
         """Note that the running branch makes a step or a call, which may compensate for an error."""
         if (handled := self.branches.handled_error(running)) is not None or self.compensations.caught:
             self.compensations.work_requested(handled)
 
     async def replay_failure(self, request: BranchRequest, label: str) -> None:
-        """Raise the next recorded failure of the request's subject, if there is one (rules 1 and 4)."""
+        """Raise the next recorded failure of the request's subject, if there is one."""
         assert request.subject is not None
         failures = self.journal.failures.get(request.subject, ())
-        while failures and (position := self._replayed.get(request.subject, 0)) < len(failures):
-            self._replayed[request.subject] = position + 1
+        while failures and (position := self.failures.replayed.get(request.subject, 0)) < len(failures):
+            self.failures.replayed[request.subject] = position + 1
             await self.deliver(request, failure := failures[position])
             if failure.kind == Kind.CANCELLED:
                 await self._await_cancellation(request, failure.value, label)
@@ -593,7 +553,6 @@ class Attempt:
             interrupt(self.branches.root.task)
 
     def begin(self, request: BranchRequest) -> None:
-        """Record that the request's work begins."""
         assert request.subject is not None
         if self.patches is not None:
             self.patches.work_begins(self, request)
@@ -610,7 +569,7 @@ class Attempt:
             self._record_timers()
 
     def record_request(self, request: BranchRequest, place: int) -> None:
-        """Add the request to the journal, unless it is recorded (rule 6)."""
+        """Add the request to the journal, unless it is recorded."""
         assert request.subject is not None
         if request.subject not in self.journal.requested:
             branch = request.branch
@@ -639,7 +598,7 @@ class Attempt:
         """Wait until the branch may have this outcome."""
         is_absorbing = entry in self.order.recorded and entry.kind in (RETURNED, Kind.FAILED)
         absorbed = self.journal.get(Kind.ABSORBED, entry.subject) if is_absorbing else None
-        for _ in range(0 if absorbed is None else absorbed.value):  # rule 5
+        for _ in range(0 if absorbed is None else absorbed.value):  # *absorbed cancellations*
             with contextlib.suppress(asyncio.CancelledError):
                 await self.order.turn(request, entry)
         await self.order.turn(request, entry)
@@ -652,139 +611,6 @@ class Attempt:
         await self.deliver(request, entry := self.arrive(request, Kind.FAILED, describe(error)))
         return OpenFailure(entry, entry.subject, self.compensations.replaced(error, stand_in(restore(entry.value), error)))
 
-    def failed(self, failure: OpenFailure, branch: Branch) -> None:
-        """Note that the branch gets a new failure."""
-        if failure.error is not None:
-            stand_in(failure.error)
-        failure.follows_stop |= failure.error is not None and self.machine.phase is CallPhase.STOPPING
-        self.failures.add(failure, branch)
-        self._by_subject.setdefault(failure.subject, []).append(failure)
-
-    def succeeded(self, name: str, *, forgets: bool) -> None:
-        """Record the open failures of a step that now has a result, or forget them."""
-        failures = [one for one in self._by_subject.pop(name, ()) if one in self.failures]
-        for failure in failures if forgets else ():
-            self.failures.discard(failure)
-        if failures and not forgets:
-            self.record_failures(sorted(failures, key=lambda one: one.entry.place))
-
-    def revoke(self, error: BaseException) -> bool:
-        """Apply rule 7 to the error that has ended the handler. Return whether it applies."""
-        caught, entry = self._last_caught or (None, None)
-        raised = error, *(error.exceptions if isinstance(error, BaseExceptionGroup) else ())
-        is_raised = any(one is caught for member in raised for one in with_originals(member))
-        if entry is not None and is_raised:
-            self.premises.revoke([JournalEntry(Kind.REVOKED, entry.subject, 0, entry.place)])
-        return entry is not None and is_raised
-
-    def note_cancellation(self, request: BranchRequest) -> OpenFailure | None:
-        """Note that the request is cancelled. Return that failure, unless the journal says how the request has ended."""
-        subject = request.subject
-        if subject is None or request.entry in self.journal.failures.get(subject, ()):
-            return None
-        if self.order.recorded and not ((request.is_inserted or request.is_given_up) and request.entry is None):
-            return None
-        self.advanced[request.branch.id] = None
-        expired = next((one.expired for one in request.branch.lineage() if one.expired), None)
-        kind = Kind.CANCELLED if expired is None else Kind.TIMED_OUT
-        is_cancelled_again = not request.is_nested and (task := request.branch.task) is not None and task.cancelling() > 1
-        if request.follows_stop and expired is None and is_cancelled_again and not self.machine.is_over:
-            self.cannot_compensate("its task was cancelled again: cancel only the tasks whose cancelling() is 0")
-        entry = JournalEntry(kind, subject, self.order.place_for(request), self.branches.now_s() - request.began_s)
-        failure = OpenFailure(entry, subject, follows_stop=request.follows_stop and expired is not None)
-        self.failed(failure, request.branch)
-        if isinstance(expired, BranchTimer) and expired.branch in self._timeouts:
-            timer, timeout = self._timeouts.pop(expired.branch)
-            if timer is expired:
-                timeout.entry.value = True
-                timeout.subject = subject
-                self._by_subject[subject].append(timeout)
-        return failure
-
-    def note_late_result(self, request: BranchRequest) -> None:
-        """Note that a step has absorbed a cancellation. If a timeout has caused that, a replay need not wait for it."""
-        for one in request.branch.lineage():
-            timer, timeout = self._timeouts.get(one, (None, None))
-            if timeout is not None and timer is one.expired:
-                timeout.entry.value = True
-
-    def record_failures(self, caught: Iterable[OpenFailure]) -> None:
-        """Let these open failures recur in later attempts."""
-        self._record_sleeps()
-        for failure in caught:
-            self.check_room(f"the failure of {failure.subject!r} cannot be recorded", len(failure.entry.packed()))
-            self.failures.discard(failure)
-            self.recorder.add(failure.entry)
-            if failure.inputs is not None:
-                self.recorder.add(JournalEntry(Kind.BASIS, self.next_failure(str(failure.subject)), 0, (None, *failure.inputs)))
-            if failure.follows_stop and failure.error is not None and failure.entry.kind == Kind.FAILED:
-                self._last_caught = failure.error, failure.entry
-            if failure.error is not None:
-                self.compensations.caught.append(failure.error)
-            failure.error = failure.traceback = failure.task = None
-            if failure.entry.kind in FAILURES:
-                self._replayed[failure.subject] = self._replayed.get(failure.subject, 0) + 1
-
-    # ------------------------------------------------------------------ commits
-
-    async def prepare_work(self) -> None:
-        """Commit what the work may depend on, and make sure that no other worker has taken over (rule 9)."""
-        checks, machine, has_ack = self._checks, self.machine, False
-        if self.committed < self.recorder.decisive:
-            await self.commit()
-        elif checks:
-            has_ack = self._last_ack.is_fresh(self.branches.now_s(), self.host.now_us(), machine.doubts)
-        while not has_ack and checks == self._checks and not machine.is_over:
-            if self._checking.is_running:  # Concurrent steps share one check.
-                await self._checking.join()
-                continue
-            self._checking.begin()
-            try:
-                await self.host.check_newest()
-                self._checks += 1
-            finally:
-                self._checking.end()
-        self.check()
-
-    async def commit(self) -> None:
-        """Wait until all outcomes so far are committed, or the call is over. Concurrent requests share commits."""
-        wanted, machine = self.recorder.decisive, self.machine
-        while self.committed < wanted and not machine.is_over:
-            if self._committing.is_running:
-                await self._committing.join()
-                continue
-            self._committing.begin()
-            try:
-                count, begun_us, doubts = self.recorder.count, self.host.now_us(), machine.doubts
-                await self.host.keep()
-                self._last_ack.stored(begun_us, doubts)
-                self.committed = count
-                self._checks += 1
-            finally:
-                self._committing.end()
-
-    def step_returned(self) -> None:
-        """Note that a branch gets the new result of its step, whose commit may spare the next step its check."""
-        if (loop := self.branches.loop) is not None:
-            self._last_ack.step_returned(loop.time())
-            loop.call_soon(self._last_ack.expire)
-
-    def commit_soon(self, within_s: float = UNSAVED_S_MAX) -> None:
-        """Commit the outcomes so far, unless the attempt ends first (rule 3)."""
-        loop = asyncio.get_running_loop()
-        if self._saving is not None:
-            if self._saving_s <= loop.time() + within_s:
-                return
-            self._saving.cancel()
-        self._saving_s = loop.time() + within_s
-        self._saving = loop.call_later(within_s, self._save, context=Context())
-
-    def _save(self) -> None:
-        self._saving = None
-        task = asyncio.create_task(self.commit())
-        self._saves.add(task)
-        task.add_done_callback(self._saves.discard)
-
     # ------------------------------------------------------------------ the `Listener` of the branches
 
     def branch_began(self) -> None:
@@ -794,7 +620,6 @@ class Attempt:
         self.failures.branch_ended(branch)
         if self.compensation is not None and branch.running:
             self.compensation.branch_ended(branch, branch.running)
-        self._timeouts.pop(branch, None)
         if self.order.recorded:
             self.stalls.ended.add(branch.id)
         self.order.stir()
@@ -816,13 +641,6 @@ class Attempt:
         else:
             timer.fire()
 
-    def _timer_fires(self, timer: BranchTimer, entry: JournalEntry) -> None:
-        if timer.is_sleep:
-            self._slept.append(entry)
-        else:
-            self.failures.add(failure := OpenFailure(entry, entry.subject), timer.branch)
-            self._timeouts[timer.branch] = timer, failure
-
     def _record_timers(self) -> None:
         timers = self.branches.new_timers
         if timers and not self.order.recorded and not self.is_closed:
@@ -830,3 +648,119 @@ class Attempt:
                 if self.journal.timers < TIMERS_MAX and self.journal.get(Kind.SET, id) is None:
                     self.recorder.add(JournalEntry(Kind.SET, id))
             timers.clear()
+
+
+class FailureRecords(OpenFailures):
+    """Moves an attempt's failures into its journal. The ends of sleeps and timeouts wait with them, until a request acts."""
+
+    def __init__(self, attempt: Attempt) -> None:
+        super().__init__(attempt.branches)
+        self.replayed: dict[Subject, int] = {}  # How many of each subject's recorded failures the attempt has got.
+        self._attempt: Attempt = weakref.proxy(attempt)  # An attempt must be freed without a garbage collection.
+        self._recorder = attempt.recorder
+        self._by_subject: dict[Subject, list[OpenFailure]] = {}
+        self._timeouts: dict[Branch, tuple[BranchTimer, OpenFailure]] = {}  # Each branch's last.
+        self._slept: list[JournalEntry] = []  # The sleeps that have ended since the last request.
+        self._last_caught: tuple[BaseException, JournalEntry] | None = None  # The last one after the stop.
+
+    def failed(self, failure: OpenFailure, branch: Branch) -> None:
+        if failure.error is not None:
+            stand_in(failure.error)
+        failure.follows_stop |= failure.error is not None and self._attempt.machine.phase is CallPhase.STOPPING
+        self.add(failure, branch)
+        self._by_subject.setdefault(failure.subject, []).append(failure)
+
+    def succeeded(self, name: str, *, forgets: bool) -> None:
+        """Record the open failures of a step that now has a result, or forget them."""
+        failures = [one for one in self._by_subject.pop(name, ()) if one in self]
+        for failure in failures if forgets else ():
+            self.discard(failure)
+        if failures and not forgets:
+            self.record(sorted(failures, key=lambda one: one.entry.place))
+
+    def revoke(self, error: BaseException) -> bool:
+        """Let a step run again whose failure after the stop has ended the handler with this error, and return whether one has.
+
+        That holds even if a `finally` block has acted on the failure.
+        """
+        caught, entry = self._last_caught or (None, None)
+        raised = error, *(error.exceptions if isinstance(error, BaseExceptionGroup) else ())
+        is_raised = any(one is caught for member in raised for one in with_originals(member))
+        if entry is not None and is_raised:
+            self._attempt.premises.revoke([JournalEntry(Kind.REVOKED, entry.subject, 0, entry.place)])
+        return entry is not None and is_raised
+
+    def note_cancellation(self, request: BranchRequest) -> OpenFailure | None:
+        """Note that the request is cancelled. Return that failure, unless the journal says how the request has ended."""
+        subject = request.subject
+        if subject is None or request.entry in self._recorder.journal.failures.get(subject, ()):
+            return None
+        if self._attempt.order.recorded and not ((request.is_inserted or request.is_given_up) and request.entry is None):
+            return None
+        self._attempt.advanced[request.branch.id] = None
+        expired = next((one.expired for one in request.branch.lineage() if one.expired), None)
+        kind = Kind.CANCELLED if expired is None else Kind.TIMED_OUT
+        is_cancelled_again = not request.is_nested and (task := request.branch.task) is not None and task.cancelling() > 1
+        if request.follows_stop and expired is None and is_cancelled_again and not self._attempt.machine.is_over:
+            self._attempt.cannot_compensate("its task was cancelled again: cancel only the tasks whose cancelling() is 0")
+        entry = JournalEntry(kind, subject, self._attempt.order.place_for(request), self._branches.now_s() - request.began_s)
+        failure = OpenFailure(entry, subject, follows_stop=request.follows_stop and expired is not None)
+        self.failed(failure, request.branch)
+        if isinstance(expired, BranchTimer) and expired.branch in self._timeouts:
+            timer, timeout = self._timeouts.pop(expired.branch)
+            if timer is expired:
+                timeout.entry.value = True
+                timeout.subject = subject
+                self._by_subject[subject].append(timeout)
+        return failure
+
+    def note_late_result(self, request: BranchRequest) -> None:
+        """Note that a step has absorbed a cancellation. If a timeout has caused that, a replay need not wait for it."""
+        for one in request.branch.lineage():
+            timer, timeout = self._timeouts.get(one, (None, None))
+            if timeout is not None and timer is one.expired:
+                timeout.entry.value = True
+
+    def record(self, caught: Iterable[OpenFailure]) -> None:
+        """Let these open failures recur in later attempts."""
+        self.record_sleeps()
+        for failure in caught:
+            self._attempt.check_room(f"the failure of {failure.subject!r} cannot be recorded", len(failure.entry.packed()))
+            self.discard(failure)
+            self._recorder.add(failure.entry)
+            if failure.inputs is not None:
+                self._recorder.add(
+                    JournalEntry(Kind.BASIS, self.next_failure(str(failure.subject)), 0, (None, *failure.inputs))
+                )
+            if failure.follows_stop and failure.error is not None and failure.entry.kind == Kind.FAILED:
+                self._last_caught = failure.error, failure.entry
+            if failure.error is not None:
+                self._attempt.compensations.caught.append(failure.error)
+            failure.error = failure.traceback = failure.task = None
+            if failure.entry.kind in FAILURES:
+                self.replayed[failure.subject] = self.replayed.get(failure.subject, 0) + 1
+
+    def next_failure(self, name: str) -> bytes:
+        """Return the subject of the `BASIS` of the step's next failure."""
+        return b"%d %s" % (self.replayed.get(name, 0), name.encode(errors="surrogatepass"))
+
+    def record_sleeps(self) -> None:
+        while self._slept:
+            self._recorder.add(self._slept.pop())
+
+    def timer_fires(self, timer: BranchTimer, entry: JournalEntry) -> None:
+        if timer.is_sleep:
+            self._slept.append(entry)
+        else:
+            self.add(failure := OpenFailure(entry, entry.subject), timer.branch)
+            self._timeouts[timer.branch] = timer, failure
+
+    def branch_ended(self, branch: Branch) -> None:
+        super().branch_ended(branch)
+        self._timeouts.pop(branch, None)
+
+    def clear(self) -> None:
+        super().clear()
+        self._last_caught = None
+        self._by_subject.clear()
+        self._timeouts.clear()

@@ -25,8 +25,7 @@ from typing import Any, Final
 
 from trilogue.durable.replay.branches import Branch
 from trilogue.durable.replay.journal import RETURNED, CallJournal, JournalEntry, Kind, Subject
-from trilogue.durable.replay.matching.call_records import arguments_in
-from trilogue.durable.replay.matching.waits import name_of, wait_named_by
+from trilogue.durable.replay.matching import arguments_in, name_of, wait_named_by
 from trilogue.durable.replay.premises import Premises
 from trilogue.durable.replay.replay_order import BranchRequest, wake_future
 from trilogue.durable.retries import CannotContinue, Difference
@@ -123,7 +122,6 @@ class LookAhead:
         return None
 
     async def halt(self) -> None:
-        """Wait until the look-ahead has ended."""
         if not self.has_ended:
             if not self._halted:
                 self._loop.call_soon(self._tick, context=Context())
@@ -138,7 +136,6 @@ class LookAhead:
             self._loop.call_soon(self._tick)
 
     def close(self) -> None:
-        """Wake the halted branches."""
         self.has_ended = True
         self._timer.cancel()
         for halted in self._halted:

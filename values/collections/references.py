@@ -9,11 +9,10 @@ from typing import Any, Final, NamedTuple, final
 
 import msgpack
 
-from trilogue.values.collections.backfill import BackfillBudget
 from trilogue.values.collections.base import Codecs, DurableCollection, Flushed
 from trilogue.values.collections.durable_dict import DurableDict
 from trilogue.values.collections.durable_list import DurableList
-from trilogue.values.collections.stored import Stored, StoredList
+from trilogue.values.collections.stored import BackfillBudget, Stored, StoredList
 from trilogue.values.large.size_bounds import STATE_BOUND_BYTES, CollectionsTooLarge
 from trilogue.values.value_format import BadValue, Mark, UnknownFields, split
 
@@ -59,7 +58,6 @@ def root_of(state: State) -> bytes:
 
 
 def creation_of(number: int, stored: Stored) -> Change:
-    """Return the change that creates an empty collection of this kind."""
     return number, (NEW_LIST if isinstance(stored, StoredList) else NEW_DICT,)
 
 
@@ -93,7 +91,7 @@ class Separator:
     def state(self, root: bytes, bytes_max: int) -> State:
         """Return the state with this root, whose data `pack` has packed last. If nothing has changed, that is `base`.
 
-        Otherwise the ``backfill`` continues, unless that would make the state larger than `bytes_max`.
+        Otherwise the ``stored`` continues, unless that would make the state larger than `bytes_max`.
         """
         base = self._base
         if not self._collections:
@@ -151,7 +149,6 @@ class Attacher:
         self.views: list[DurableCollection] = []
 
     def __call__(self, code: int, data: bytes) -> Any:
-        """Return the value of a msgpack extension."""
         if code != _EXTENSION or not data.startswith(_MAGIC):
             return msgpack.ExtType(code, data)
         if (stored := self._unclaimed.pop(int.from_bytes(data.removeprefix(_MAGIC)), None)) is None:

@@ -15,12 +15,12 @@ from pydantic_core import from_json, to_json
 from trilogue.values.class_changes.unknown_fields import records_in
 from trilogue.values.codec import ValueCodec
 from trilogue.values.conversion import mismatch_of
-from trilogue.values.json.json_hints import json_hint
-from trilogue.values.json.json_values import (
+from trilogue.values.json_values import (
     JsonDecoder,
     has_conversions,
     has_foreign_types,
     json_form,
+    json_hint,
     with_exact_times,
     with_foreign_types,
 )
@@ -55,7 +55,6 @@ class TypedValue:
         return (self.hint if source is self.hint.source else Hint(source)).adapter
 
     def dump(self, value: Any) -> bytes:
-        """Serialize a value in the binary format of `ValueCodec`."""
         if type(value) in self._dumped_as_is:
             try:
                 packed: bytes = pack_bounded(value) if type(value) in (str, bytes) else pack_small(value)
@@ -65,7 +64,6 @@ class TypedValue:
         return self._dump(value)
 
     def load(self, packed: bytes) -> Any:
-        """Decode what `dump` has encoded."""
         if packed and packed[0] not in _CONTAINER_BYTES:
             try:
                 if type(value := unpackb(packed)) in self._loaded_as_is:
@@ -103,7 +101,6 @@ class TypedValue:
         return json.dumps(_named_floats(json.loads(text), plain), ensure_ascii=False, separators=(",", ":")).encode()
 
     def load_json(self, text: str) -> Any:
-        """Decode and validate JSON, with pydantic's rules."""
         try:
             if not (self._has_foreign_types or self._has_migrations):
                 return self.json_adapter.validate_json(text)

@@ -6,13 +6,14 @@ from dataclasses import dataclass
 
 import pytest
 
+from handling import until
 from in_process_system import in_system
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import tuned
 from trilogue.client import InvalidRange, UsageError
 from trilogue.cluster import App, RetryPolicy, read_only, retried
 from trilogue.commits.commit import GroupSessionNames
-from trilogue.durable.workers.limits.permits import Permits
+from trilogue.durable.workers.permits import Permits
 
 
 class Service:
@@ -77,11 +78,6 @@ def capped(concurrency: int):
             return "seen"
 
     return app, Mailer, Other, service
-
-
-async def until(condition):
-    while not condition():  # noqa: ASYNC110
-        await asyncio.sleep(0.01)
 
 
 @pytest.fixture

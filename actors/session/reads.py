@@ -9,13 +9,14 @@ so that reading them back does not wait for an index.
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
 from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import respond_later
-from trilogue.actors.protocol.errors import InvalidRange, Unavailable
+from trilogue.actors.protocol.errors import InvalidRange, Unavailable, UsageError
 from trilogue.actors.protocol.format.records import (
     NO_BODIES,
     TRIM,
@@ -25,6 +26,7 @@ from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.sequencing.message_cache import SessionTail
 from trilogue.actors.protocol.sequencing.sequencer_events import HeadsRequestedEvent
 from trilogue.actors.session.open_partition import OpenPartition
+from trilogue.actors.session.router import NotHere
 
 ANTICIPATED_ROWS_MAX: Final = 32
 
@@ -63,7 +65,8 @@ class Reads:
         """Start to cache the sessions of a batch that a light user has just submitted."""
         partition = self._partition
         for session in {*batch.listed(batch.sessions)[:ANTICIPATED_ROWS_MAX]}:
-            if partition.sequencer.is_in_use(session):  # Otherwise the run was refused, and the name may be invalid.
+            with suppress(UsageError, NotHere):  # Such a row is refused.
+                partition.check_session(session)
                 partition.handle(HeadsRequestedEvent(partial(self._admit, session), [session]))
 
     def _admit(self, session: str, heads: list[int] | None) -> None:

@@ -178,10 +178,6 @@ class Sequencer:
                 self._note(waiter, record)
                 return []
 
-    def is_in_use(self, session: str) -> bool:
-        """Return whether the session is cached, or is being looked up."""
-        return session in self._states.hot or session in self._states.awaited
-
     def hot_heads(self, sessions: list[str]) -> list[int] | None:
         """Return each session's last committed seq, or None if any of the sessions is not cached."""
         hot = self._states.hot

@@ -14,8 +14,8 @@ from trilogue.cluster.status_types import ProblemStatus, Severity
 from trilogue.durable.management.statuses import CallStatus
 
 if TYPE_CHECKING:
-    from trilogue.durable.management.failing_calls import FailingSession
     from trilogue.durable.management.group_status import GroupStatus
+    from trilogue.durable.management.observations import FailingSession
 
 type Command = Literal["status", "handlers status", "doctor"]
 Label = Literal["", "actor", "partition", "group", "machine"]

@@ -1,25 +1,16 @@
 """When a scheduled call is due: once, at an interval, or by a cron expression. Pure.
 
-The times of a cron expression in a time zone. Pure.
+cronsim only matches local times, because its own handling of clock changes depends on the expression's form. So:
 
-cronsim only matches local times, because its own handling of clock changes depends on the expression's form. Rules:
-
-1. Each matching local time is due once. If the clocks go back, it is due the first time. If they skip it, it is due at the
-   change.
-2. An expression that runs *around the clock* is instead due whenever the local time matches, so it keeps its rhythm through a
-   change. Such an expression matches all 24 hours, and its minute or its hour starts with `*`.
-
-Keeps a new schedule from replacing or repeating another. Workers apply this, and clients check it first. Pure. Rules:
-
-1. A method has at most one repeating schedule without a name. Only the same schedule may be set again.
-2. An actor remembers the last run of each named schedule with `at`. Setting that schedule again does not run it again.
-3. That memory is bounded. If a schedule's time is so early that its run may have been dropped, it is refused.
+- Each matching local time is due once. If the clocks go back, it is due the first time. If they skip it, it is due at the
+  change.
+- An expression that runs *around the clock* is instead due whenever the local time matches, so it keeps its rhythm through a
+  change. Such an expression matches all 24 hours, and its minute or its hour starts with `*`.
 """
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta, tzinfo
-from operator import eq
 from typing import Any, Final, NamedTuple
 from zoneinfo import ZoneInfo
 
@@ -27,15 +18,6 @@ from trilogue.actors.protocol.errors import InvalidRange, UsageError
 from trilogue.actors.protocol.ids import plain_text
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND
-from trilogue.commits.calls.call_messages import (
-    SEND,
-    CallMessage,
-    cause_of,
-    digest_of_arguments,
-    party_of_timer,
-    setting_of_timer,
-    unpack_call,
-)
 
 _LOCAL_EPOCH: Final = datetime(1970, 1, 1)
 _SECOND: Final = timedelta(seconds=1)
@@ -58,12 +40,6 @@ _CRON_NICKNAMES: Final = {  # The nicknames of crontab(5), which cronsim lacks.
 
 type Duration = float | timedelta
 """A number of seconds, or a `timedelta`."""
-RUNS_MAX: Final = 128
-_DROPPED: Final = 0
-
-type PastRuns = Mapping[int, Sequence[int]]
-"""{digest of the timer's name: [at_us, digest of the arguments]}. `_DROPPED` has the latest `at_us` that was dropped."""
-type SameArguments = Callable[[CallMessage, CallMessage], bool]
 
 
 def mistake_in(cron: str) -> str | None:
@@ -109,7 +85,7 @@ def _runs_around_the_clock(cron: str) -> bool:
 
 
 def _next_match_s(cron: str, zone: tzinfo, after_s: int) -> int | None:
-    """Apply rule 2."""
+    """Return the next time that matches, for an expression that runs *around the clock*."""
     now = _local_time(after_s, zone)
     due_s = _first_match_s(cron, zone, now, after_s)
     _, repeated_s = _unix_times_s(now, zone)
@@ -181,7 +157,6 @@ class Schedule(NamedTuple):
 
     @property
     def repeats(self) -> bool:
-        """Whether the call is due more than once."""
         return self.every_us > 0 or bool(self.cron)
 
     def first_us(self, stored_at_us: int) -> int | None:
@@ -263,7 +238,6 @@ def schedule_of(detail: Any) -> Schedule:
 
 
 def check_schedule_name(name: object) -> str:
-    """Return `name` if it can name a schedule, and raise `UsageError` otherwise."""
     if not isinstance(name, str) or not 0 < len(name) <= NAME_CHARACTERS_MAX or not name.isprintable():
         raise UsageError(f"name={name!r}: a schedule's name has 1 to {NAME_CHARACTERS_MAX} printable characters")
     return plain_text(name)
@@ -297,50 +271,3 @@ def _check_cron(cron: object, timezone: str) -> None:
     _zone(timezone)
     if (why := mistake_in(cron if isinstance(cron, str) else "")) is not None:
         raise UsageError(f"cron={cron!r} is invalid ({why}): pass an expression such as '0 9 * * MON-FRI'")
-
-
-def is_same_schedule(old: CallMessage, new: CallMessage, have_same_arguments: SameArguments) -> bool:
-    """Return whether two SCHEDULE messages of one method have the same times and arguments. Only one may merge."""
-    # The detail of a schedule that merges ends after its times.
-    has_same_times = old.detail is not None and all(map(eq, old.detail, new.detail))
-    return has_same_times and (old.arguments == new.arguments or have_same_arguments(old, new))
-
-
-def replacing_error(session: str, method: str) -> UsageError:
-    """Return the error for a method's second repeating schedule without a name."""
-    return UsageError(
-        f"the method {method} of {session!r} already has another repeating schedule without a name. To keep both, pass name=… "
-        "for the new one. To replace the old one, call unschedule() first"
-    )
-
-
-def with_run(runs: PastRuns, timer: str, due_us: int, body: bytes) -> PastRuns:
-    """Return the runs after this timer's event has ended."""
-    if ":" not in timer or "\t" in timer or timer.startswith("!"):
-        return runs
-    if (call := unpack_call(body)) is None or call.kind != SEND or party_of_timer(body) is None:
-        return runs
-    setting = setting_of_timer(body)
-    if not (at_us := setting.time_us if setting.cause else due_us) or type(at_us) is not int:
-        return runs
-    kept = {**runs, cause_of(timer): [at_us, _digest_of(call)]}
-    dropped_us, *_ = kept.pop(_DROPPED, [0])
-    if len(kept) > RUNS_MAX:
-        dropped_us = max(dropped_us, kept.pop(min(kept, key=lambda name: kept[name][0]))[0])
-    return {**kept, _DROPPED: [dropped_us]} if dropped_us else kept
-
-
-def has_run(runs: PastRuns, timer: str, call: CallMessage, at_us: int) -> bool:
-    """Return whether the timer has run with this time and these arguments. Raises `UsageError` if that is forgotten."""
-    if (run := runs.get(cause_of(timer))) is not None:
-        return [*run] == [at_us, _digest_of(call)]
-    if at_us <= runs.get(_DROPPED, [0])[0]:
-        raise UsageError(
-            f"this schedule of {call.method} lies in the past, and may have run already: an actor remembers only its last "
-            f"{RUNS_MAX} named schedules. To run it now, pass after=0 instead of at="
-        )
-    return False
-
-
-def _digest_of(call: CallMessage) -> int:
-    return int.from_bytes(digest_of_arguments(call.arguments))

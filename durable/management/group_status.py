@@ -6,7 +6,7 @@ import sys
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
-from itertools import filterfalse, islice
+from itertools import batched, filterfalse, islice
 from typing import Final, NotRequired, TypedDict
 
 from trilogue.actors.protocol.delivery.named_limits import LimitStatus
@@ -20,17 +20,27 @@ from trilogue.client.commit_io.partition_io import Partition, PartitionAccess, r
 from trilogue.commits.commit import GroupSessionNames, HandlerCommit, Parked, unpack
 from trilogue.commits.timers import UnreadTimers
 from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER, Checkpoint, checkpoint_of
-from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, parked_at_erased, read_from_both_ends
-from trilogue.durable.bookkeeping.suspended_list import listed_as_suspended
-from trilogue.durable.bookkeeping.unreceived_signals import read_reports
+from trilogue.durable.bookkeeping.session_lists import (
+    PAGE_SESSIONS,
+    SessionList,
+    parked_at_erased,
+    read_from_both_ends,
+    read_reports,
+)
 from trilogue.durable.catalogue.entries import catalogue_of, owner_of
-from trilogue.durable.management.backlog import GRACE_S, BacklogStatus, Delay, backlog_of, longest, total
-from trilogue.durable.management.due_alarms import DueAlarms
-from trilogue.durable.management.failing_calls import ClaimedSession, FailingSession, failing_session
-from trilogue.durable.management.observations import UNKNOWN_WORKERS, Observation, observe, read_workers
+from trilogue.durable.management.backlog import GRACE_S, BacklogStatus, Delay, DueAlarms, backlog_of, longest, total
+from trilogue.durable.management.observations import (
+    UNKNOWN_WORKERS,
+    ClaimedSession,
+    FailingSession,
+    Observation,
+    failing_session,
+    observe,
+    read_workers,
+)
 from trilogue.durable.management.statuses import CallStatus
-from trilogue.durable.management.timeline.values import Value, value_of
-from trilogue.durable.workers.group.notices import pattern_conflict, read_notices
+from trilogue.durable.management.timeline.steps import Value, value_of
+from trilogue.durable.workers.group_start import pattern_conflict, read_notices
 
 _ERASED: Final = "the failed message was erased, so the next attempt passes over it"
 ENTRIES_PER_PARKED_MAX: Final = 10
@@ -90,7 +100,7 @@ class FailedCounts(TypedDict):
     closed: NotRequired[int]  # These count nowhere else. Present only if not 0.
     bytes: NotRequired[int]  # What is kept of all failed calls, including closed and resumed ones. Present only if not 0.
     dropped: NotRequired[int]  # The errors that were dropped or have expired in the last day. Present only if not 0.
-    expires_ms: NotRequired[int]  # When the oldest error expires. Present only if that is soon (``failure_expiry``).
+    expires_ms: NotRequired[int]  # When the oldest error expires. Present only if that is soon (``failure_counts``).
     exact: bool
     kinds: list[FailedKind]
 
@@ -189,8 +199,6 @@ def command_names(status: GroupStatus, session: str) -> tuple[str, ...]:
 
 
 class _PartitionSurvey:
-    """Collects a group's status in one partition, a page of sessions at a time."""
-
     def __init__(self, access: PartitionAccess, names: GroupSessionNames, classes: Collection[str]) -> None:
         self._access = access
         self._actor_prefixes = tuple(f"{name}/" for name in classes)
@@ -224,8 +232,8 @@ class _PartitionSurvey:
             self.behind["oldest_s"], self.behind["oldest"] = late_s, due[0]
             self.delayed = Delay(session=due[0], for_s=late_s)
         sessions = [*self._present.blocking, *self._begins_after, *due, *await self._sleeping_handlers(sessions_max)]
-        for at in range(0, len(sessions), PAGE_SESSIONS):
-            await self._look_at(sessions[at : at + PAGE_SESSIONS])
+        for page in batched(sessions, PAGE_SESSIONS, strict=False):
+            await self._look_at([*page])
         await self._look_at_listed(parked_max)
         for session, at_us, one in await read_reports(access, names, parked_max):
             value, age_s = value_of(one.value, SIGNAL_SHOWN_BYTES_MAX), max(0.0, (wall_us() - at_us) / 1e6)
@@ -242,7 +250,7 @@ class _PartitionSurvey:
         [(_, body)] = await access.newest([names.checkpoints])
         if {*checkpoint_of(body, 0).patterns} <= {f"{prefix}*" for prefix in self._actor_prefixes}:
             return []
-        listed, is_all = await listed_as_suspended(access, names, access.limits.status_sessions_max)
+        listed, is_all = await SessionList(access, names, names.suspended).first(access.limits.status_sessions_max)
         found = [*filterfalse(self._is_actor, listed)]
         self.behind["exact"] &= is_all and len(found) <= (sessions_max or len(found))
         return found[:sessions_max]

@@ -12,6 +12,7 @@ import sys
 import warnings
 from collections.abc import Callable, Sequence
 from datetime import date, timedelta
+from itertools import islice
 from typing import Any, Final
 
 from trilogue.values.value_format import LARGE_BYTES_MIN, VALUE_BYTES_MAX, BadValue, Mismatch, over_limit_text
@@ -22,6 +23,8 @@ OBJECTS: Final = "|O"
 _STRINGS: Final = "T"
 _DIMENSIONS_MAX: Final = 32
 _BUILT_IN_CODES: Final = "?bBhHiIlLqQefdUS"
+ITEMS_SHOWN_MAX: Final = 20
+CHARACTERS_SHOWN_MAX: Final = 200
 
 
 def is_numpy(cls: type) -> bool:
@@ -31,7 +34,6 @@ def is_numpy(cls: type) -> bool:
 
 
 def is_array(cls: type) -> bool:
-    """Whether `cls` is `numpy.ndarray` itself."""
     return cls.__name__ == "ndarray" and is_numpy(cls)
 
 
@@ -41,7 +43,6 @@ def is_numpy_scalar(cls: type) -> bool:
 
 
 def load_numpy() -> Any:
-    """Return the module `numpy`."""
     import numpy
 
     return numpy
@@ -90,7 +91,6 @@ def dump_objects(value: Any, count: Callable[[int], None]) -> tuple[list[Any], l
 
 
 def is_of_objects(detail: Any) -> bool:
-    """Whether this is the detail of an array that `has_objects`."""
     return type(detail) is list and detail[:1] in ([OBJECTS], [_STRINGS])
 
 
@@ -119,7 +119,6 @@ def dtype_text(dtype: Any) -> Any:
 
 
 def dtype_of(stored: Any) -> Any:
-    """Reverse `dtype_text`."""
     return load_numpy().lib.format.descr_to_dtype(_description(stored))
 
 
@@ -237,3 +236,21 @@ def _plain(item: Any) -> Any:
     if is_numpy(type(item)):
         return as_lists(item)
     return str(item).strip("()") if isinstance(item, complex | date | timedelta) else item
+
+
+def more(count: int, noun: str) -> list[Any]:
+    """Return the last item of a shortened list, or nothing if `count` is 0."""
+    return [f"… {count:,} more {noun}{'s' * (count > 1)}"] if count else []
+
+
+def shortened(value: Any, items_max: int = ITEMS_SHOWN_MAX) -> Any:
+    """Return the start of a numpy array or of parsed JSON. Each level shows half as many items as the one above."""
+    if type(value) is list or (is_array(type(value)) and value.ndim):
+        items = [shortened(one, items_max // 2) for one in value[:items_max]]
+        return items + more(len(value) - len(items), "item")
+    if type(value) is dict:
+        first = {key: shortened(one, items_max // 2) for key, one in islice(value.items(), items_max)}
+        return first | dict.fromkeys(more(len(value) - len(first), "item"))
+    if type(value) is str and len(value) > CHARACTERS_SHOWN_MAX:
+        return f"{value[:CHARACTERS_SHOWN_MAX]}…"
+    return shortened(as_lists(value)) if is_numpy(type(value)) else value

@@ -1,24 +1,28 @@
-"""Writes and reads Arrow IPC streams. Rules:
+"""Writes and reads Arrow IPC streams.
 
-1. The bytes do not depend on how a table is chunked or sliced, and contain no rows from outside a slice.
-2. A stream may come from anybody, so all its offsets and texts are validated.
-3. Arrow runs the code of a registered extension type while it reads a schema, and some such types unpickle. So only Arrow's own
-   extension types are accepted, and that is checked before Arrow sees them.
-4. A few bytes must not stand for a huge table. Compression is refused, and cells that take no space are limited.
+- The bytes do not depend on how a table is chunked or sliced, and contain no rows from outside a slice.
+- A stream may come from anybody, so all its offsets and texts are validated.
+- Arrow runs the code of a registered extension type while it reads a schema, and some such types unpickle. So only Arrow's own
+  extension types are accepted, and that is checked before Arrow sees them.
+- A few bytes must not stand for a huge table. Compression is refused, and cells that take no space are limited.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from trilogue.values.tables.caching import SizedCache
 from trilogue.values.tables.flatbuffers import field_at, number_at, target_of
 from trilogue.values.tables.kinds import refused_column
 from trilogue.values.value_format import VALUE_BYTES_MAX, BadValue, over_limit_text
 
+SMALL_KEY_BYTES_MAX: Final = 4 << 10
+SMALL_KEYS_MAX: Final = 512
+LARGE_KEY_BYTES_MAX: Final = 1 << 20
+LARGE_KEYS_MAX: Final = 8
 EMPTY_CELLS_MAX: Final = 1 << 24
 """How many more cells than bits a stream may have. The cells of a null column or of a run take no space."""
 _TAKEN_ROWS_MAX: Final = 1 << 18
@@ -35,6 +39,21 @@ _BATCH_NODES: Final = 1
 _BATCH_BUFFERS: Final = 2
 _BATCH_COMPRESSION: Final = 3
 _TEXT_IDS: Final = frozenset(one.id for one in (pa.string(), pa.large_string(), pa.binary(), pa.large_binary()))
+
+
+class SizedCache[T]:
+    """Caches a pure function for many small arguments and a few large ones. Callers must not change its results."""
+
+    def __init__(self, function: Callable[..., T]) -> None:
+        self._small = lru_cache(SMALL_KEYS_MAX)(function)
+        self._large = lru_cache(LARGE_KEYS_MAX)(function)
+        self._function = function
+
+    def __call__(self, size_bytes: int, *arguments: Any) -> T:
+        """Return the function's result. `size_bytes` is about the size of the arguments, and of the result."""
+        if size_bytes <= SMALL_KEY_BYTES_MAX:
+            return self._small(*arguments)
+        return self._large(*arguments) if size_bytes <= LARGE_KEY_BYTES_MAX else self._function(*arguments)
 
 
 class BatchHeader(NamedTuple):
@@ -95,7 +114,6 @@ def single(column: pa.ChunkedArray) -> pa.Array:
 
 
 def batch_of(table: pa.Table, arrays: list[pa.Array]) -> pa.RecordBatch:
-    """Return a batch with the table's schema and length, and these columns."""
     if arrays:
         return pa.RecordBatch.from_arrays(arrays, schema=table.schema)
     return pa.record_batch({"": pa.nulls(len(table))}, metadata=table.schema.metadata).select([])
@@ -107,7 +125,7 @@ def _write(batches: list[pa.RecordBatch], sink: Any) -> None:
             writer.write_batch(batch)
 
 
-# ---------------------------------------------------------------------- rule 1
+# ---------------------------------------------------------------------- equal bytes for equal tables
 
 
 def _batches(table: pa.Table, columns: list[pa.ChunkedArray]) -> list[pa.RecordBatch]:
@@ -181,7 +199,7 @@ def _without_views(kind: pa.DataType) -> pa.DataType:
     return pa.struct(fields) if pa.types.is_struct(kind) else kind
 
 
-# ---------------------------------------------------------------------- rule 3
+# ---------------------------------------------------------------------- extension types
 
 
 def schema_of(message: bytes) -> pa.Schema:
@@ -211,7 +229,7 @@ def _fields_within(field: pa.Field) -> Iterator[pa.Field]:
         yield from _fields_within(kind.field(at))
 
 
-# ---------------------------------------------------------------------- rule 4
+# ---------------------------------------------------------------------- small streams of huge tables
 
 
 def check_stream_size(size_bytes: int, cells: int) -> None:

@@ -1,11 +1,14 @@
-"""What one attempt does with the handles of calls (`ChildHandle`). Rules:
+"""What one attempt does with the handles of calls (`ChildHandle`).
 
-1. A signal, a stop and a question about a call are steps. Their names (``handle_uses``) contain the seq of the run for which
-   they were first recorded. A signal that a failed call has not kept is sent again, with its key, when that call is continued.
-2. A step may run twice, so a signal has a key that all attempts share. An actor remembers only its last keys, so the signals
-   to one actor take turns, and each is recorded before the next one is sent.
-3. The outcome of a call that another event has made is recorded like a step's. Its call is never cancelled or made again.
-4. The waits for one result take turns, because they share its record.
+- A signal, a stop and a question about a call are steps. Their names contain the seq of the run for which they were first
+  recorded. A signal that a failed call has not kept is sent again, with its key, when that call is continued.
+- A step may run twice, so a signal has a key that all attempts share. An actor remembers only its last keys, so the signals to
+  one actor take turns, and each is recorded before the next one is sent.
+- The outcome of a call that another event has made is recorded like a step's. Its call is never cancelled or made again.
+- The waits for one result take turns, because they share its record.
+
+Each such *use* finds its recorded step as a call finds its record (``replay.matching``), among the uses with the same verb for
+the same call. A signal's value is its argument, and its key is its name.
 """
 
 import asyncio
@@ -16,20 +19,44 @@ from typing import Any
 
 from trilogue.actors.protocol.errors import NoResult
 from trilogue.client.calls.caller import Caller
-from trilogue.client.calls.child_handle import StoredCall
+from trilogue.client.calls.one_way import StoredCall
 from trilogue.commits.calls.call_messages import OutgoingCall, OutgoingSignal
 from trilogue.commits.calls.outcomes import LARGE, is_error
 from trilogue.commits.commit import pack, unpack
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.children.awaited_calls import AwaitedCalls, label_of
-from trilogue.durable.replay.children.continuing import recorded_seq
-from trilogue.durable.replay.children.handle_uses import HandleUses
-from trilogue.durable.replay.children.host import AwaitingHost
-from trilogue.durable.replay.children.issuing import check_chain
-from trilogue.durable.replay.journal import CallJournal, JournalEntry, Kind, StepResult
+from trilogue.durable.replay.children.issuing import AwaitingHost, check_chain
+from trilogue.durable.replay.continuing import recorded_seq
+from trilogue.durable.replay.journal import CallJournal, CallRecord, JournalEntry, Kind, StepResult
+from trilogue.durable.replay.matching import call_record, record_for, wanted_for
 from trilogue.durable.replay.once import OwnWork, perform
-from trilogue.durable.replay.replay_order import BranchRequest
-from trilogue.durable.replay.shared_work import SharedWork
+from trilogue.durable.replay.replay_order import BranchRequest, SharedWork
+
+
+class HandleUses:
+    def __init__(self, attempt: Attempt) -> None:
+        self._attempt = attempt
+        self._counts = Counter[str]()
+        self._lookup, journal = attempt.premises.lookup, attempt.journal
+        for name in journal.requested:
+            if (used := journal.get(Kind.USED, name)) is not None:
+                self._lookup.add(record_for(name, CallRecord(*used.value[: len(CallRecord._fields)])))
+
+    async def step_for(self, what: str, value: bytes | None = None, key: str | None = None) -> str:
+        """Return the name of the step for a use. `what` describes its verb and its call."""
+        attempt = self._attempt
+        call = call_record("", what, {} if value is None else {"value": value}, attempt.branches.current().id, key or "")
+        call = call._replace(preview=f"`{what}` with {call.preview}" if call.preview else f"`{what}`")
+        if (record := await attempt.find(wanted_for(call))) is not None:
+            return str(record.subject)
+        while (name := self._numbered(what)) in self._lookup.records:
+            pass
+        attempt.recorder.add(JournalEntry(Kind.USED, name, 0, call))
+        return name
+
+    def _numbered(self, what: str) -> str:
+        self._counts[what] += 1
+        return what if self._counts[what] == 1 else f"{what} (number {self._counts[what]})"
 
 
 class HandleSteps:
@@ -48,14 +75,11 @@ class HandleSteps:
         self._signalling = defaultdict[str, asyncio.Lock](asyncio.Lock)
 
     async def start(self, call: OutgoingCall) -> StoredCall:
-        """See `HandleRequests`."""
         return await self._awaited.start(call)
 
     # ------------------------------------------------------------------ steps
 
     async def find(self, call: OutgoingCall, seq: int | None) -> StoredCall:
-        """See `HandleRequests`."""
-
         async def existing(caller: Caller) -> int:
             if seq is None:
                 return await caller.stored.unfinished(call.group, call.session, call.method)
@@ -72,7 +96,6 @@ class HandleSteps:
             raise
 
     async def done(self, stored: StoredCall) -> bool:
-        """See `HandleRequests`."""
         call, seq = stored.call, stored.seq
         name = await self._name_for("check", stored)
         return await self._step(
@@ -80,7 +103,6 @@ class HandleSteps:
         )
 
     async def cancel(self, stored: StoredCall, running: bool) -> bool:
-        """See `HandleRequests`."""
         call, seq = stored.call, stored.seq
         name = await self._name_for("stop" if running else "cancel", stored)
         return await self._step(
@@ -88,7 +110,6 @@ class HandleSteps:
         )
 
     async def signal(self, stored: StoredCall, signal: OutgoingSignal) -> bool:
-        """See `HandleRequests`."""
         call, earlier = stored.call, len(self._seqs_of(stored)) - 1
         name, value, key, _ = signal
         first = await self._name_for(f"signal {name!r} to", stored, value, key)
@@ -102,7 +123,7 @@ class HandleSteps:
 
         async def in_turn() -> bool | None:
             async with self._signalling[call.session]:
-                await self._attempt.commit()
+                await self._attempt.commits.commit()
                 self._attempt.check()
                 return await self._host.called.ask(stores)
 
@@ -136,7 +157,6 @@ class HandleSteps:
     # ------------------------------------------------------------------ results
 
     async def result(self, stored: StoredCall, value_of: Callable[[bytes], Any]) -> Any:
-        """See `HandleRequests`."""
         name = f"await {_described(stored)}"
         self._waits[name] += 1
         turn, occasion = self._results[name], f"{name} {self._waits[name]}"
@@ -169,7 +189,7 @@ class HandleSteps:
                 await self._raise_foreign(request, call, found, value_of)
             attempt.check_room(f"{name!r} cannot be recorded", len(name) + len(packed := pack(found)))
             entry = attempt.arrive(request, Kind.RETURNED, StepResult(packed))
-            attempt.commit_soon()
+            attempt.commits.commit_soon()
         assert entry is not None
         outcome: bytes = unpack(StepResult(*entry.value).packed)
         if outcome[:2] == LARGE:
@@ -201,7 +221,7 @@ class HandleSteps:
         if self._journal.get(Kind.JOINED, name) is None:
             attempt.check_room(f"{name!r} cannot be recorded", len(name), requests=1)
             attempt.recorder.add(JournalEntry(Kind.JOINED, name, 0, (call.session, seq)))
-            attempt.commit_soon()
+            attempt.commits.commit_soon()
         attempt.begin(request)
         try:
             outcome = await self._host.outcome_of(call, seq, None)

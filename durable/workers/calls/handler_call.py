@@ -1,27 +1,26 @@
 """Runs a handler on its events, and builds the result for the ``dispatcher``.
 
-A *call* runs a handler on one timer, or on the pending messages in order. It does all I/O through its `Host`. Rules:
+A *handler call* runs a handler on one timer, or on the pending messages in order. It does all I/O through its `Host`.
 
-1. The state is serialized and deserialized after each event. So a crash between two events does not change what the handler
-   sees. If a state cannot be stored, the event that produced it fails.
-2. If an event fails, only its steps are committed. The events before it are committed in full.
-3. A step's result is stored before the handler sees it, in the same commit as the results of all earlier events.
-4. The first step claims the session. No step begins if another worker has written a newer commit, because that worker may
-   already have run the step.
-5. A call takes no further message once it has run for `call_ms`, has run a step, has emitted, or has half filled a commit
-   that has sends or results. It also ends before a message that was stored after a timer was due, when the session is
-   forgotten, and after an event that has changed a context variable (``call_variables``). A continuation or a message with
-   large arguments begins a new call. An event that has used a large value or has left a task ends its call.
-6. An event fails only once its running steps have ended, so that a retry or a resumption does not repeat them. Only a stop
-   or the attempt's timeout cancels them. Its callers meanwhile learn the error as a `Stall`. Unless a retry will await its
-   calls again, those are stopped, and must end too.
-7. An event is *stopped* if its handler has got a stop, and raises `CancelledError`. It may also return, or fail as usual. It
-   fails too if a branch has ended with the error of a request after the stop, and nothing has awaited that branch.
-8. If this code cannot continue an event that has begun, the event is parked with its journal, whoever waits for it. So is a
-   stopped event that cannot finish its compensation.
-9. An event that has not begun waits for other code too, if this code cannot read it or its state. But a client that waits, or
-   that is restricted, gets the error instead, because it must not be able to park the session.
-10. An event fails with `UsageError` if its end would lose work that its handler has asked for (``lost_work``).
+- The state is serialized and deserialized after each event. So a crash between two events does not change what the handler
+  sees. If a state cannot be stored, the event that produced it fails.
+- If an event fails, only its steps are committed. The events before it are committed in full.
+- A step's result is stored before the handler sees it, in the same commit as the results of all earlier events.
+- The first step claims the session. No step begins if another worker has written a newer commit, because that worker may
+  already have run the step.
+- A call takes no further message once it has run for `call_ms`, has run a step, has emitted, or has half filled a commit that
+  has sends or results. It also ends before a message that was stored after a timer was due, when the session is forgotten, and
+  after an event that has changed a context variable (``handler_tasks``). A continuation or a message with large arguments
+  begins a new call. An event that has used a large value or has left a task ends its call.
+- *Last steps.* An event fails only once its running steps have ended, so that a retry or a resumption does not repeat them.
+  Only a stop or the attempt's timeout cancels them. Its callers meanwhile learn the error as a `Stall`. Unless a retry will
+  await its calls again, those are stopped, and must end too.
+- An event is *stopped* if its handler has got a stop, and raises `CancelledError`. It may also return, or fail as usual. It
+  fails too if a branch has ended with the error of a request after the stop, and nothing has awaited that branch.
+- If this code cannot continue an event that has begun, the event is parked with its journal, whoever waits for it. So is a
+  stopped event that cannot finish its compensation.
+- *Unreadable events.* An event that has not begun waits for other code too, if this code cannot read it or its state. But a
+  client that waits, or that is restricted, gets the error instead, because it must not be able to park the session.
 """
 
 import asyncio
@@ -48,17 +47,14 @@ from trilogue.commits.calls.outcomes import failure_behind
 from trilogue.commits.commit import MESSAGE_CHARACTERS_MAX, ParkCause, Parked
 from trilogue.commits.failures import CallError
 from trilogue.durable.call_machine import RUNNING, CallPhase
-from trilogue.durable.handlers.call_start import NO_START
 from trilogue.durable.handlers.context import Context
 from trilogue.durable.handlers.event import Event, EventWithHeaders
-from trilogue.durable.handlers.running_call import UnreadablePart
+from trilogue.durable.handlers.running_call import NO_START, UnreadablePart
 from trilogue.durable.handlers.tracebacks import traceback_of
 from trilogue.durable.replay.attempt import Attempt, Superseded
-from trilogue.durable.replay.compensation import STOP_MESSAGE
-from trilogue.durable.replay.frames import release_frames
-from trilogue.durable.replay.half_done import ASKS_OWN_REFUSAL, has_done_work, is_own_refusal
-from trilogue.durable.replay.journal import Kind
-from trilogue.durable.replay.originals import revealed
+from trilogue.durable.replay.journal import ASKS_OWN_REFUSAL, Kind, has_done_work, is_own_refusal
+from trilogue.durable.replay.recorded_errors import release_frames, revealed
+from trilogue.durable.replay.stopping import STOP_MESSAGE
 from trilogue.durable.retries import (
     AWAITS_CODE,
     CannotCompensate,
@@ -69,16 +65,15 @@ from trilogue.durable.retries import (
     is_refusal,
 )
 from trilogue.durable.states import StateCodec, constant_new_state, dump_new_state
-from trilogue.durable.workers.awaiting.left_children import LeftChildren
-from trilogue.durable.workers.awaiting.stop_holds import StopHolds, chain_of
+from trilogue.durable.workers.awaiting.left_children import LeftChildren, StopHolds, chain_of
 from trilogue.durable.workers.calls.call_services import CallServices
-from trilogue.durable.workers.calls.call_variables import have_changed, isolate
+from trilogue.durable.workers.calls.event_requests import check_tasks, lost_undoing
 from trilogue.durable.workers.calls.event_writers import EventWriters, may_have_stale_events
-from trilogue.durable.workers.calls.lost_work import check_tasks, lost_undoing
+from trilogue.durable.workers.calls.handler_tasks import have_changed, isolate
 from trilogue.durable.workers.calls.worker_services import Host
-from trilogue.durable.workers.failures.step_failures import FIRST_REPORT_S
+from trilogue.durable.workers.failure_reports import FIRST_REPORT_S
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
-from trilogue.durable.workers.values.value_transfers import ValueRead
+from trilogue.durable.workers.value_transfers import ValueRead
 from trilogue.values.collections.base import is_unreadable_item
 from trilogue.values.exceptions import text_of
 from trilogue.values.large.size_bounds import FarTooLarge
@@ -101,8 +96,6 @@ def _hidden_by(sends: Iterable[tuple[str, Content]]) -> dict[str, int]:
 
 
 class HandlerCall(CallServices):
-    """One call of a handler."""
-
     __slots__ = ("_is_suspended", "_may_begin", "_timeout", "outcome")
 
     def __init__(
@@ -163,10 +156,8 @@ class HandlerCall(CallServices):
                     await returned  # type: ignore[misc]  # `is_async` says that it is awaitable
                 elif returned is not None and inspect.isawaitable(returned):
                     raise UsageError("the handler returned an awaitable: write it as `async def`")
-                if self._requests is not None and machine.phase is RUNNING and self._requests.has_left_work:
-                    await self._requests.end_left_work()
-                if machine.phase is not RUNNING:
-                    await self._returned_with_stop()
+                if self._requests is not None or machine.phase is not RUNNING:
+                    await self._await_event_end()
                 if self.sends and (afters := _hidden_by(self.sends)):
                     await self._check_hidden(afters)
                 has_recorded = self._requests is not None
@@ -199,15 +190,7 @@ class HandlerCall(CallServices):
             release_frames(error)
             self._release()
         else:
-            left = None
-            if (requests := self._requests) is not None and (requests.awaited or requests.attempt.patches):
-                acted_on = requests.awaited and requests.awaited.take_acted_on(has_returned=True)
-                left = acted_on or (), requests.journal_end(self._room_bytes())
-            self._release()
-            machine.end()
-            self.outcome = self._result()
-            if left is not None:
-                self.outcome.acted_on, self.outcome.journal_end = left
+            self.outcome = self._returned()
         if self.scope is not None:
             self.scope.leave()
         return self.outcome
@@ -250,7 +233,7 @@ class HandlerCall(CallServices):
             branches.expressions.release()
 
     def _prepare_event(self, context: Context, codec: StateCodec) -> None:
-        """Prepare an event that may make requests, so that all its attempts start from the same state (``call_start``)."""
+        """Prepare an event that may make requests, so that all its attempts start from the same state (`CallStart`)."""
         if (scope := self.scope) is not None:
             scope.branches = None
             scope.context = context
@@ -276,6 +259,27 @@ class HandlerCall(CallServices):
 
     # ------------------------------------------------------------------ the end of an event
 
+    async def _await_event_end(self) -> None:
+        """End what the handler has left behind at its return, and act on its stop."""
+        if self._requests is not None and self.machine.phase is RUNNING and self._requests.has_left_work:
+            await self._requests.end_left_work()
+        if self.machine.phase is CallPhase.STOP_DUE:
+            raise _StopMissed
+        if self.machine.phase is CallPhase.STOPPING:
+            await self.own_requests().finish_stop()
+
+    def _returned(self) -> CallResult:
+        left = None
+        if (requests := self._requests) is not None and (requests.awaited or requests.attempt.patches):
+            acted_on = requests.awaited and requests.awaited.take_acted_on(has_returned=True)
+            left = acted_on or (), requests.journal_end(self._room_bytes())
+        self._release()
+        self.machine.end()
+        result = self._result()
+        if left is not None:
+            result.acted_on, result.journal_end = left
+        return result
+
     async def _check_hidden(self, afters: dict[str, int]) -> None:
         """Refuse grants that would hide future messages. The handler's own messages count, even if they are not stored yet."""
         unstored = Counter(session for session, _ in (*self._done_sends, *self.sends))
@@ -283,12 +287,6 @@ class HandlerCall(CallServices):
             unstored[session] += len(bodies)
         heads = await self.host.heads([*afters])
         check_hidden(afters, {session: head + unstored[session] for session, head in heads.items()})
-
-    async def _returned_with_stop(self) -> None:
-        if self.machine.phase is CallPhase.STOP_DUE:
-            raise _StopMissed
-        if self.machine.phase is CallPhase.STOPPING:
-            await self.own_requests().finish_stop()
 
     async def _raised(self, error: BaseException, outer_error: BaseException | None) -> CallResult:
         """Return the result of a call whose current event has raised this error. `outer_error` is older than the event."""
@@ -330,7 +328,7 @@ class HandlerCall(CallServices):
         return replace(self.result_of_failure(error), is_undoing=is_undoing)
 
     async def _await_last_steps(self, attempt: Attempt) -> None:
-        """Apply rule 6."""
+        """Let the steps of a failed event end, unless a stop or the attempt's timeout cancels them."""
         attempt.close()
         if attempt.ending is None or self.is_over or self._effect.claiming is Claiming.NEVER:
             return
@@ -383,12 +381,11 @@ class HandlerCall(CallServices):
         )
 
     def result_of_failure(self, error: BaseException) -> CallResult:
-        """End the call, whose current event has failed with this error."""
         if (obstacle := self._obstacle(error)) is not None:
             return self._blocked(obstacle)
         if self._requests is not None and not self.is_over and self._requests.revoke_failures(error):
             return replace(self.end(), is_restart=True)  # The call restarts at once, which does not count as an attempt.
-        if self.unreadable is UnreadablePart.NEWER_CALL and (is_handler_id(self.sender_id) or not self.is_answered):  # rule 9
+        if self.unreadable is UnreadablePart.NEWER_CALL and (is_handler_id(self.sender_id) or not self.is_answered):
             failed = self.end(f"{traceback_of(error)}. {AWAITS_CODE}", error=error, cause=ParkCause.CODE)
             return replace(failed, is_outdated=True, must_park=self.is_answered)
         attempts_max = 1 if self.is_refused else attempts_allowed_by(error)
@@ -439,7 +436,7 @@ class HandlerCall(CallServices):
         return ParkCause.RECURS if recurs else ParkCause.OTHER
 
     def _obstacle(self, error: BaseException) -> BaseException | None:
-        """Return why only other code can continue the event, which has raised this error (rules 8 and 9)."""
+        """Return why only other code can continue the event, which has raised this error."""
         if self.is_over:
             return None
         if self.unreadable is None and not is_unreadable_item(error):
@@ -530,7 +527,6 @@ class HandlerCall(CallServices):
 
 
 def _described(error: BaseException) -> tuple[str, str]:
-    """Return the name of the error's type, or of the type behind a child's failure, and its message."""
     inner = failure_behind(error)
     return type(error).__name__ if inner is None else inner.type_name, text_of(error, MESSAGE_CHARACTERS_MAX)
 

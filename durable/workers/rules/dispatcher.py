@@ -1,50 +1,47 @@
 """The state machine of a worker for one group and partition: decides which handlers to call and what to write.
 
-Pure: events are method calls, and outputs accumulate in `effects`. Several dispatchers may believe that they own a share,
-and each of them may stop at any point. Work is then duplicated, but takes effect once. Each session is in one of the
-``phases``. Rules:
+For example, `Order/1` has commit 4 with the cursor 9, and the feed brings message 10. The dispatcher calls the handler, writes
+the result as commit 5, and then writes that commit's sends. If another worker has written commit 5 first, it loads that
+instead.
 
-*Sessions*
-1. A call takes effect when its result is stored as commit k + 1, where k is the commit that it started from.
-2. If writing a commit gets any response other than "newly stored", the cached commit is dropped and the newest is loaded. Even
-   "duplicate" is no proof of success. Once commit k + 1 is trimmed, any write of that number is reported as a duplicate.
-3. A commit's sends are written once the commit is stored. The next commit is written once the sends are stored. A worker that
-   loads a commit resends its messages with the same n, so none is stored twice.
-4. A commit's *cursor* is the last handled seq, and handling continues after it. The *feed* of new runs may repeat or skip
-   messages. Skipped messages are read from a store.
-5. An unfinished event that has stored steps runs first. A due timer runs after the messages that were stored before its due
-   time, and before all others. Timers with equal due times run in the order in which they were set.
-6. A failed event is retried according to its handler's policy. The first few short delays are kept only in memory. Later delays
-   are committed with an alarm. After the last attempt, one commit skips the event, and also sends a dead letter or answers the
-   caller. If there is no dead-letter session and no caller, the session is parked instead. A session is also parked if its next
-   message was trimmed, or if its event needs other code. Messages that were deleted with their session are skipped.
-7. A session without a commit starts at its first message after the group's starting frame, and is parked if that was trimmed.
-   If this worker is the first to see the session's message 1, no commit can exist yet, so none is loaded. Only an import
-   writes a commit before the messages.
-8. Only commits below the newest one are trimmed. They are trimmed from time to time, and at once when a handler clears its
-   `dict` state. A commit keeps its predecessor's results, unless the predecessor has archived them.
+Pure: events are method calls, and outputs accumulate in `effects`. Several dispatchers may believe that they own a share, and
+each of them may stop at any point. Work is then duplicated, but takes effect once. Each session is in one of the ``phases``.
 
-*Timers* are stored in the commit. An *alarm*, or wake-up, makes the partition's worker check the session at a given time.
+- *Commits.* A call takes effect when its result is stored as commit k + 1, where k is the commit that it started from.
+- *Conflicts.* If writing a commit gets any response other than "newly stored", the cached commit is dropped and the newest is
+  loaded. Even "duplicate" is no proof of success. Once commit k + 1 is trimmed, any write of that number is reported as a
+  duplicate.
+- *Sends.* A commit's sends are written once the commit is stored. The next commit is written once the sends are stored. A
+  worker that loads a commit resends its messages with the same n, so none is stored twice.
+- *Cursor.* A commit's *cursor* is the last handled seq, and handling continues after it. The *feed* of new runs may repeat or
+  skip messages. Skipped messages are read from a store.
+- *Order.* An unfinished event that has stored steps runs first. A due timer runs after the messages that were stored before its
+  due time, and before all others. Timers with equal due times run in the order in which they were set.
+- *Failed events.* A failed event is retried according to its handler's policy. The first few short delays are kept only in
+  memory. Later delays are committed with an alarm. After the last attempt, one commit skips the event, and also sends a dead
+  letter or answers the caller. If there is no dead-letter session and no caller, the session is parked instead. A session is
+  also parked if its next message was trimmed, or if its event needs other code. Messages that were deleted with their session
+  are skipped.
+- *First message.* A session without a commit starts at its first message after the group's starting frame, and is parked if
+  that was trimmed. If this worker is the first to see the session's message 1, no commit can exist yet, so none is loaded. Only
+  an import writes a commit before the messages.
+- *Trimming.* Only commits below the newest one are trimmed. They are trimmed from time to time, and at once when a handler
+  clears its `dict` state. A commit keeps its predecessor's results, unless the predecessor has archived them.
+- *Alarms.* Timers are stored in the commit. An *alarm* makes the partition's worker load the session at a given time. A commit
+  sends one for its earliest timer, unless one is set for that time or earlier. If timers remain when it fires, the session sets
+  a new one before it becomes idle.
+- *Cancelled messages.* A message that a commit lists as cancelled never takes effect. If the only change in a newer commit is
+  that it cancels later messages, a call continues or commits on top of it. No event begins on a contested commit
+  (``partition.recovery``) without a claim.
+- *Awaited seqs.* A commit has the seq of each call that the unfinished event awaits, or else the numbers under which it sends
+  that call.
+- *Failing timers.* A failing timer is skipped once a later message cancels its schedule. So are the due times that have passed
+  meanwhile.
+- *Forgetting.* After a commit that forgets the session, nothing runs until the session's past is deleted.
 
-9. A commit with timers sends an alarm for the earliest timer, unless an alarm is already set for that time or earlier.
-10. When an alarm fires, the commit is reloaded. If timers remain, the session sets a new alarm before it becomes idle.
-
-Rules 11 to 16, about the partition's alarms and checkpoints, are in ``partition_progress``. ``scheduling`` decides when a
-session with new messages begins. Rules 17 to 21 are in ``claims``.
-
-*Actors*
-22. A message that a commit lists as cancelled never takes effect. If the only change in a newer commit is that it cancels
-    later messages, a call continues or commits on top of it. No event begins on a ``contested`` commit without a claim.
-23. A commit has the seq of each call that the unfinished event awaits, or else the numbers under which it sends that call.
-24. A failing timer is skipped once a later message cancels its schedule. So are the due times that have passed meanwhile.
-25. After a commit that forgets the session, nothing runs until the session's past is deleted.
-26. An actor that begins with imported calls is paused before they run (``imports``).
-
-Rules 27 to 29, about states in change logs, are in ``state_keeper``.
-Rules 30 to 33, about journals and timers in record logs, are in ``log_keeper``.
-Rules 34 to 37, about sleeps, signals and stops, are in ``long_calls``.
-Rules 38 to 41, about failed calls and their continuations, are in ``endings``.
-Rule 42, about erased messages, is in ``erased_messages``.
+The ``scheduler`` decides when a session with new messages begins, and ``partition_progress`` has the partition's alarms and
+checkpoints. ``pending_events`` watches claims, and ``state_keeper`` loads and stores large states. ``next_commits`` covers
+sleeps, signals and stops, and ``failed_events`` and ``endings`` cover failures.
 """
 
 from collections import OrderedDict
@@ -54,7 +51,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.protocol.delivery.contests import Begun
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, share_of
-from trilogue.actors.protocol.errors import TerminalError
 from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.format.late_calls import with_late_calls
@@ -65,18 +61,15 @@ from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.provenance import original_times_us
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID, RunOutcome
-from trilogue.commits.calls.continuations import CONTINUED_MARK, continuation_of
+from trilogue.commits.calls.continuations import CONTINUED_MARK
 from trilogue.commits.calls.outcomes import Cancellation, cancelled_outcome
 from trilogue.commits.chunked_log import MANIFEST, LogsWrite, unread_log, without_records
 from trilogue.commits.commit import AT_ONCE, SIGNALLED, SPAN_US, Claim, GroupSessionNames, HandlerCommit, Parked, pack
 from trilogue.commits.commit_codec import commit_of, pack_commit
-from trilogue.commits.failures import FailureNote
 from trilogue.commits.long_calls import Timeouts, remaining, unreceived_among
 from trilogue.commits.state_log import INLINE_BYTES_MAX, StoredState
-from trilogue.commits.timers import first_due_us, without
+from trilogue.commits.timers import first_due_us
 from trilogue.durable.call_machine import CallMachine
-from trilogue.durable.workers.rules.claims import DEATHS_MAX, deaths_of, guarded, watch_claim
-from trilogue.durable.workers.rules.echoes import count_echo
 from trilogue.durable.workers.rules.effects import (
     CallHandlerEffect,
     CallResult,
@@ -89,9 +82,7 @@ from trilogue.durable.workers.rules.effects import (
     DeletePastEffect,
     Effect,
     EndDelaysEffect,
-    FindChainEffect,
     HandledSession,
-    KeepFailureEffect,
     LoadCommitEffect,
     LoadLogEffect,
     PendingRun,
@@ -100,12 +91,10 @@ from trilogue.durable.workers.rules.effects import (
     ReadMessagesEffect,
     RebaseEffect,
     ResumeCallEffect,
-    SearchMessagesEffect,
     SendEffect,
     SignalCallEffect,
     TrimLogsEffect,
     TrimSessionEffect,
-    WarnEffect,
     WriteCheckpointEffect,
     WriteChunksEffect,
     WriteCommitEffect,
@@ -113,55 +102,50 @@ from trilogue.durable.workers.rules.effects import (
     named_run,
 )
 from trilogue.durable.workers.rules.endings import (
-    InheritedWork,
-    RunningContinuation,
     cancelling,
-    inheriting,
-    outcome_of_lost,
     settling,
     with_late_signals,
 )
-from trilogue.durable.workers.rules.erased_messages import before_erased
-from trilogue.durable.workers.rules.failed_events import Failures, NextCommit, passed_with
-from trilogue.durable.workers.rules.imports import as_arrived, pause_before
-from trilogue.durable.workers.rules.log_keeper import parked_without_log, with_cached_timers
-from trilogue.durable.workers.rules.long_calls import (
+from trilogue.durable.workers.rules.failed_events import FailedCalls
+from trilogue.durable.workers.rules.next_commits import (
+    CLEARED,
+    before_erased,
+    commit_after,
     corrected,
     first_stopped,
     has_progressed,
-    inherited,
+    has_run_cancelled,
     is_due,
     is_late,
     kept_message,
     overtakes_stop,
-    precede,
-    reporting,
-    warning_of,
-)
-from trilogue.durable.workers.rules.next_commits import (
-    CLEARED,
-    commit_after,
-    has_run_cancelled,
     passing_deleted,
     plain_commit_after,
+    precede,
+    reporting,
     starting_after,
+    warning_of,
     with_callers,
 )
 from trilogue.durable.workers.rules.old_imports import displaced_writes
+from trilogue.durable.workers.rules.parties import PartyLoad
 from trilogue.durable.workers.rules.partition_progress import NEVER, PartitionProgress
 from trilogue.durable.workers.rules.pending_events import (
-    messages_of,
+    DEATHS_MAX,
+    as_arrived,
+    count_echo,
+    deaths_of,
+    guarded,
     next_events,
     next_message,
+    pause_before,
     runs_after,
     runs_up_to,
+    watch_claim,
 )
 from trilogue.durable.workers.rules.phases import COMMITTING, IDLE, READY, RUNNING, Phase
-from trilogue.durable.workers.rules.scheduling.backlog import Arrival
-from trilogue.durable.workers.rules.scheduling.parties import PartyLoad
-from trilogue.durable.workers.rules.scheduling.scheduler import Alarm, CallScheduler
-from trilogue.durable.workers.rules.state_cache import StateCache
-from trilogue.durable.workers.rules.state_keeper import StateKeeper
+from trilogue.durable.workers.rules.scheduler import Alarm, Arrival, CallScheduler
+from trilogue.durable.workers.rules.state_keeper import StateCache, StateKeeper, parked_without_log, with_cached_timers
 from trilogue.durable.workers.rules.validation import validate_sessions
 
 if TYPE_CHECKING:
@@ -214,11 +198,11 @@ class Dispatcher:
         self._handler_of = handler_of
         self._limits = limits
         self._late_us = limits.late_call_us
-        self._unseen_after = NEVER  # No worker has seen the frames after this one (rule 7).
+        self._unseen_after = NEVER  # No worker has seen the frames after this one (*first message*).
         self.scheduler = CallScheduler(limits)
         self.backlog = self.scheduler.backlog
         self.states = StateKeeper(names, limits, cache or StateCache(limits.cached_states_bytes_max))
-        self._failures = Failures(names.group, limits)
+        self.failed_calls = FailedCalls(names, limits, self.effects, self._commit, self._advance)
         self.progress = PartitionProgress(self, names, patterns, limits)
 
     def validate(self) -> None:
@@ -239,18 +223,17 @@ class Dispatcher:
         self.progress.restart()
 
     def owns(self, session: str) -> bool:
-        """Return whether this worker owns the session's share."""
         return self.shares == ALL_SHARES or bool(self.shares >> share_of(session) & 1)
 
     def owns_since(self, frame: int) -> None:
         """Declare that handlers may run.
 
-        `frame` is the partition's last frame at the time when this worker last gained a share (rule 7).
+        `frame` is the partition's last frame at the time when this worker last gained a share (*first message*).
         """
         self._unseen_after = max(frame, self.progress.frame or 0)
 
     def set_careful(self, is_careful: bool) -> None:
-        """Set whether calls claim their sessions first, because an earlier worker has died on this backlog (rule 20)."""
+        """Set whether calls claim their sessions first, because an earlier worker has died on this backlog."""
         self._is_careful = is_careful
 
     def cached_state(self, session: str, number: int) -> bytes | None:
@@ -316,7 +299,6 @@ class Dispatcher:
             self._keep(handled, run, headers)
 
     def begin_queued(self) -> None:
-        """See `Sessions`."""
         backlog = self.backlog
         for _ in range(TURNS_AT_ONCE_MAX):
             if (party := self.progress.next_party) is None:
@@ -329,13 +311,11 @@ class Dispatcher:
                 self._advance(handled)
 
     def defers(self, alarm: Alarm) -> bool:
-        """See `Sessions`."""
         if not self.scheduler.waiting or alarm.due_us <= SIGNALLED or alarm.session in self.busy:
             return False
         return (handler := self._handler_for(alarm.session)) is not None and self.scheduler.defers(handler.pattern, alarm)
 
     def fire_alarm(self, due_us: int, session: str, begins_after: int | None = None) -> None:
-        """See `Sessions`."""
         # An operator's wake-up pauses a busy session briefly. Otherwise the worker's commits would always beat the operator's.
         if due_us == AT_ONCE and session in self.busy:
             self.busy[session].delay_ms = self._limits.operator_ms
@@ -448,7 +428,7 @@ class Dispatcher:
         self._block(handled, Phase.READING, ReadMessagesEffect(handled, seq, upto))
 
     def _begin_next(self, handled: HandledSession, commit: HandlerCommit) -> bool:
-        """Start the session's next event (rules 4, 6, 10, 18, 25 and 34). Return False if there is nothing to do."""
+        """Start the session's next event. Return False if there is nothing to do."""
         parked, claim = commit.parked, commit.claim
         if commit.is_forgotten:
             self._block(handled, Phase.DELETING, DeletePastEffect(handled, commit.cursor, handled.number))
@@ -466,7 +446,7 @@ class Dispatcher:
             if parked.retry_us and not commit.alarm_us:
                 self._commit(handled, commit._replace(claim=None))
             elif parked.timer and not parked.is_paused and handled.handler.runner is not None:
-                self._search_cancellation(handled, commit, parked)
+                self.failed_calls.search_cancellation(handled, commit, parked)
             return handled.is_blocked
         is_claimed = claim is not None and claim.token != self._token
         if is_claimed and handled.number not in (handled.claims.dead, handled.claims.expired):
@@ -514,12 +494,12 @@ class Dispatcher:
                 return
             runs = runs_up_to(runs, seq - 1)
         if runs and CONTINUED_MARK in runs[0].bodies[commit.cursor + 1 - runs[0].first_seq]:  # Its stop needs its journal.
-            if self._must_find_chain(handled, commit):
+            if self.failed_calls.must_find_chain(handled, commit):
                 return
             runs = runs_up_to(runs, commit.cursor + 1)
         if commit.signals and runs and (stopped := first_stopped(handled, commit)) is not None:
             if stopped == commit.cursor + 1:
-                self._follow(handled, self._failures.after_stop(handled, commit, ()))
+                self.failed_calls.stop(handled, commit)
                 return
             runs = runs_up_to(runs, stopped - 1)
         state = self.states.state_of(handled, commit.state) if commit.state.startswith(MANIFEST) else commit.state
@@ -533,7 +513,7 @@ class Dispatcher:
         if commit.claim is not None or self._is_careful or commit.cursor < handled.claims.singly_upto:
             effect = guarded(effect, self._is_careful)
             if effect.deaths >= DEATHS_MAX:
-                self._follow(handled, self._failures.after_deaths(effect, self.now_us))
+                self.failed_calls.after_deaths(effect, self.now_us)
                 return
         if handled.has_had_call:
             self.scheduler.end_turn(handled)
@@ -621,7 +601,6 @@ class Dispatcher:
         self._advance(handled)
 
     def delay_ended(self, handled: HandledSession) -> None:
-        """Resume the session after its delay."""
         handled.unblock(Phase.DELAYED)
         handled.delay_ms = 0
         self._advance(handled)
@@ -629,7 +608,7 @@ class Dispatcher:
     # ------------------------------------------------------------------ cancelling and forgetting
 
     def begin_message(self, handled: HandledSession, seq: int) -> bool:
-        """Note that a running call begins its next message, or return False if the call must end before it (rule 22)."""
+        """Note that a running call begins its next message, or return False if the call must end before it."""
         before, handled.begun_seq = handled.begun_seq, max(seq, handled.begun_seq)
         if self._contested and self._is_contested(handled, seq):
             handled.begun_seq = before
@@ -637,7 +616,7 @@ class Dispatcher:
         return True
 
     def begin_call(self, effect: CallHandlerEffect, *, has_claimed: bool = False) -> bool:
-        """Note that a call begins its first event, or return False if it must claim the session first (rule 22)."""
+        """Note that a call begins its first event, or return False if it must claim the session first."""
         handled, seq = effect.handled, 0
         before = handled.begun_seq, handled.begun_timer
         if effect.timer:
@@ -673,7 +652,7 @@ class Dispatcher:
         handled.commit = None
 
     def rebase(self, effect: RebaseEffect, number: int, body: bytes | None) -> None:
-        """Let the call continue or commit on the loaded commit if that only amends the former (rules 22 and 35)."""
+        """Let the call continue or commit on the loaded commit if that only amends the former."""
         handled, superseded, lost, waiter = effect
         handled.unblock(Phase.REBASING)
         newest = _NO_COMMIT if body is None else commit_of(body).renamed(self._names)
@@ -710,88 +689,11 @@ class Dispatcher:
             sends = runner.error_replies(event, outcome) if why == Cancellation.REQUESTED else ()
         self._commit(handled, passed, sends)
 
-    def _search_cancellation(self, handled: HandledSession, commit: HandlerCommit, parked: Parked) -> None:
-        """Read the next waiting messages that were not yet searched for one that cancels the failing timer (rule 24)."""
-        if handled.searched_for_us != parked.since_us:
-            handled.searched_for_us, handled.searched_upto = parked.since_us, commit.cursor
-        if handled.searched_upto < handled.head:
-            upto = min(handled.head, handled.searched_upto + self._limits.page_messages_max)
-            self._block(handled, Phase.SEARCHING, SearchMessagesEffect(handled, handled.searched_upto, upto))
-
-    def searched(self, effect: SearchMessagesEffect, runs: Sequence[Sequence[Any]]) -> None:
-        """Skip the failing timer if one of the messages that `effect` has read cancels it (rule 24)."""
-        handled = effect.handled
-        handled.unblock(Phase.SEARCHING)
-        commit, runner, messages = handled.commit, handled.handler.runner, messages_of(runs)
-        assert commit is not None
-        assert commit.parked is not None
-        assert runner is not None
-        handled.searched_upto = messages[-1].seq if messages else effect.upto
-        if any(runner.cancels(message, commit.parked.timer) for message in messages):
-            handled.searched_for_us = 0  # The schedule's next occurrence may fail at the same time.
-            skipped, schedule = commit.skipped(), commit.parked.timer.removeprefix("!")
-            self._commit(handled, skipped._replace(sends=(), timers=without(skipped.timers, schedule)))
-        self._advance(handled)
-
     def past_deleted(self, handled: HandledSession) -> None:
-        """Resume a session whose handler has forgotten it (rule 25)."""
+        """Resume a session whose handler has forgotten it (*forgetting*)."""
         handled.unblock(Phase.DELETING)
         assert handled.commit is not None
         self._commit(handled, handled.commit._replace(is_forgotten=False))
-        self._advance(handled)
-
-    # ------------------------------------------------------------------ failed calls
-
-    def _follow(self, handled: HandledSession, following: NextCommit) -> None:
-        """Write the commit that follows a failure, once that is kept (rule 38)."""
-        commit, sends, ended = following
-        if ended is None:
-            self._commit(handled, commit, sends)
-        else:
-            self._block(handled, Phase.KEEPING, KeepFailureEffect(handled, ended, commit, sends))
-
-    def failure_kept(self, effect: KeepFailureEffect, note: FailureNote) -> None:
-        """Commit a failure whose work is stored."""
-        effect.handled.unblock(Phase.KEEPING)
-        self._commit(effect.handled, effect.commit._replace(failure_note=pack(note)), effect.sends)
-        self._advance(effect.handled)
-
-    def note_published(self, effect: PublishNoteEffect) -> None:
-        """Write the commit that drops a published note."""
-        effect.handled.unblock(Phase.PUBLISHING)
-        self._commit(effect.handled, effect.commit._replace(failure_note=None))
-        self._advance(effect.handled)
-
-    def failures_closed(self, handled: HandledSession) -> None:
-        """The failures of the children that the call has dealt with are now marked as closed, so the session may commit."""
-        handled.unblock(Phase.CLOSING)
-        self._advance(handled)
-
-    def _must_find_chain(self, handled: HandledSession, commit: HandlerCommit) -> bool:
-        """Look for the inheritance of the next message, if it is a continuation that may lack it (rule 39)."""
-        event = next_message(handled, commit.cursor)
-        if handled.handler.runner is None or (continuation := continuation_of(event)) is None:
-            return False
-        if commit.steps:
-            handled.continuing = RunningContinuation(event.seq, continuation)
-        elif handled.continuing is None or handled.continuing.seq != event.seq:
-            self._block(handled, Phase.FINDING_CHAIN, FindChainEffect(handled, event, continuation))
-        return handled.is_blocked
-
-    def chain_found(self, effect: FindChainEffect, found: InheritedWork | FailureNote | TerminalError) -> None:
-        """Handle what a continuation inherits, or the note that has settled its chain, or why it must not run."""
-        handled, commit = effect.handled, effect.handled.commit
-        assert commit is not None
-        handled.unblock(Phase.FINDING_CHAIN)
-        if isinstance(found, FailureNote):
-            self._commit(handled, passed_with(handled, commit, found.outcome, self._limits))
-        elif isinstance(found, TerminalError):
-            self.effects.append(WarnEffect(f"lost chain {handled.handler.pattern}", str(found)))
-            self._commit(handled, passed_with(handled, commit, outcome_of_lost(found, effect.continuation), self._limits))
-        elif (changed := inheriting(commit, found)) is not commit:
-            self._commit(handled, changed, reporting(self._names, handled.session, inherited(found.signals)))
-        else:
-            handled.continuing = RunningContinuation(effect.event.seq, effect.continuation)
         self._advance(handled)
 
     # ------------------------------------------------------------------ claims
@@ -809,7 +711,7 @@ class Dispatcher:
             self._advance(handled)
 
     def doubt_commits(self) -> None:
-        """Check the commits of all running calls, so that none that was superseded begins work after a wait (rule 21)."""
+        """Check the commits of all running calls, so that none that was superseded begins work after a wait."""
         for handled in [*self.busy.values()]:
             if handled.machine is not None:
                 handled.machine.commit_doubted()
@@ -828,7 +730,7 @@ class Dispatcher:
         self._advance(handled)
 
     def _watch_call(self, handled: HandledSession) -> None:
-        """Cancel a running call, check its commit or renew its claim, as needed (rules 18 and 21).
+        """Cancel a running call, check its commit or renew its claim, as needed.
 
         This method is used only while the call has no result that waits to be committed.
         """
@@ -946,22 +848,15 @@ class Dispatcher:
             return
         commit = commit_after(last, result, state, handled.number + 1, self._limits, last.parked if result.is_restart else None)
         if result.failure is not None:
-            self._take_failure(handled, last, commit, result)
+            self.failed_calls.take_failure(handled, last, commit, result, self.now_us)
             return
         may_echo = (sends or result.steps_timer) and commit.suspension is None and not result.is_restart
         if may_echo and (warning := count_echo(handled, last, commit, sends, self.now_us)):
             self.effects.append(warning)
         self._commit(handled, commit, sends)
 
-    def _take_failure(self, handled: HandledSession, last: HandlerCommit, commit: HandlerCommit, result: CallResult) -> None:
-        if result.awaited_positions:  # A kept journal needs the seqs of its calls, so these leave first.
-            handled.results.insert(0, replace(result, sends=(), results={}, journal=(), awaited_positions=(), stored=None))
-            self._commit(handled, commit._replace(parked=last.parked if commit.cursor == last.cursor else None), result.sends)
-        elif following := self._failures.after_failure(handled, last, commit, result, self.now_us):
-            self._follow(handled, following)
-
     def _commit_progress(self, handled: HandledSession, last: HandlerCommit, result: CallResult, state: bytes) -> None:
-        """Write the commit of a call that continues, with a claim (rule 17)."""
+        """Write the commit of a call that continues, with a claim."""
         deaths = deaths_of(handled, last) if result.is_claim else result.deaths
         is_further = has_progressed(last, result)
         progress_us = self.now_us if is_further else last.claim.progress_us if last.claim else 0
@@ -1015,12 +910,11 @@ class Dispatcher:
         self._advance(handled)
 
     def values_written(self, handled: HandledSession) -> None:
-        """Resume a session whose next commit may now refer to its large values (``call_values``, rule 3)."""
+        """Resume a session whose next commit may now refer to its large values (``call_values``)."""
         handled.unblock(Phase.WRITING_VALUES)
         self._advance(handled)
 
     def logs_trimmed(self, handled: HandledSession) -> None:
-        """Resume a session whose spent chunks are trimmed (rule 32)."""
         handled.unblock(Phase.TRIMMING_LOGS)
         assert handled.commit is not None
         assert handled.commit.logs is not None
@@ -1104,7 +998,7 @@ class Dispatcher:
         self.effects.append(write)
 
     def _settle(self, session: str, number: int, size_bytes: int, outcome: RunOutcome | None) -> bool:
-        """Return whether a commit or a checkpoint is newly stored (rule 2). If so, trim its predecessors when that is due."""
+        """Return whether a commit or a checkpoint is newly stored. If so, trim its predecessors when that is due."""
         is_stored = outcome is not None and not outcome.code and not outcome.duplicate
         # Trim about once per `SUPERSEDED_BYTES_MAX` of commits. `n & -n` is the largest power of two that divides n.
         is_large = (number & -number) * size_bytes >= SUPERSEDED_BYTES_MAX
@@ -1164,8 +1058,8 @@ class Dispatcher:
         if handled.first_seqs:
             handled.commit = commit.with_seqs(handled.first_seqs)
             handled.first_seqs = {}
-        if handled.refused and (following := self._failures.after_refusal(write, outcome, self.now_us)):
-            self._follow(handled, following)
+        if handled.refused:
+            self.failed_calls.after_refusal(write, outcome, self.now_us)
         self._advance(handled)
 
 

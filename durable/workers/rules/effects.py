@@ -22,8 +22,8 @@ from trilogue.commits.timers import Timers
 from trilogue.durable.call_machine import CallMachine, WaitReport
 from trilogue.durable.replay.call_values import ValueWrite
 from trilogue.durable.workers.rules.endings import RunningContinuation
+from trilogue.durable.workers.rules.parties import PartyLoad
 from trilogue.durable.workers.rules.phases import BLOCKED, IDLE, READY, RUNNING, TRANSITIONS, Phase
-from trilogue.durable.workers.rules.scheduling.parties import PartyLoad
 from trilogue.values.collections.references import State
 
 if TYPE_CHECKING:
@@ -39,8 +39,6 @@ def named_run(item: Sequence[Any]) -> Run:
 
 
 class PendingRun(NamedTuple):
-    """A run of messages that are waiting to be handled."""
-
     first_seq: int
     sender_id: str
     stored_at_us: int
@@ -82,7 +80,7 @@ class CallResult:
     error: BaseException | None = None  # The exception behind `failure`. It is set only if a caller waits for the outcome.
     cause: CallError | None = None  # Describes that exception, even if no caller waits.
     is_outdated: bool = False  # True if the event has not begun, because only other code can read its call.
-    is_half_done: bool = False  # True if the call has done work, and its error must not end it (``half_done``).
+    is_half_done: bool = False  # True if the call has done work, and its error must not end it (``replay.journal``).
     must_park: bool = False  # True if its last attempt parks the session, although it has a caller or a dead letter.
     is_restart: bool = False  # True if the event must start again, because a failure in its journal was revoked.
     awaited_positions: Collection[int] = ()  # The positions in `sends` of calls that the unfinished event awaits.
@@ -112,8 +110,6 @@ class CallResult:
 
 
 class Claiming(Enum):
-    """When a call claims its session."""
-
     ON_DEMAND = auto()  # Before the first step, or when the call turns out to be slow.
     FIRST = auto()  # Before the handler runs, because it may kill the worker.
     NEVER = auto()  # An unresponsive worker holds the claim. Both workers run the call, and the first to commit wins.
@@ -161,7 +157,7 @@ class HandledSession:
     waiting: list[PendingRun] = field(default_factory=list)  # Messages to be handled, as consecutive runs without gaps.
     waiting_bytes: int = 0
 
-    # the turn (``scheduling``)
+    # the turn (``scheduler``)
     party: PartyLoad | None = None  # The one that had the turn, or whose call runs in a task.
     source_key: Hashable = ()  # Of the source that had the last turn. It is empty if only alarms have woken the session.
     is_active: bool = False
@@ -232,7 +228,7 @@ class ReadMessagesEffect(NamedTuple):
 
 
 class SearchMessagesEffect(NamedTuple):
-    """Read like `ReadMessagesEffect`, to find a message that cancels a failing timer. Respond with `Dispatcher.searched`."""
+    """Read like `ReadMessagesEffect`, to find a message that cancels a failing timer. Respond with `FailedCalls.searched`."""
 
     handled: HandledSession
     after: int
@@ -254,7 +250,6 @@ class CallHandlerEffect(NamedTuple):
 
     @property
     def timer_body(self) -> bytes:
-        """The body of the timer's event."""
         return self.commit.timer_body(self.timer)
 
 
@@ -322,7 +317,7 @@ class DeletePastEffect(NamedTuple):
 
 
 class KeepFailureEffect(NamedTuple):
-    """Write the work of a call that `commit` will end, with these `sends`. Respond with `Dispatcher.failure_kept`."""
+    """Write the work of a call that `commit` will end, with these `sends`. Respond with `FailedCalls.kept`."""
 
     handled: HandledSession
     ended: EndedCall
@@ -331,21 +326,21 @@ class KeepFailureEffect(NamedTuple):
 
 
 class CloseFailuresEffect(NamedTuple):
-    """Close the failures of the session's children. Respond with `Dispatcher.failures_closed`."""
+    """Close the failures of the session's children. Respond with `FailedCalls.closed`."""
 
     handled: HandledSession
     children: Sequence[FailedChild]
 
 
 class PublishNoteEffect(NamedTuple):
-    """Publish the `failure_note` of a stored commit. Respond with `Dispatcher.note_published`."""
+    """Publish the `failure_note` of a stored commit. Respond with `FailedCalls.published`."""
 
     handled: HandledSession
     commit: HandlerCommit
 
 
 class FindChainEffect(NamedTuple):
-    """Find what is kept of the chain that the next message continues. Respond with `Dispatcher.chain_found`."""
+    """Find what is kept of the chain that the next message continues. Respond with `FailedCalls.chain_found`."""
 
     handled: HandledSession
     event: StoredEvent
@@ -423,7 +418,7 @@ class WriteCheckpointEffect(NamedTuple):
     number: int
     body: bytes
     trims: list[TrimSessionEffect]  # Of the alarms that are obsolete once the checkpoint is stored.
-    suspended: Sequence[str] = ()  # These sessions must first be added to the ``suspended_list``.
+    suspended: Sequence[str] = ()  # These sessions must first be added to the ``bookkeeping.session_lists``.
 
 
 class WriteBookmarksEffect(NamedTuple):

@@ -116,7 +116,7 @@ async def test_pages_serve_a_batch_that_no_store_can(system):
 
 
 @in_system
-async def test_uncached_sessions_need_neither_a_state_nor_a_page_nor_a_search_each(system, asked):
+async def test_uncached_sessions_need_neither_a_state_nor_a_page(system, asked):
     await system.client.post_many([(room, b"hello") for room in ROOMS])
     await flush_indexes(system)
     await system.take_over()

@@ -394,7 +394,7 @@ def _ask(stores: PartitionStores, windows: list[SeqRange]) -> asyncio.Task[list[
     return asyncio.ensure_future(stores.ask(partial(checked_pages, windows), request))
 
 
-async def each(spans: Iterable[SeqRange]) -> AsyncIterator[SeqRange]:
-    """Wrap an iterable of seq ranges as the async iterator that `BulkReader.batches` takes."""
-    for span in spans:
-        yield span
+async def each[Item](items: Iterable[Item]) -> AsyncIterator[Item]:
+    """Wrap an iterable as an async iterator, such as `BulkReader.batches` takes."""
+    for item in items:
+        yield item

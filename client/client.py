@@ -32,7 +32,7 @@ from trilogue.actors.protocol.errors import (
 )
 from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.format.grants import change_of, check_grantable
-from trilogue.actors.protocol.format.headers import BatchHeaders, Headers
+from trilogue.actors.protocol.format.headers import BatchHeaders, Headers, pack_headers
 from trilogue.actors.protocol.format.records import EDIT
 from trilogue.actors.protocol.ids import check_key, check_sender, check_session, check_writable, plain_text
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
@@ -214,9 +214,9 @@ class Client:
             deadline_s = check_deadline(deadline_s)
         if key is not None:
             key = check_key(key)
-        content = body if headers is None else with_headers(body, headers)
         if tracer.spans is None:
-            flow = self._outbox.enqueue(session, content, sender, future, time_ns() // 1000, key)
+            packed = b"" if headers is None else pack_headers(headers)
+            flow = self._outbox.enqueue(session, body, sender, future, time_ns() // 1000, key, False, packed)
         else:
             with tracer.spans.sending_until(
                 future, session, with_headers(body, headers), self._limits.body_bytes_max
@@ -244,9 +244,9 @@ class Client:
             deadline_s = check_deadline(deadline_s)
         if key is not None:
             key = check_key(key)
-        content = body if headers is None else with_headers(body, headers)
         if tracer.spans is None:
-            flow = self._outbox.enqueue(session, content, sender, future, time_ns() // 1000, key, True)
+            packed = b"" if headers is None else pack_headers(headers)
+            flow = self._outbox.enqueue(session, body, sender, future, time_ns() // 1000, key, True, packed)
         else:
             with tracer.spans.sending_until(
                 future, session, with_headers(body, headers), self._limits.body_bytes_max

@@ -343,7 +343,7 @@ class FileOutbox(Outbox):
             else:
                 self.failed = error
                 self.refusal = self.refusal or error
-                self._senders.clear()
+                self.forget_names()
                 self._refuse_unsaved(error)
                 self._notify_givers_up(self._changes, 0, error)
             return

@@ -70,6 +70,7 @@ from trilogue.client.outbox.submit_pacing import Pacer
 
 GIVEN_UP_BEFORE: Final = GivenUp("this message was given up, and that was already reported", False)
 """The entry in `refusals` for a message whose failure this or a previous process has reported."""
+_SHORT_CHARACTERS_MAX: Final = min(SESSION_BYTES_MAX, SENDER_BYTES_MAX) // 4
 _NAME_REFUSALS: Final = Code.FORBIDDEN, Code.INVALID_SESSION, Code.INVALID_SENDER
 _WITHOUT_RECORD: Final = *_NAME_REFUSALS, Code.OUT_OF_ORDER, Code.CONFLICTING_RETRY
 
@@ -123,6 +124,7 @@ class Outbox:
         self._unrouted = PartitionFlow(-1, self)  # Has all messages while the layout is unknown.
         self._flow_of_slot = cache(self._find_flow)
         self._is_divided = False  # Whether the layout has several partitions.
+        self._only_flow: PartitionFlow | None = None  # Set while one flow takes all messages, and refuses none.
         # Caches of the names that are known to be usable, each bounded by `lanes_max`.
         self._flows_by_session: dict[str, PartitionFlow] = {}
         self._senders: dict[str | None, str] = {}
@@ -148,24 +150,33 @@ class Outbox:
         now_us: int,
         key: str | None = None,
         awaited: bool = False,
+        headers: bytes = b"",
     ) -> PartitionFlow:
         """Enqueue a message under the next ticket, and return its flow. This is the hot path of `post`.
 
-        `awaited` means that the caller waits for the outcome before its next message. `key` must already be validated. Raises
-        the same errors as `Client.post`, without enqueueing anything.
+        `awaited` means that the caller waits for the outcome before its next message. `key` must already be validated, and
+        `headers` packed, unless `body` has them. Raises the same errors as `Client.post`, without enqueueing anything.
         """
-        try:
-            name = self._senders.get(sender)
-            flow = self._flows_by_session.get(session) if type(session) is str else None
-        except TypeError:  # `_admit` reports an unhashable name.
-            name = flow = None
-        if name is None or flow is None:
-            session, name, flow = self._admit(session, sender, name, flow)
-        if type(body) is bytes:
-            headers, size = b"", len(body)
-        else:
-            body, headers = (body.body, body.headers) if type(body) is HeadedBody else (as_bytes(body), b"")
-            size = len(body) + len(headers)
+        name = self._sender if sender is None else sender
+        # With many names, this sufficient test costs less than a look-up in the caches.
+        if (
+            (flow := self._only_flow) is None
+            or type(session) is not str
+            or type(name) is not str
+            or not (0 < len(session) <= _SHORT_CHARACTERS_MAX and session[0] != RESERVED[0] and session.isprintable())
+            or not (sender is None or (0 < len(name) <= _SHORT_CHARACTERS_MAX and name.isprintable()))
+            or self.rights() is not None
+        ):
+            try:
+                name = self._senders.get(sender)
+                flow = self._flows_by_session.get(session) if type(session) is str else None
+            except TypeError:  # `_admit` reports an unhashable name.
+                name = flow = None
+            if name is None or flow is None:
+                session, name, flow = self._admit(session, sender, name, flow)
+        if type(body) is not bytes:
+            body, headers = (body.body, body.headers) if type(body) is HeadedBody else (as_bytes(body), headers)
+        size = len(body) + len(headers)
         key_bytes = 0 if key is None else len(key.encode())
         messages, all_bytes = self.messages + 1, self.bytes + size + key_bytes + MESSAGE_OVERHEAD_BYTES
         if size > self._body_bytes_max or messages > self._messages_max or all_bytes > self._bytes_max:
@@ -313,12 +324,19 @@ class Outbox:
             if len(self._flows_by_session) >= self.limits.lanes_max:
                 self._flows_by_session.clear()
             flow = self._flows_by_session[session] = self.flow_of(session)
+            self._only_flow = None if self._is_divided else flow
         if name is None:
             name = self.name(sender)
             if len(self._senders) >= self.limits.lanes_max:
                 self._senders.clear()
             self._senders[None if sender is None else name] = name
         return session, name, flow
+
+    def forget_names(self) -> None:
+        """Have the names of the next messages checked, because they may be refused or routed differently now."""
+        self._flows_by_session.clear()
+        self._senders.clear()
+        self._only_flow = None
 
     def writer(self, session: str, sender: str | None) -> str:
         """Return the sender name if it may write to the session. This rejects a forbidden message before it is enqueued."""
@@ -392,7 +410,7 @@ class Outbox:
         self.layout, self.flows, self._unrouted = layout, {}, PartitionFlow(-1, self)
         self._is_divided = layout is not None and layout.partitions > 1
         self._flow_of_slot.cache_clear()
-        self._flows_by_session.clear()
+        self.forget_names()
         parcels = sorted((one for flow in ended for one in flow.parcels), key=lambda one: one[1].columns.ns[0])
         for stream in {*self.streams.values(), *(stream for stream, _ in parcels)}:
             # A child of a division has only the records of its own sessions.
@@ -523,7 +541,7 @@ class Outbox:
         """Fail all messages of a flow, none of which may be in flight, and refuse new ones. A file keeps those that it has."""
         flow.stopped = error
         self._has_stopped = True
-        self._flows_by_session.clear()
+        self.forget_names()
         messages, parts = flow.drop_after(0)
         for stream, columns in parts:
             self.keep(stream, columns)
@@ -626,7 +644,7 @@ class Outbox:
     def shut(self, refusal: TrilogueError) -> None:
         """Refuse all new messages. Messages that are already enqueued are still processed."""
         self.refusal = refusal
-        self._senders.clear()
+        self.forget_names()
         self.drains.fail(refusal)
 
     def drop_waiters(self) -> None:

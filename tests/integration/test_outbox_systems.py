@@ -76,8 +76,8 @@ def test_a_file_follows_a_move_only_to_the_named_system() -> None:
 @pytest.mark.parametrize("has_other", [False, True])
 def test_a_file_without_a_system_goes_to_the_default_only_if_there_is_no_other(has_other: bool, monkeypatch) -> None:
     leave_an_order()
-    with contextlib.closing(sqlite3.connect("till.db")) as file:
-        file.execute("DROP TABLE system")
+    with contextlib.closing(sqlite3.connect("till.db", autocommit=True)) as file:
+        file.execute("DELETE FROM system")
     record_up(Path("shop"))
     if has_other:
         Path("stopped").mkdir()
@@ -94,7 +94,7 @@ def test_a_file_without_a_system_goes_to_the_default_only_if_there_is_no_other(h
 def test_a_file_stays_locked_after_its_program_has_read_it() -> None:
     programs = {
         "OutboxInUse": "import trilogue; trilogue.SyncClient(outbox='till.db').open()",
-        "database is locked": "import sqlite3; sqlite3.connect('till.db', timeout=0).execute('SELECT * FROM outbox')",
+        "database is locked": "import sqlite3; sqlite3.connect('till.db', timeout=0).execute('SELECT * FROM streams')",
     }
     with running("shop"), till():
         shutil.copy("till.db", "copy.db")

@@ -1,5 +1,7 @@
 """The outbox's batches, streams and retries, and its handling of rare responses: refusals, conflicts and losses."""
 
+import contextlib
+
 import pytest
 
 from outbox_harness import Caller, OutboxHarness, seqs
@@ -20,6 +22,7 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Ack
 from trilogue.client.outbox.bulk_input import read_messages
 from trilogue.client.outbox.deadlines import Deadlines
+from trilogue.client.outbox.heads import Heads
 from trilogue.client.outbox.parcels import Attachment
 
 pytestmark = pytest.mark.quick
@@ -78,7 +81,7 @@ def test_a_flush_waits_for_earlier_messages_only():
 
 def test_the_cache_of_names_is_bounded_and_a_refused_message_takes_no_room():
     bench = OutboxHarness(limits=Limits(lanes_max=3, outbox_messages_max=8, in_flight_messages_max=8))
-    callers = [bench.post(b"", session=str(k), sender=str(k))[0] for k in range(8)]
+    callers = [bench.post(b"", session=f"{k:100}", sender=f"{k:100}")[0] for k in range(8)]
     with pytest.raises(Overloaded):
         bench.post(b"3", session="new")
     with pytest.raises(InvalidSession):
@@ -98,6 +101,25 @@ def test_names_in_bulk_are_measured_in_utf_8(name, is_valid):
         else:
             with pytest.raises(refusal, match=r"messages\[1\]"):
                 outbox.check_names(many)
+
+
+@pytest.mark.parametrize("name", ["", "😀" * 64, "\ud800", b"red", [], "$trilogue/x", "a\n"])
+def test_a_bad_name_is_refused_after_good_ones(name):
+    bench = OutboxHarness()
+    bench.post(b"")
+    for argument, refusal, valid in ("session", InvalidSession, "a\n"), ("sender", InvalidSender, "$trilogue/x"):
+        with contextlib.nullcontext() if name == valid else pytest.raises(refusal):
+            bench.post(b"", **{argument: name})
+
+
+def test_the_heads_of_large_acks_are_known_and_bounded():
+    heads = Heads(1000)
+    for first in range(0, 3000, 300):
+        heads.note_all([*map(str, range(first, first + 300))], [7] * 300)
+    assert heads.of_all(["0", "2500", "2998"]) == [0, 7, 7]
+    heads.note("0", 9)
+    heads.note_all([*map(str, range(300))], [8] * 300)
+    assert (heads.of("0"), heads.of("1")) == (9, 8)
 
 
 # ---------------------------------------------------------------------- retries

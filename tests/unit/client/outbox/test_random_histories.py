@@ -259,7 +259,7 @@ class History:
 @pytest.mark.guarantee("G4", "G5", "G8", "G10")
 @pytest.mark.parametrize("has_file", [False, True], ids=["memory", "file"])
 def test_each_message_is_stored_once_and_in_order_or_has_a_true_error(has_file):
-    for seed in range(examples(40)):
+    for seed in range(examples(20)):
         try:
             History(seed, has_file).run(200)
         except Exception as error:

@@ -82,10 +82,10 @@ class Submissions:
             return
         sequencer = partition.sequencer
         partition.counts.lookups += len(message.batch)
-        cold_rows = sequencer.streams.cold_rows
+        cold_batches = sequencer.streams.cold_batches
         if effects := sequencer.submit(connection, message, partition.time.now_us(), refusals):
             partition.run_effects(effects)
-        if sequencer.streams.cold_rows > cold_rows:
+        if sequencer.streams.cold_batches > cold_batches:
             connection.yield_to_loop()  # A row of an uncached session costs several times as much as another.
         partition.cutter.cut_soon()
 

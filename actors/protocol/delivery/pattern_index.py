@@ -14,6 +14,8 @@
 from collections import Counter, OrderedDict, deque
 from collections.abc import Collection, Hashable, Iterable
 from functools import reduce
+from itertools import compress, repeat
+from operator import itemgetter, not_
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.delivery.pattern_pages import FilterKey, LogPosition
@@ -168,17 +170,23 @@ class PatternIndex[Waiter: Hashable]:
             return []
         self._expire(now_ms)
         woken: list[Waiter] = []
-        for watch in self._watches.values() if sessions is None else self._hit_by({*sessions}):
+        for watch in self._watches.values() if sessions is None else self._hit_by([*sessions]):
             watch.note(_Hit(after, upto))
             woken += watch.waiters
         return woken
 
     def _hit_by(self, sessions: Collection[str]) -> Iterable[_Watch[Waiter]]:
         by_anchor = self._by_anchor
-        names = [name for name in sessions if not name.startswith(HIDDEN)]
-        found: set[Hashable] = {*names}
+        is_hidden = [*map(str.startswith, sessions, repeat(HIDDEN))]
+        names = starts = [*compress(sessions, map(not_, is_hidden))] if any(is_hidden) else sessions
+        found: set[Hashable] = {*filter(by_anchor.__contains__, names)}
         lookups_left = LOOKUPS_PER_COMMIT_MAX + LOOKUPS_PER_SESSION_MAX * len(names)
-        for start, end, inside in self._lengths:
+        for start, end, inside in sorted(self._lengths, reverse=True):
+            if not end and not inside:  # A shorter prefix has fewer distinct values, so each is cut from the longer ones.
+                starts = {*map(itemgetter(slice(start)), starts)}
+                found.update(zip(starts, repeat(""), repeat(""), strict=False))
+                if (lookups_left := lookups_left - len(starts)) >= 0:
+                    continue
             lookups_left -= sum(map(len, names)) if inside else len(names)
             if lookups_left < 0:
                 return self._watches.values()

@@ -23,8 +23,9 @@ which it becomes hot again without a store. Any other session is *cold*. The rul
 
 from bisect import bisect_left
 from collections import OrderedDict, deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import islice
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import compress, count, islice, repeat
+from operator import is_not, not_
 from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.format.handler_sessions import may_be_actor
@@ -43,7 +44,7 @@ EXCESS_SHARE = 4
 """Until the next commit evicts states, new sessions may exceed each limit by 1 / EXCESS_SHARE. Otherwise a full cache would
 look them up, so that a larger burst would cost more for each session."""
 PINNED_AT_ONCE = 64
-"""An eviction pass stops after it has met this many session states that cannot be evicted."""
+"""An eviction pass stops after it has met this many states that cannot be evicted, or as many as it should evict."""
 HOT_PER_NEW_SESSION = 1_024
 """Sets how fast existing session names are loaded into the Bloom filter (``uncached_names``). One page of names is read each
 time lookups have found `sessions_hot_max` / HOT_PER_NEW_SESSION new sessions."""
@@ -128,14 +129,20 @@ class _Resting:
         self._newer[session] = state.filter_round << 64 | state.last_seq << 2 | is_whole << 1 | state.keys_whole
         self._newer_bytes += RESTING_BYTES + len(session)
 
-    def take(self, session: str) -> SessionState | None:
-        if (number := self._newer.pop(session, None)) is not None:
-            self._newer_bytes -= RESTING_BYTES + len(session)
-        elif (number := self._older.pop(session, None)) is None:
-            return None
-        state = SessionState(number >> 2 & (1 << 62) - 1, {}, number & 2 > 0, number & 1 > 0)
-        state.filter_round = number >> 64
-        return state
+    def take_all(self, sessions: Collection[str]) -> list[SessionState | None]:
+        """Remove the sessions, and return the state of each, or None if it does not rest."""
+        numbers = [*map(self._newer.pop, sessions, repeat(None))]
+        if revived := [*compress(sessions, map(is_not, numbers, repeat(None)))]:
+            self._newer_bytes -= RESTING_BYTES * len(revived) + sum(map(len, revived))
+        if self._older:
+            numbers = [*map(self._older.pop, sessions, numbers)]
+        return [None if number is None else _revived(number) for number in numbers]
+
+
+def _revived(number: int) -> SessionState:
+    state = SessionState(number >> 2 & (1 << 62) - 1, {}, number & 2 > 0, number & 1 > 0)
+    state.filter_round = number >> 64
+    return state
 
 
 class InMemory(NamedTuple):
@@ -234,15 +241,27 @@ class SessionStates:
 
     def find(self, session: str) -> SessionState | None:
         """Return the session's cached state, or None. A session that is known to be new is added if the cache has room."""
-        if (state := self.hot.get(session)) is not None:
-            return state
-        if (state := self._resting.take(session)) is None:
-            has_room = len(self.hot) <= self._sessions_max and self._senders <= self._senders_max
-            if not has_room or not self.uncached.excludes(session) or session in self.awaited:
-                return None
-            state = SessionState(0, {}, True, True)
-        self.hot[session] = state
-        return state
+        found = [self.hot.get(session)]
+        if found[0] is None:
+            self.find_missing([session], found)
+        return found[0]
+
+    def find_missing(self, sessions: list[str], found: list[SessionState | None]) -> list[int]:
+        """Replace each None in `found` with what `find` returns for that row's session. Return the rows that stay None."""
+        hot, excludes = self.hot, self.uncached.excludes
+        rows = [*compress(count(), map(not_, found))]
+        missing = dict.fromkeys(map(sessions.__getitem__, rows))
+        room = self._sessions_max - len(hot) if self._senders <= self._senders_max else -1
+        for session, state in zip(missing, self._resting.take_all(missing), strict=True):
+            if state is None:
+                if room < 0 or not excludes(session) or session in self.awaited:
+                    continue
+                state = SessionState(0, {}, True, True)
+            room -= 1
+            hot[session] = missing[session] = state
+        for row in rows:
+            found[row] = missing[sessions[row]]
+        return [row for row in rows if found[row] is None] if None in missing.values() else []
 
     def admit(self, session: str, sender_id: str) -> SessionState | None:
         """Return the session's state with this sender in it, or None if that needs a lookup, or must wait for one."""
@@ -294,7 +313,7 @@ class SessionStates:
     def _await(self, session: str) -> _Awaited:
         awaited = self.awaited.get(session)
         if awaited is None:
-            if (rested := self._resting.take(session)) is not None:
+            if (rested := self._resting.take_all([session])[0]) is not None:
                 self.hot[session] = rested
             awaited = self.awaited[session] = _Awaited()
             self.to_ask.append(session)
@@ -650,8 +669,8 @@ class SessionStates:
         sessions = limits.sessions_hot_max - limits.sessions_hot_max // 16
         senders = limits.senders_hot_max - limits.senders_hot_max // 16
         cold: list[str] = []
-        count = 0
-        passes = min(PINNED_AT_ONCE, len(hot))
+        evicted = 0
+        passes = min(max(PINNED_AT_ONCE, len(hot) - sessions), len(hot))
         last_record = 0  # the newest record of any evicted state
         while passes and (len(hot) > sessions or self._senders > senders):
             session, state = hot.popitem(last=False)
@@ -659,7 +678,7 @@ class SessionStates:
                 hot[session] = state
                 passes -= 1
                 continue
-            count += 1
+            evicted += 1
             if state.deleted_upto:
                 self.evicted_deletions[session] = state.deleted_upto
                 self.evicted_deletions.move_to_end(session)
@@ -678,7 +697,7 @@ class SessionStates:
             if state.last_record > last_record:
                 last_record = state.last_record
         self.uncached.add(cold)
-        self._resting.list_older(2 * count, self.uncached)
+        self._resting.list_older(2 * evicted, self.uncached)
         self.eviction_passes += self._resting.has_overflowed
         evictions = self._evictions
         evictions.append(_Committed(committed_records, committed_upto))

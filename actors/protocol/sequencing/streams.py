@@ -26,7 +26,7 @@ from collections import OrderedDict, deque
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from itertools import compress, count, filterfalse, islice
-from operator import attrgetter, not_
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from trilogue import wire
@@ -88,7 +88,7 @@ class Streams:
 
     def __init__(self, partition: int, partitions: int, limits: Limits, queue: RecordQueue, states: SessionStates) -> None:
         self.parked_bytes = 0
-        self.cold_rows = 0  # How many rows have needed a lookup, or have added a session to the cache.
+        self.cold_batches = 0  # How often a batch has needed a lookup, or has added a session to the cache.
         self.has_copies = False  # Whether a move has added records of streams since the takeover.
         self._partition = partition
         self._partitions = partitions
@@ -107,14 +107,13 @@ class Streams:
         """Take a SUBMIT that `check_submit` has accepted."""
         if (source, message.id) in self._unanswered:
             return []
-        batch, hot = message.batch, self._states.hot
+        batch = message.batch
         sessions = batch.sessions
-        uncached = [*filterfalse(hot.__contains__, [sessions] if isinstance(sessions, str) else dict.fromkeys(sessions))]
-        invalid = invalid_names(batch, uncached)
-        self.cold_rows += len(uncached)
-        for session in uncached if self._partitions > 1 else ():
-            if partition_of(session, self._partitions) != self._partition:
-                return [PostponedEffect(source, message.id, Code.NOT_HERE, elsewhere_text(session, self._partitions))]
+        invalid = invalid_names(batch)
+        if self._partitions > 1:
+            for session in filterfalse(self._states.hot.__contains__, dict.fromkeys(batch.listed(sessions))):
+                if partition_of(session, self._partitions) != self._partition:
+                    return [PostponedEffect(source, message.id, Code.NOT_HERE, elsewhere_text(session, self._partitions))]
         if (size_bytes := batch.size_bytes) > self._limits.body_bytes_max:
             refusals = {**oversized(batch, self._limits.body_bytes_max), **refusals}
         if message.secret:
@@ -293,7 +292,7 @@ class Streams:
                 stream.last_n = part.numbers(part.ns)[-1]
                 stream.last_position = self._queue.last_position
             if survey.lacking:
-                self.cold_rows += len(survey.lacking)
+                self.cold_batches += 1
                 self._states.want_names(stream, {}, survey.lacking)
                 return False
         return True
@@ -304,12 +303,11 @@ class Streams:
         found: list[Any] = [*map(states.hot.get, sessions)]
         ready = len(found)
         lacking: dict[str, list[str]] = {}
-        if not all(found):
-            for row in [*compress(count(), map(not_, found))]:
-                found[row] = state = states.find(sessions[row])
-                if state is None:
-                    lacking[sessions[row]] = []
-                    ready = min(ready, row)
+        if None in found:
+            self.cold_batches += 1
+            for row in states.find_missing(sessions, found):
+                lacking[sessions[row]] = []
+                ready = min(ready, row)
         keyed: Sequence[int] = ()
         bypassing: list[int] = []
         if (keys := part.keys) is not None:
@@ -391,10 +389,8 @@ class Streams:
 
     def _add(self, batch: Batch, size_bytes: int, found: list[SessionState], survey: _Survey) -> None:
         position = self._queue.add(batch, size_bytes, found)
-        if isinstance(batch.sessions, str):
+        if isinstance(batch.sessions, str):  # For many rows, that would cost more than to revive the sessions later.
             self._states.hot.move_to_end(batch.sessions)
-        else:
-            deque(map(self._states.hot.move_to_end, batch.sessions), 0)
         if survey.bypassing:
             self._states.bypassed.append((position, batch))
 

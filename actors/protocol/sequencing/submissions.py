@@ -41,13 +41,13 @@ def check_submit(message: wire.Submit) -> None:
         check_packed(batch.headers)
 
 
-def invalid_names(batch: Batch, sessions: Sequence[str]) -> dict[int, tuple[Code, str]]:
-    """Return the refusals for the batch's senders, and for these of its sessions."""
+def invalid_names(batch: Batch) -> dict[int, tuple[Code, str]]:
+    """Return the refusals for the batch's senders and sessions."""
     refusals: dict[int, tuple[Code, str]] = {}
     senders = [batch.senders] if isinstance(batch.senders, str) else batch.senders
     if not (_are_short(senders, SENDER_BYTES_MAX) and "".join(senders).isprintable()):
         refusals |= _failing(batch.listed(batch.senders), check_sender, Code.INVALID_SENDER)
-    if sessions and not _are_short(sessions, SESSION_BYTES_MAX):
+    if not _are_short([batch.sessions] if isinstance(batch.sessions, str) else batch.sessions, SESSION_BYTES_MAX):
         refusals |= _failing(batch.listed(batch.sessions), check_session, Code.INVALID_SESSION)
     return refusals
 

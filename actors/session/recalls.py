@@ -48,8 +48,8 @@ class Recalls:
             wanted = [(one.session, one.sender_id, one.first_n, one.last_n) for one in self._next(waiting, count)]
             found = [] if asker.closed else await self._partition.originals(asker, wanted)
             count = min(next_batch_items(len(found)), READ_RETRIES_MAX)
-            for records in found or [None] * (len(waiting) if asker.closed else 1):
-                self._partition.run_effects(self._resolve_first(asker, records))
+            for at in range(len(found) or (len(waiting) if asker.closed else 1)):
+                self._partition.run_effects(self._resolve_first(asker, found[at] if found else None))
             self._partition.cutter.schedule_cut()
             await asyncio.sleep(0)
         del self._waiting[asker]

@@ -8,7 +8,7 @@ from bisect import bisect_right
 from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 from itertools import accumulate, chain, compress, count, repeat
 from operator import add
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from trilogue.actors.protocol.format.records import (
     BODIES,
@@ -215,5 +215,4 @@ def sessions_in(messages: Messages) -> Iterator[str]:
 
 def stored_time_of(one: Any) -> int:
     """Return the time of a run, or of a batch that was numbered at once."""
-    stored_at_us: int = one.stored_at_us if type(one) is Batch else one[STORED_AT_US]
-    return stored_at_us
+    return cast(int, one.stored_at_us if type(one) is Batch else one[STORED_AT_US])

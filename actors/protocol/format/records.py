@@ -367,10 +367,10 @@ def runs_of(batch: Batch, *, with_keys: bool = False) -> list[Any]:
     if len(starts) == 1 and list not in map(type, firsts := (batch.sessions, batch.sender_ids, batch.ns, batch.seqs)):
         stored_at_us = batch.stored_at_us
         time_us = stored_at_us if isinstance(stored_at_us, int) else stored_at_us[0]
-        runs = [(RUN, *firsts, time_us, batch.listed(batch.sent_at_us), bodies)]
+        runs: list[tuple[Any, ...]] = [(RUN, *firsts, time_us, batch.listed(batch.sent_at_us), bodies)]
         slices = [slice(rows)]
     else:
-        columns: list[Iterable[Any]] = [
+        columns: list[Any] = [
             batch.listed(batch.sessions),
             batch.listed(batch.sender_ids),
             batch.numbers(batch.ns),
@@ -378,7 +378,7 @@ def runs_of(batch: Batch, *, with_keys: bool = False) -> list[Any]:
             batch.listed(batch.stored_at_us),
         ]
         if len(starts) < rows:
-            columns = [map(column.__getitem__, starts) for column in columns]  # type: ignore[attr-defined]
+            columns = [map(column.__getitem__, starts) for column in columns]
         slices = [*map(slice, starts, [*starts[1:], rows])]
         contents = (map(column.__getitem__, slices) for column in (batch.listed(batch.sent_at_us), bodies))
         runs = [*zip(repeat(RUN), *columns, *contents, strict=False)]

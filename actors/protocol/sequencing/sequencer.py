@@ -18,6 +18,7 @@ temporarily. Nothing is acked or readable before its frame is committed. A commi
 
 from collections import deque
 from collections.abc import Sequence
+from itertools import zip_longest
 from operator import add
 from typing import Any, Final, NamedTuple
 
@@ -232,14 +233,14 @@ class Sequencer:
     def _write_run(self, source: Source, run: list[Any], effects: list[Effect], refusals: list[RunRefusal]) -> None:
         session, sender_id, first_n, sent_at_us, bodies, *extras = run
         keys, headers = extras_of(run) if extras else (None, None)
-        write_id = keys and keys[0]
+        write_id = keys[0] if keys else None
         states = self._states
         state = states.hot.get(session)
         if state is None or first_n != state.last_n.get(sender_id, -1) + 1 or session in states.awaited:
             if (state := self._state_for(source, run, write_id, refusals)) is None:
                 return
             if retried := max(0, min(len(bodies), state.last_n[sender_id] - first_n + 1)):
-                is_foreign = bool(write_id) and not (state.keys or {}).get(write_id, NO_MESSAGE).seq
+                is_foreign = write_id is not None and not (state.keys or {}).get(write_id, NO_MESSAGE).seq
                 effects += self._retry(Retry(source, session, sender_id, first_n, bodies[:retried], is_foreign))
                 first_n += retried
                 sent_at_us, bodies, headers = sent_at_us[retried:], bodies[retried:], headers and headers[retried:]
@@ -425,7 +426,7 @@ class Sequencer:
     def _on_looked_up(self, event: LookupResultEvent) -> list[Effect]:
         """Continue with what has waited for these sessions and streams."""
         self.queue.advance_clock(event.now_us)
-        answers = [*zip(event.asked, event.told or [None] * len(event.asked), strict=True)]
+        answers = [*zip_longest(event.asked, event.told or ())]
         asked = [query for query, _ in answers if query.session != STREAMS]
         if event.told is None:
             effects = self._lookup_failed(asked)

@@ -70,6 +70,15 @@ class InheritanceStatus(TypedDict):
     problem: str
 
 
+class ReaderStatus(TypedDict):
+    """One share of a named reader. `lag_s` is None if the share has never started, or could not be measured in time."""
+
+    name: str
+    share: int
+    shares: int
+    lag_s: float | None
+
+
 class BlockingCall(TypedDict):
     """A call that blocks its worker's event loop. `for_s` counts from the worker's first report of it."""
 
@@ -107,6 +116,7 @@ class SessionActorStatus(ProcessStatus):
     vacant_slots: dict[str, int]  # how many workers each group lacks, unless it has none
     worker_versions: dict[str, int]  # the lowest wire version, by group
     blocking_calls: dict[str, list[BlockingCall]]  # by group
+    workers_silent_s: dict[str, float]  # for how long none of a group's workers has been heard
     waiting_bytes: int
     refuses_messages: str  # names a full replica; the partition still serves reads and deletions
     closed: NotRequired[str]  # why a move has closed the partition; it still serves reads

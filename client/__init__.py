@@ -75,6 +75,7 @@ from trilogue.client.direct.unread_counts import UnreadCount
 from trilogue.client.reading.following import PatternSubscription
 from trilogue.client.reading.shared_cursors import reshare
 from trilogue.client.reading.subscriptions import Subscription
+from trilogue.client.rooms import Member, RoomSummary
 from trilogue.client.sync import SyncClient, SyncPatternSubscription, SyncSubscription
 from trilogue.client.tracing import disable_tracing, enable_tracing
 from trilogue.values.collections.durable_dict import DurableDict
@@ -93,6 +94,8 @@ __all__ = [
     "Edit",
     "SessionInfo",
     "UnreadCount",
+    "RoomSummary",
+    "Member",
     "Rights",
     "Prefix",
     "new_token",

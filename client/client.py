@@ -34,7 +34,7 @@ from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.format.grants import change_of, check_grantable
 from trilogue.actors.protocol.format.headers import BatchHeaders, Headers
 from trilogue.actors.protocol.format.records import EDIT
-from trilogue.actors.protocol.ids import check_key, check_sender, check_session, check_writable, plain_text
+from trilogue.actors.protocol.ids import READERS, check_key, check_sender, check_session, check_writable, plain_text
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Ack, Edit, Message, SessionInfo
 from trilogue.actors.protocol.name_filter import NameFilter
@@ -59,6 +59,7 @@ from trilogue.client.direct.batches import bodies_of
 from trilogue.client.direct.erasing_senders import erase_sent_by
 from trilogue.client.direct.unread_counts import UnreadCount
 from trilogue.client.handler_writes import check_write, running_handler
+from trilogue.client.named_readers import NamedSubscription, forget_reader
 from trilogue.client.outbox.bulk_input import (
     Keys,
     ManyMessages,
@@ -86,7 +87,7 @@ from trilogue.client.reading.listing import list_sessions
 from trilogue.client.reading.pattern_source import check_patterns
 from trilogue.client.reading.shared_cursors import SharedCursor
 from trilogue.client.reading.subscriptions import MissedMessages, OnChange, Sessions, Subscription
-from trilogue.client.rooms import unread_counts
+from trilogue.client.rooms import Member, RoomSummary, create_room, members, rooms, unread_counts
 from trilogue.commits.calls.call_messages import ActorId
 
 if TYPE_CHECKING:
@@ -582,6 +583,7 @@ class Client:
         changes: bool = False,
         share: tuple[int, int] | None = None,
         since: Since | None = None,
+        name: str | None = None,
     ) -> PatternSubscription:
         """Follow all sessions that match a shell pattern such as "chat-*", or any of several, including future sessions.
 
@@ -607,13 +609,16 @@ class Client:
         replaced or erased message arrives again in its current form, with `Message.edit` set. A trim, an expiry or a deletion
         raises `HistoryTrimmed`, whose `gone` maps each session to the seq below which all its messages are removed.
 
+        With a `name`, which needs the system's own token, the reader reports its cursor every 5 s. `trilogue status` and the
+        metrics then show each share's lag, also after the reader has ended, until `forget("$trilogue/readers/NAME")`.
+
         Raises `InvalidSession` for a bad pattern, and `InvalidRange` for a bad cursor. Entering or iterating raises
         `InvalidRange` for another system's cursor and for one that a restore has made invalid, and
         `Unavailable` if a partition does not respond at the start. Once started, a live subscription waits
         through any outage.
         """
         filters = [[*map(plain_text, check_patterns(pattern))]]
-        return PatternSubscription(
+        return (PatternSubscription if name is None else partial(NamedSubscription, name))(
             parts_of(self), filters, cursor, live=live, on_trimmed=on_trimmed, changes=changes, share=share, since=since
         )
 
@@ -727,6 +732,8 @@ class Client:
         """
         check_not_own_session(session := plain_text(session))
         check_write("forget")
+        if check_session(session).startswith(READERS):
+            return await forget_reader(parts_of(self), plain_text(session))
         return await forget(parts_of(self), session)
 
     async def edits(self, session: str, after: int = 0) -> list[Edit]:
@@ -778,10 +785,53 @@ class Client:
         """
         return await unread_counts(parts_of(self), self._outbox.name(member), read, plain_text(session))
 
+    async def rooms(
+        self, member: str | None = None, *, read: Sequence[str], after: str = "", limit: int = 50, hidden: bool = False
+    ) -> list[RoomSummary]:
+        """Return up to `limit` (at most 1,000) of the rooms of `member`, the one with the newest message first.
+
+        For the next page, pass the `cursor` of the last room as `after`. A room that gets a message meanwhile moves to the
+        first page. With `hidden`, only the rooms that the member has hidden are returned, which are otherwise omitted. The
+        other arguments, the counts and the errors are those of `unread_counts`.
+        """
+        return await rooms(parts_of(self), self._outbox.name(member), read, plain_text(after), limit, hidden)
+
+    async def set_room(
+        self, session: str, *, muted: bool | None = None, hidden: bool | None = None, member: str | None = None
+    ) -> None:
+        """Mute or hide a room for `member` (by default this client's sender) on all devices. None leaves a setting as it is.
+
+        A hidden room comes back with its next message, unless it is muted. Muting changes no count: it tells `members` whom
+        not to notify. After `Unavailable` the change may still be recorded.
+        """
+        check_write("set_room")
+        await parts_of(self).positions.set_room(self._outbox.name(member), check_session(session), muted, hidden)
+
+    async def members(self, session: str, *, after: str = "", limit: int | None = None, joined: bool = False) -> list[Member]:
+        """Return the members who have a grant of the session: all, or up to `limit` with a name above `after`, sorted by name.
+
+        With `joined`, the result also has all who have a read position there. Use it only if their tokens let them read the
+        session, because it includes those whose grant was revoked.
+
+        Grants, positions and settings reflect every change that returned before the call. Presence lags by a few seconds. The
+        call needs the system's own token. Raises `InvalidSession`, `InvalidRange` or `Unavailable`.
+        """
+        return await members(parts_of(self), check_session(session), plain_text(after), limit, joined)
+
+    async def create(self, session: str, *, sender: str | None = None) -> bool:
+        """Create a JSON session as HTTP's PUT does, so that no member can choose its type. Returns False if it exists already.
+
+        Raises `UsageError` if it exists with another content type, or with messages but none. It is safe to repeat the call.
+        """
+        check_write("create")
+        return await create_room(parts_of(self), check_writable(session), self._outbox.name(sender))
+
     # ------------------------------------------------------------------ grants
 
-    async def grant(self, member: str, session: str, *, write: bool = True, after: int | None = None) -> None:
-        """Let a gateway's user read the session, and with `write` also write to it.
+    async def grant(
+        self, member: str, session: str, *, write: bool = True, after: int | None = None, moderate: bool = False
+    ) -> None:
+        """Let a gateway's user read the session, with `write` also write to it, and with `moderate` erase others' messages.
 
         With `after`, the messages up to that seq are hidden from the user, as if they were trimmed. Without it, what the user's
         present grant hides stays hidden, and `after=0` shows it. A seq beyond the session's last one raises `InvalidRange`.
@@ -792,7 +842,7 @@ class Client:
         is safe to repeat the call.
         """
         check_write("grant")
-        await parts_of(self).grants.give(member, {check_grantable(session): change_of(write, after)})
+        await parts_of(self).grants.give(member, {check_grantable(session): change_of(write, after, moderate)})
 
     async def revoke(self, member: str, session: str) -> None:
         """Remove the member's grant of the session, if there is one. The patterns in the member's token still apply.
@@ -804,7 +854,7 @@ class Client:
         await parts_of(self).grants.change(member, {check_grantable(session): None})
 
     async def grants(self, member: str) -> dict[str, Any]:
-        """Return the member's granted sessions in code point order, each with "read" or "write".
+        """Return the member's granted sessions in code point order, each with "read", "write" or "moderate".
 
         A grant with `after` is a dict instead, such as `{"level": "write", "after": 17}`.
 

@@ -52,6 +52,7 @@ from trilogue.client.ownership import CLOSED, new_loop
 from trilogue.client.reading.following import OnTrimmed, PatternSubscription
 from trilogue.client.reading.page_steps import Convert, messages_in, table_in
 from trilogue.client.reading.subscriptions import MissedMessages, OnChange, Sessions, Subscription
+from trilogue.client.rooms import Member, RoomSummary
 from trilogue.commits.calls.call_messages import ActorId
 
 if TYPE_CHECKING:
@@ -352,16 +353,36 @@ class SyncClient:
         """Return the unread count of each of the member's rooms. See `Client.unread_counts`."""
         return self._call(lambda: self._client.unread_counts(member, read=read, session=session))
 
-    def grant(self, member: str, session: str, *, write: bool = True, after: int | None = None) -> None:
+    def rooms(
+        self, member: str | None = None, *, read: Sequence[str], after: str = "", limit: int = 50, hidden: bool = False
+    ) -> list[RoomSummary]:
+        """Return a page of the member's rooms, newest first. See `Client.rooms`."""
+        return self._call(lambda: self._client.rooms(member, read=read, after=after, limit=limit, hidden=hidden))
+
+    def set_room(
+        self, session: str, *, muted: bool | None = None, hidden: bool | None = None, member: str | None = None
+    ) -> None:
+        """Mute or hide a room on all of the member's devices. See `Client.set_room`."""
+        self._call(lambda: self._client.set_room(session, muted=muted, hidden=hidden, member=member))
+
+    def members(self, session: str, *, after: str = "", limit: int | None = None, joined: bool = False) -> list[Member]:
+        """Return the session's members, sorted by name. See `Client.members`."""
+        return self._call(lambda: self._client.members(session, after=after, limit=limit, joined=joined))
+
+    def create(self, session: str, *, sender: str | None = None) -> bool:
+        """Create a JSON session. Returns False if it exists already. See `Client.create`."""
+        return self._call(lambda: self._client.create(session, sender=sender))
+
+    def grant(self, member: str, session: str, *, write: bool = True, after: int | None = None, moderate: bool = False) -> None:
         """Let a gateway's user read the session, and with `write` also write to it. See `Client.grant`."""
-        self._call(lambda: self._client.grant(member, session, write=write, after=after))
+        self._call(lambda: self._client.grant(member, session, write=write, after=after, moderate=moderate))
 
     def revoke(self, member: str, session: str) -> None:
         """Remove the member's grant of the session. See `Client.revoke`."""
         self._call(lambda: self._client.revoke(member, session))
 
     def grants(self, member: str) -> dict[str, Any]:
-        """Return the member's granted sessions, each with "read" or "write". See `Client.grants`."""
+        """Return the member's granted sessions, each with its level. See `Client.grants`."""
         return self._call(lambda: self._client.grants(member))
 
     def subscribe(
@@ -401,6 +422,7 @@ class SyncClient:
         changes: bool = False,
         share: tuple[int, int] | None = None,
         since: Since | None = None,
+        name: str | None = None,
     ) -> SyncPatternSubscription:
         """Follow all sessions that match a pattern. See `Client.follow`.
 
@@ -409,7 +431,7 @@ class SyncClient:
 
         async def follow() -> PatternSubscription:
             return await self._client.follow(
-                pattern, cursor, live=live, on_trimmed=on_trimmed, changes=changes, share=share, since=since
+                pattern, cursor, live=live, on_trimmed=on_trimmed, changes=changes, share=share, since=since, name=name
             ).__aenter__()
 
         return SyncPatternSubscription(self, self._call(follow))

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Any, Final, Literal, NotRequired, TypedDict
 
 from trilogue.actors.protocol.delivery.named_limits import LimitStatus
-from trilogue.actors.status import ActorStatus, ServerStatus
+from trilogue.actors.status import ActorStatus, ReaderStatus, ServerStatus
 
 type GatewayState = Literal["open", "silent", "stopped"]
 
@@ -270,7 +270,7 @@ class ProblemStatus(TypedDict):
 
     kind: str
     severity: Severity
-    subject: str  # the partition, actor, group or machine that it concerns, or ""
+    subject: str  # the partition, actor, group, machine or reader that it concerns, or ""
     sentence: str
     remedy: str
 
@@ -290,6 +290,7 @@ class SystemStatus(RunFacts):
     unexamined: NotRequired[list[str]]  # likewise: the groups whose sessions could not be read in time
     limits: NotRequired[dict[str, list[LimitStatus]]]  # likewise: the named limits in use, by group
     held_back: NotRequired[dict[str, list[str]]]  # likewise: the work that waits because of a worker's bound, by group
+    readers: NotRequired[list[ReaderStatus]]  # likewise: the shares of named pattern readers
     problems: NotRequired[list[ProblemStatus]]  # only in `trilogue status`, the worst first
     spare_sessions: list[str]
     failovers: int | None  # None if no Supervisor responds

@@ -56,7 +56,7 @@ class HeavyWork:
     ) -> T:
         """Return `function(*arguments)`, or raise its error. Above `INLINE_S_MAX`, all of these are pickled.
 
-        Simultaneous long computations with the same `key` run only once. Raises `BadRequest` or `Unavailable` (rule 3).
+        Simultaneous long computations with the same `key` run only once. Raises `BadRequest` or `Unavailable`.
         """
         if estimate_s <= TRIVIAL_S:
             return function(*arguments)

@@ -4,7 +4,7 @@ import codecs
 import json
 import re
 import zlib
-from collections.abc import Awaitable, Callable, MutableMapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, MutableMapping, Sequence
 from enum import StrEnum
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple
@@ -19,6 +19,7 @@ type Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
 type Header = tuple[bytes, bytes]
 JSON: Final = "application/json"
 NO_STORE: Final = b"cache-control", b"no-store"
+NUMBER: Final = re.compile(rb"0|[1-9][0-9]{0,15}")
 QUERY_PARAMETERS_MAX: Final = 1_024
 BEARER: Final = b"www-authenticate", b"Bearer"
 RETRY_SOON: Final = b"retry-after", b"1"
@@ -123,7 +124,6 @@ def problem(status: int, detail: str, *headers: Header, kind: ProblemType | None
 
 
 def json_response(value: Any, status: int = 200) -> HttpResponse:
-    """Return an uncacheable JSON response."""
     return HttpResponse(status, [(b"content-type", JSON.encode()), NO_STORE], json_of(value))
 
 
@@ -132,7 +132,6 @@ _MEMBERS_MAX: Final = 1024  # limit on concatenated gzip streams in a body; deco
 
 
 def too_large(bytes_max: int) -> BadRequest:
-    """Return the 413 error for a body larger than `bytes_max`."""
     return BadRequest(413, f"a request's body has {bytes_max} bytes at most: split its content, or keep that elsewhere")
 
 
@@ -178,6 +177,18 @@ def query_of(request: Request, known: Sequence[str] | None = None) -> list[tuple
     return pairs
 
 
+def whole_number(name: str, text: bytes, most: int, least: int = 0) -> int:
+    if not NUMBER.fullmatch(text) or not least <= int(text) <= most:
+        raise BadRequest(400, f"{name} must be a whole number from {least} to {most}")
+    return int(text)
+
+
+def flag_of(query: Mapping[str, str], name: str) -> bool:
+    if query.get(name, "false") not in ("true", "false"):
+        raise BadRequest(400, f"{name} must be true or false")
+    return query.get(name) == "true"
+
+
 def idempotency_key_of(request: Request) -> str | None:
     """Return the Idempotency-Key, which may be quoted as an HTTP structured-field string. Raises `InvalidKey`."""
     if (raw := request.headers.get(b"idempotency-key")) is None:
@@ -198,7 +209,6 @@ _decode: Final = json.JSONDecoder(parse_constant=no_constant).decode
 
 
 def json_of(value: Any) -> bytes:
-    """Encode the value as compact, single-line JSON."""
     return _encode(value).encode()
 
 

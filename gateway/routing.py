@@ -1,10 +1,10 @@
 """The gateway's ASGI application: HTTP routes on top of one client. Rules:
 
-1. The gateway holds no state that another gateway would need. A write gets its response only after it is committed (G1).
+1. The gateway holds no state that another gateway would need. A write gets its response only after it is committed.
 2. Checks run in this order: token, the member's limits, body, rights (``access``). All of them precede any request about a
    session, so a refusal does not reveal whether a session exists.
 3. At most `http_bodies_bytes_max` of request bodies are held in memory. Further requests wait before their body is read.
-4. After a 503, a write may have been applied. After any other error status, the write was not applied (G8). Calls to actors
+4. After a 503, a write may have been applied. After any other error status, the write was not applied. Calls to actors
    have their own rules (``actor_calls``).
 5. A request whose connection has closed no longer counts as a connection of its member. If it is queued or only reads, it
    ends. A write that has begun is completed.
@@ -44,6 +44,7 @@ from trilogue.actors.protocol.errors import (
     UsageError,
     VersionMismatch,
 )
+from trilogue.actors.protocol.format.read_positions import QueuedPosition
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.protocol.replication.disk_space import full_disk_in
@@ -53,9 +54,6 @@ from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks, shielded
 from trilogue.client import Client
 from trilogue.client.client import parts_of
-from trilogue.client.direct.read_positions import QueuedPosition
-from trilogue.client.direct.unread_counts import COUNTED_MESSAGES_MAX
-from trilogue.client.rooms import RoomScope, unread_counts_in
 from trilogue.cluster.metrics.gateway_reports import STOPPED, Reporter
 from trilogue.cluster.status_types import GatewayReport
 from trilogue.cluster.terminal import write_lines
@@ -85,14 +83,15 @@ from trilogue.gateway.responses import (
     problem,
 )
 from trilogue.gateway.rooms import membership
-from trilogue.gateway.rooms.grant_routes import serve_grants
+from trilogue.gateway.rooms.lists import ListRoutes
+from trilogue.gateway.rooms.membership import serve_grants
 from trilogue.gateway.rooms.signals import SignalRoute
 from trilogue.gateway.sessions import batches, listing, streams
 from trilogue.gateway.sessions.backwards import page_before
 from trilogue.gateway.sessions.checks import Check, Checker, check_callable
 from trilogue.gateway.sessions.following import PatternResponse, follow_query_of
+from trilogue.gateway.sessions.listing import find_page
 from trilogue.gateway.sessions.live import FollowedSession, Live, LiveReader
-from trilogue.gateway.sessions.session_search import find_page
 from trilogue.gateway.sessions.streams import FIRST, NOW, StreamPage, StreamReadQuery
 from trilogue.gateway.sessions.writing import Writer
 from trilogue.gateway.static_files import static_file
@@ -138,9 +137,9 @@ class Gateway:
         audiences: If given, a token's `aud` must be one of these.
         issuers: If given, a token's `iss` must be one of these.
         leeway_s: Seconds of tolerance for both `nbf` and `exp`. By default a token may be 60 s early, but never late.
-        before_write: A function, plain or async, that gets a `Draft` of each message, edit and signal of a member. It returns
-            the body to store, or raises `TerminalError` to refuse it. After any other outcome, or after 5 s, nothing is stored
-            and the client retries. It may be called again for the same message, and from several threads at once.
+        before_write: A function, plain or async, that gets a `Draft` of each message, edit, erasure and signal of a member. It
+            returns the body to store, or raises `TerminalError` to refuse it. After any other outcome, or after 5 s, nothing is
+            stored and the client retries. It may be called again for the same message, and from several threads at once.
     """
 
     def __init__(
@@ -176,7 +175,11 @@ class Gateway:
             "follow": {"GET": self._follow},
             "sync": {"GET": self._sync},
             "signal/": {"POST": lambda call: self._signals.post(call)},
-            "unread-counts": {"GET": self._unread_counts},
+            "presence": {"GET": self._presence},
+            "unread-counts": {"GET": lambda call: self._lists.unread_counts(call)},
+            "rooms": {"GET": lambda call: self._lists.rooms(call)},
+            "rooms/": {"POST": lambda call: self._lists.set_room(call)},
+            "members/": {"GET": lambda call: self._lists.members(call)},
             "read": {"POST": self._read},
             "retention": {"GET": self._retention},
             "me": {"GET": self._me},
@@ -222,7 +225,6 @@ class Gateway:
         return client
 
     def _serve_with(self, client: Client, url: str) -> None:
-        """Build all that depends on the client."""
         limits = self._limits
         self._client, self._parts = client, parts_of(client)
         self._parts.links.routes.restores.listeners.append(partial(self._on_restored, url))
@@ -230,6 +232,7 @@ class Gateway:
         self._live = Live(self._client, self._parts.mutations, self._tasks, limits)
         self._grants = GrantCache(self._parts, self._tasks, limits.http_answer_ms / 1000)
         self._signals: SignalRoute = SignalRoute(self._parts.links, self._checker)
+        self._lists: ListRoutes = ListRoutes(self._parts, lambda: self._actors.class_names())
         self._hub = SyncHub(self._client, self._open_client, lambda: self._actors.class_names())
         self._actors: ActorRoutes = ActorRoutes(self._client, self._tasks, self._work, limits, self._members.serves_owner)
         self._writer = Writer(self._parts, self._actors.check_change, self._checker, self._system_token, limits)
@@ -247,7 +250,7 @@ class Gateway:
             self._renewing = asyncio.create_task(self._renew_client(url))
 
     async def _renew_client(self, url: str) -> None:
-        """Apply rule 6."""
+        """Replace the client and all that it has cached, after a restore."""
         await self._hub.close()
         await self._tasks.end(Unavailable("the system was restored from a backup"))
         with contextlib.suppress(Unsent):
@@ -512,8 +515,7 @@ class Gateway:
 
     async def _edit(self, call: AdmittedRequest) -> HttpResponse:
         mutation = await self._work.run(call, streams.change_s(call.request), streams.edit_of, call.request)
-        may_trim = bool(call.rights.may("trim")(mutation.session))
-        return await self._mutate(call, mutation._replace(of_anyone=may_trim), "")
+        return await self._mutate(call, mutation._replace(of_anyone=await call.access.may_edit_any(mutation)), "")
 
     async def _mutate(self, call: AdmittedRequest, mutation: Mutation, producer: str) -> HttpResponse:
         return await self._writer.write(call, mutation, producer, self._restore)
@@ -533,18 +535,6 @@ class Gateway:
     async def _retention(self, call: AdmittedRequest) -> HttpResponse:
         check_may_watch(call.rights)
         return json_response(policy_as_json(await self._client.retention()))
-
-    async def _unread_counts(self, call: AdmittedRequest) -> HttpResponse:
-        query = responses.query_of(call.request, ["session"])
-        sessions = [value for name, value in query if name == "session"]
-        if len(sessions) > 1:
-            return problem(400, "give one session, or none to get all rooms")
-        class_names = await self._actors.class_names()
-        await call.access.refresh()
-        scope = RoomScope(call.rights.name, call.access.granted, partial(call.access.may, "read"), class_names)
-        counts, messages = await unread_counts_in(self._parts, scope, sessions[0] if sessions else None)
-        self._charge(call, len(counts) + messages * self._limits.http_request_sessions_max // COUNTED_MESSAGES_MAX)
-        return json_response({room: count._asdict() for room, count in counts.items() if call.access.may(READ_PART, room)})
 
     def _charge(self, call: AdmittedRequest, sessions: int) -> None:
         call.account.budget.spend(call.rights, self._loop.time(), requests=sessions // self._limits.http_request_sessions_max)
@@ -618,7 +608,7 @@ class Gateway:
 
     async def _first_page(self, session: str, query: StreamReadQuery, state: MutationResult, hidden_upto: int) -> StreamPage:
         if query.before:
-            return await page_before(self._parts.history, session, query, state, hidden_upto, self._limits.page_bytes_max)
+            return await page_before(self._parts.history, session, query, state, hidden_upto, self._limits.history_bytes_max)
         if 0 <= query.after < hidden_upto:
             raise HistoryTrimmed(session, query.after + 1, hidden_upto + 1)
         after = {FIRST: state.properties.after, NOW: state.head}.get(query.after, query.after)
@@ -671,8 +661,18 @@ class Gateway:
         budget = call.account.budget
         first = page.state.properties
         cursor = streams.cursor_of(query, time.time(), random.random())
-        headers = [*streams.events_headers(page.state, query.view), *self._added_headers(call.request.headers)]
-        await send({"type": "http.response.start", "status": 200, "headers": headers})
+        write_now = call.scope.get(responses.WRITE_NOW)
+
+        def write_news() -> bool:
+            nonlocal page
+            news, now_s = followed.news(page, query, cursor), self._loop.time()
+            if news is None or write_now is None or budget.wait_s(now_s) or not write_now(news[1]):
+                return False
+            page = news[0]
+            budget.spend(call.rights, now_s, size_bytes=len(news[1]))
+            return True
+
+        await self._begin_events(call, streams.events_headers(page.state, query.view))
         with (
             self._live_reader(call, self._limits.sse_ms / 1000) as reader,
             self._live.reading(call.request.name, page.state, reader) as followed,
@@ -686,7 +686,9 @@ class Gateway:
                 page, events = StreamPage(page.state, page.upto), b""  # Free the messages while waiting.
                 await reader.pause(budget.wait_s(self._loop.time()))
                 while not (reader.is_over or page.is_end or followed.has_news(page)):
+                    reader.write_news = write_news
                     await reader.wait()
+                    reader.write_news = None
                     if not followed.has_news(page):
                         await send({"type": "http.response.body", "body": b":\n\n", "more_body": True})
                 if reader.is_over or page.is_end:
@@ -718,8 +720,7 @@ class Gateway:
         async with response.reading():
             if not query.is_live:
                 return await response.page()
-            headers = [*streams.EVENTS_HEADERS, *self._added_headers(call.request.headers)]
-            await call.send({"type": "http.response.start", "status": 200, "headers": headers})
+            await self._begin_events(call)
             with self._live_reader(call, self._limits.sse_ms / 1000) as reader:
                 await response.send_events(reader, send)
         await call.send({"type": "http.response.body", "body": b""})
@@ -731,25 +732,34 @@ class Gateway:
             return await (self._calls.progress(call) if call.request.name.endswith(PROGRESS) else self._actors.result(call))
         restore = self._restore
         source = await self._calls.events(call, restore)
-        headers = [*streams.EVENTS_HEADERS, *self._added_headers(call.request.headers)]
         with self._live_reader(call, self._limits.sse_ms / 1000) as reader:
-            await call.send({"type": "http.response.start", "status": 200, "headers": headers})
+            await self._begin_events(call)
             await call_events.send_events(call, source, reader, restore)
         return None
+
+    async def _presence(self, call: AdmittedRequest) -> None:
+        presence = self._hub.presence
+        await self._hub.prepare_presence(call)
+        with self._live_reader(call, self._limits.sse_ms / 1000) as reader:
+            await self._begin_events(call)
+            await presence.serve(call, reader)
+        await call.send({"type": "http.response.body", "body": b""})
+
+    async def _begin_events(self, call: AdmittedRequest, own: Sequence[Header] = streams.EVENTS_HEADERS) -> None:
+        headers = [*own, *self._added_headers(call.request.headers)]
+        await call.send({"type": "http.response.start", "status": 200, "headers": headers})
 
     async def _sync(self, call: AdmittedRequest) -> None:
         hub = self._hub
         await hub.prepare(call)
-        headers = [*streams.EVENTS_HEADERS, *self._added_headers(call.request.headers)]
         with self._live_reader(call, self._limits.sse_ms / 1000) as reader:
-            await call.send({"type": "http.response.start", "status": 200, "headers": headers})
+            await self._begin_events(call)
             error = await hub.serve(call, reader)
         refusal = error and (error.response if isinstance(error, BadRequest) else _error_response(error))
         await call.send({"type": "http.response.body", "body": problem_event(refusal) if refusal else b""})
 
 
 def _route_of(path: str) -> tuple[str, str]:
-    """Split a path into the key of its route and the rest."""
     if path.startswith(CONSOLE_API):
         return CONSOLE_API, path.removeprefix(CONSOLE_API)
     word, slash, name = path.removeprefix("/v1/").partition("/")

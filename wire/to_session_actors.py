@@ -374,6 +374,45 @@ class EndGrants(Request[list[tuple[str, int]]], tag=231):
     session: str
 
 
+class Members(Request[dict[str, Count]], tag=232):
+    """Returns a room's first `limit` members above `after`, each with its grant as a number, or 0 if it has only joined."""
+
+    partition: int
+    session: str
+    after: str
+    limit: Positive
+    joined: bool
+
+
+CONNECTED = -1
+
+
+class Standings(Request[tuple[list[Count], list[int]]], tag=233):
+    """Returns each member's standing in a room (``read_positions``), and when it was last seen: Unix ms, 0 or `CONNECTED`."""
+
+    partition: int
+    session: str
+    members: list[str]
+
+
+type NewsPosition = tuple[int, int]  # The id of a lease, and a count
+
+
+class PresenceNews(NamedTuple):
+    position: NewsPosition
+    members: dict[str, bool] | None  # Whether each changed member is connected
+    rooms: list[str]  # Those whose members have changed
+
+
+class Present(Request[PresenceNews], tag=234):
+    """Reports a gateway's arrivals and departures, and returns the news since `position` (``presence``)."""
+
+    partition: int
+    gateway: int
+    changes: dict[str, bool]
+    position: NewsPosition | None
+
+
 class Signal(Request[None], tag=250):
     """Passes one line of JSON to the session's subscribers, without storing it."""
 

@@ -22,6 +22,8 @@ POSITIONS = "~read/"
 """The prefix of the session that stores a gateway user's read positions. The user's name follows it."""
 CATALOGUE = f"{RESERVED}classes"
 """The session that lists the actor classes."""
+READERS = f"{RESERVED}readers/"
+"""The prefix of the sessions with the positions of named pattern readers."""
 HIDDEN = RESERVED, POSITIONS
 """Prefixes of sessions that the pattern `*` of a token or a handler does not match."""
 RELAYED = "e90c00000000"

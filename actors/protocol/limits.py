@@ -116,7 +116,7 @@ class FixedLimits:
     loads_at_once_max: int = 8  # Maximum number of requests that may each wait for several uncached sessions to load.
     states_names_max: int = 8_192  # Maximum number of session and sender names in outstanding state lookups.
     states_wait_ms: int = 1_000  # Timeout for loading session states. The waiting requests are then refused temporarily.
-    grants_kept_max: int = 8_000_000  # Maximum number of grants that a SessionActor keeps in memory.
+    grants_kept_max: int = 8_000_000  # Maximum number of grants, and of read positions, that a SessionActor keeps in memory.
     result_waiters_max: int = 65_536  # Maximum number of calls that one connection waits for in a partition.
 
     # A partition's writer and its stores

@@ -173,6 +173,7 @@ class SessionActor:
             "vacant_slots": services.partition.feeds.vacant_slots if services else {},
             "worker_versions": services.partition.feeds.worker_versions if services else {},
             "blocking_calls": blocking_calls_in(services.partition) if services else {},
+            "workers_silent_s": services.partition.feeds.silent_s(services.partition.now_ms()) if services else {},
             "waiting_bytes": services.partition.sequencer.queue.waiting_bytes if services else 0,
             "refuses_messages": log.space.refusal,
             "closed": services.partition.move.refusal if services else "",

@@ -20,10 +20,10 @@ from typing import Any, Final, NamedTuple
 from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import respond_later
-from trilogue.actors.protocol.errors import InvalidRange, Unavailable
+from trilogue.actors.protocol.errors import InvalidRange
 from trilogue.actors.protocol.format.grants import GRANTS
 from trilogue.actors.protocol.format.records import SESSION, Run
-from trilogue.actors.session.grant_holders import GrantHolders
+from trilogue.actors.session.members import Members
 from trilogue.actors.session.open_partition import OpenPartition
 
 CHANGES_KEPT_MAX: Final = 8_192
@@ -42,14 +42,14 @@ class _Watcher(NamedTuple):
 class GrantChanges:
     """The recent changes of one partition's grants sessions. They are noted only after the first request."""
 
-    def __init__(self, partition: OpenPartition, *, is_takeover: bool) -> None:
+    def __init__(self, partition: OpenPartition, members: Members, *, is_takeover: bool) -> None:
         self.is_watched = False
         self._partition = partition
         self._writer = secrets.randbits(62)
         self._count = 0
         self._recent: deque[str] = deque(maxlen=CHANGES_KEPT_MAX)
         self._has_changed = asyncio.Event()
-        self._holders = GrantHolders(partition)
+        self._members = members
         self._now_s = asyncio.get_running_loop().time
         self._changed_s = 0.0
         self._watchers: dict[Connection | None, _Watcher] = {}
@@ -60,7 +60,6 @@ class GrantChanges:
     def committed(self, runs: list[Run]) -> None:
         """Note newly committed runs, which may be plain tuples."""
         if changes := [run for run in runs if run[SESSION].startswith(GRANTS)]:
-            self._holders.committed(changes)
             self._recent += (run[SESSION] for run in changes)
             self._count += len(changes)
             self._changed_s = self._now_s()
@@ -88,8 +87,8 @@ class GrantChanges:
         )
 
     async def _end(self, session: str, *, is_restricted: bool) -> list[tuple[str, int]]:
-        await self._confirm_writer()
-        revoked = await self._holders.revoke(session)
+        await self._members.confirm_writer()
+        revoked = await self._members.revoke(session)
         count, latest_s = self._count, self._changed_s + REVOCATION_S_MAX
         while lagging := [one.until_s for one in self._watchers.values() if one.applied < count]:
             if (until_s := min(latest_s, max(lagging))) <= self._now_s():
@@ -112,10 +111,6 @@ class GrantChanges:
         self._has_applied.set()
         self._has_applied.clear()
 
-    async def _confirm_writer(self) -> None:
-        if not await self._partition.log.has_no_successor():
-            raise Unavailable(f"the stores do not confirm the writer of partition {self._partition.number}")
-
     async def _respond(self, position: wire.GrantsPosition | None, wait_ms: int, sessions: list[str]) -> list[Any]:
         began_s = self._now_s()
         if wait_ms > 0 and position == (self._writer, self._count):
@@ -123,7 +118,7 @@ class GrantChanges:
                 async with asyncio.timeout(wait_ms / 1000):
                     await self._has_changed.wait()
         waited_ms = int(1000 * (self._now_s() - began_s))
-        await self._confirm_writer()
+        await self._members.confirm_writer()
         heads = await self._partition.heads(sessions) if sessions else []
         return [[self._writer, self._count], self._changed_since(position), waited_ms, heads]
 

@@ -15,7 +15,7 @@ from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import Server
 from trilogue.actors.protocol.delivery.result_waiters import ResultWaiters
 from trilogue.actors.protocol.format.blocks import Messages, runs_in, sessions_in, stored_time_of
-from trilogue.actors.protocol.ids import RESERVED
+from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
 from trilogue.actors.protocol.sequencing.sequencer_events import (
@@ -39,6 +39,7 @@ from trilogue.actors.session.contested_commits import ContestedCommits
 from trilogue.actors.session.followers import Followers
 from trilogue.actors.session.grant_changes import GrantChanges
 from trilogue.actors.session.list_and_seek import SessionSearch
+from trilogue.actors.session.members import Members
 from trilogue.actors.session.move_requests import MoveRequests
 from trilogue.actors.session.mutation_requests import MutationRequests
 from trilogue.actors.session.open_partition import LogEnd, OpenPartition
@@ -85,7 +86,8 @@ class PartitionServices:
         self._results = CallResults(partition, waiters)
         self._read_only_calls = ReadOnlyCalls(partition)
         self._holds = BackupHolds(partition)
-        self._grants = GrantChanges(partition, is_takeover=is_takeover)
+        self._members = Members(partition, is_takeover=is_takeover)
+        self._grants = GrantChanges(partition, self._members, is_takeover=is_takeover)
         self._moves = MoveRequests(partition, greet_all)
         self._counted_messages = 0
 
@@ -135,6 +137,9 @@ class PartitionServices:
             wire.Query: self._read_only_calls.query,
             wire.Grants: self._grants.serve,
             wire.EndGrants: self._grants.end,
+            wire.Members: self._members.names,
+            wire.Standings: self._members.standings,
+            wire.Present: self._members.report,
             wire.Hold: self._holds.hold,
             wire.EndHold: self._holds.end_hold,
         }
@@ -193,6 +198,7 @@ class PartitionServices:
             elif isinstance(effect, RevisionChangedEffect):
                 self.readers.changed(effect.session)
                 self._results.revised(effect.session)
+                self._members.revised(effect.session)
             elif isinstance(effect, LookupEffect):
                 self.partition.counts.cold_lookups += len(effect.asked)
                 self.partition.lookups.look_up(effect, self.partition.sequencer.uncached_names)
@@ -206,12 +212,14 @@ class PartitionServices:
 
     def _readable(self, messages: Messages) -> None:
         """Deliver newly committed messages, and count them, all with the latency of the first."""
-        if self._results.waiters.actors or self._grants.is_watched:
-            internal = runs_in(messages, {name for name in sessions_in(messages) if name.startswith(RESERVED)})
+        if self._results.waiters.actors or self._grants.is_watched or self._members.is_watched:
+            internal = runs_in(messages, {name for name in sessions_in(messages) if name.startswith(HIDDEN)})
             if self._results.waiters.actors:
                 self._results.committed(internal)
             if self._grants.is_watched:
                 self._grants.committed(internal)
+            if self._members.is_watched:
+                self._members.committed(internal)
         self.readers.deliver(messages)
         partition = self.partition
         count = partition.sequencer.readable_messages - self._counted_messages

@@ -15,7 +15,7 @@ from trilogue.cli.commands.options import Address, Commands, Data, Json, flag, n
 from trilogue.cli.commands.output import console, end_with, print_lines, print_table
 from trilogue.cli.operations.merged_logs import recent_events
 from trilogue.cluster.config.settings import split_listen
-from trilogue.cluster.health.groups import all_problems, limit_in_words, read_groups, with_group_facts
+from trilogue.cluster.health.groups import all_problems, lags_in_words, limit_in_words, read_groups, with_group_facts
 from trilogue.cluster.health.kinds import HealthProblem, passes
 from trilogue.cluster.health.problems import ALL_SERVED, is_all_served, margins_in_words, notes_in_words, voters_in_words
 from trilogue.cluster.running.locate import locate
@@ -67,6 +67,7 @@ def _print_status(found: SystemStatus, problems: Sequence[HealthProblem], detail
         ("Ray", f"{ray['address']}, {ray['temp_dir'] or 'joined'}" if ray else None),
         ("logs", found["logs"]),
         *(("limit", f"{group}/{limit_in_words(one)}") for group, limits in found.get("limits", {}).items() for one in limits),
+        *(("reader", f"{name}: {lags}") for name, lags in lags_in_words(found.get("readers", ())).items()),
         *(("held back", f"{group}: {work}") for group, some in found.get("held_back", {}).items() for work in some),
     )
     if details or not is_served:

@@ -201,11 +201,12 @@ class PartitionAccess:
         """Return the workers that poll this partition, as {group: {worker: whether it owns the partition}}."""
         return await self.links.ask(self.log, lambda status: dict(status["workers"]), wire.Status())
 
-    async def workers_and_blocking_calls(self, group: str) -> tuple[dict[str, bool], list[BlockingCall]]:
-        """Return the group's part of `workers`, and the calls that block them."""
+    async def workers_and_blocking_calls(self, group: str) -> tuple[dict[str, bool], list[BlockingCall], float]:
+        """Return the group's part of `workers`, the calls that block them, and for how many seconds all have been silent."""
 
-        def read(status: Any) -> tuple[dict[str, bool], list[BlockingCall]]:
-            return status["workers"].get(group, {}), status["blocking_calls"].get(group, [])
+        def read(status: Any) -> tuple[dict[str, bool], list[BlockingCall], float]:
+            silent_s = status["workers_silent_s"].get(group, 0)
+            return status["workers"].get(group, {}), status["blocking_calls"].get(group, []), silent_s
 
         return await self.links.ask(self.log, read, wire.Status())
 

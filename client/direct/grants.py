@@ -170,7 +170,7 @@ class Grants:
             self.compact_soon(session)
 
     def compact_soon(self, session: str) -> asyncio.Task[None]:
-        """In the background, replace the session's messages by a snapshot if that is worthwhile and possible (rule 3)."""
+        """In the background, replace the session's messages by a snapshot if that is worthwhile and possible."""
 
         async def run() -> None:
             with contextlib.suppress(TrilogueError):
@@ -197,7 +197,7 @@ class Grants:
             raise Unavailable(f"session {session!r} has refused a change: {MutationOutcome(result.outcome).name}")
         return result.seq
 
-    # ------------------------------------------------------------------ confirmed heads (rule 1)
+    # ------------------------------------------------------------------ confirmed heads
 
     async def confirmed_head(self, session: str) -> int:
         """Return a seq that no change exceeds which was acked before this call. Raises `Unavailable`."""
@@ -227,5 +227,5 @@ class _Batch(NamedTuple):
 
 
 def _is_check_due(first_seq: int, messages: int) -> bool:
-    """Return whether the writer of these messages of a grants session must try to compact it (rule 3)."""
+    """Return whether the writer of these messages of a grants session must try to compact it."""
     return (first_seq + messages - 1) // CHECK_EVERY > (first_seq - 1) // CHECK_EVERY

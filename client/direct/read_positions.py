@@ -1,139 +1,33 @@
-"""Members' read positions. Rules:
-
-1. A member's positions are stored in the ordinary session `~read/NAME`. Each message is a JSON object {session: seq}. A
-   session's position is the highest seq recorded for it, and null removes that position. Any other content is ignored.
-2. Counts (``unread_counts``) are never stored. Each call reads the latest positions first, and the sessions' messages second.
-3. When `~read/NAME` gets long, a client appends a snapshot of all positions, in consecutive messages, and trims the older
-   messages. Retention does not apply to `~read/NAME`.
-4. A gateway also records when the member joins and leaves, under the key "", which names no session. A device may send what it
-   has *queued* much later, or twice. Only what it did after the member's last leave counts, and reading joins nothing.
-5. A removed position is remembered, so that leaving makes nothing unread: it applies in a granted room, and after a new join.
-   A snapshot records it as {session: [seq]}, and [0] forgets it.
-"""
+"""Reads and changes the session with a member's read positions and settings (``protocol.format.read_positions``)."""
 
 import contextlib
 import json
 from collections import OrderedDict
 from collections.abc import Container, Mapping
-from dataclasses import dataclass, field
 from functools import partial
 from itertools import zip_longest
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, InvalidSession, SessionClosed, Unavailable
-from trilogue.actors.protocol.ids import POSITIONS, check_sender, check_session, partition_of
+from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, InvalidSession, SessionClosed, Unavailable, UsageError
+from trilogue.actors.protocol.format.read_positions import (
+    CHANGES_MAX,
+    NO_SETTINGS,
+    SEEN,
+    MemberPositions,
+    MembershipChange,
+    QueuedPosition,
+    update_in,
+)
+from trilogue.actors.protocol.ids import HIDDEN, POSITIONS, check_sender, check_session
 from trilogue.actors.protocol.sequencing.mutations import ANY, APPEND, Mutation, MutationOutcome
 from trilogue.client.connection.queries import SEQ_MAX, History, check_count
 from trilogue.client.direct.mutation_requests import MutationSender
+from trilogue.client.direct.unread_counts import CountedRoom, preview_of
 
-CHANGES_MAX: Final = 1_024
-LEFT_SESSIONS_MAX: Final = 16_384
 MESSAGE_CHANGES_MAX: Final = 128
 RACES_MAX: Final = 16
 _CONTESTED: Final = "other clients keep changing the positions of {}: try again"
-
-
-class QueuedPosition(NamedTuple):
-    """What a device has queued for a session: a seq, and when its user has read and joined, in Unix ms or 0."""
-
-    seq: int
-    read_at: int = 0
-    joined_at: int = 0
-
-
-class MembershipChange(NamedTuple):
-    """When the member last joined or left a session. `seq` was read after a leave, and counts once a late join arrives."""
-
-    at_ms: int
-    seq: int = 0
-
-
-@dataclass(slots=True)
-class MemberPositions:
-    """One member's read positions, grouped by partition. They reflect messages `first` to `upto` of `~read/NAME`. Pure."""
-
-    partitions: int
-    first: int = 1
-    upto: int = 0
-    positions: dict[int, dict[str, int]] = field(default_factory=dict)
-    count: int = 0
-    changes: dict[str, MembershipChange] = field(default_factory=dict)  # The newest is last.
-    left: dict[str, int] = field(default_factory=dict)  # The removed positions (rule 5). The newest is last.
-
-    def take(self, body: bytes, sessions_max: int) -> None:
-        """Apply the next message of the member's `~read/NAME` session to these read positions."""
-        self.upto += 1
-        try:
-            update = json.loads(body)
-        except ValueError, RecursionError:
-            return
-        for session, seq in update.items() if isinstance(update, dict) else ():
-            if not session and isinstance(seq, dict):
-                self._take_changes(seq)
-            with contextlib.suppress(InvalidSession):
-                some = self.positions.setdefault(partition_of(check_session(session), self.partitions), {})
-                before = len(some)
-                if seq is None:
-                    self._remember(session, some.pop(session, self.left.get(session, 0)))
-                elif type(seq) is int and seq <= SEQ_MAX and (session in some or self.count < sessions_max):
-                    some[session] = max(seq, some.get(session, 0))
-                    self.left.pop(session, None)
-                elif isinstance(seq, list) and [*map(type, seq)] == [int] and seq[0] <= SEQ_MAX and session not in some:
-                    self._remember(session, seq[0])
-                self.count += len(some) - before
-
-    def _remember(self, session: str, seq: int) -> None:
-        self.left.pop(session, None)
-        if seq > 0:
-            self.left[session] = seq
-        if len(self.left) > LEFT_SESSIONS_MAX:
-            del self.left[next(iter(self.left))]
-
-    def _take_changes(self, changes: dict[str, Any]) -> None:
-        for session, change in changes.items():
-            if isinstance(change, list) and [*map(type, change)] == [int, int]:
-                self.changes.pop(session, None)
-                self.changes[session] = MembershipChange(*change)
-                if not self.changes[session].at_ms:  # It is forgotten.
-                    del self.changes[session]
-                if len(self.changes) > CHANGES_MAX:
-                    del self.changes[next(iter(self.changes))]
-
-    def decide(
-        self, session: str, wanted: int | QueuedPosition | None, now_ms: int, *, is_granted: bool
-    ) -> tuple[int | None, MembershipChange | None]:
-        """Return the position to record, which is None outside of the session, and the change to record with it (rule 4)."""
-        if wanted is None:
-            return None, MembershipChange(now_ms)
-        if not isinstance(wanted, QueuedPosition):
-            return self.at_least_left(session, wanted), None if self.has(session) else MembershipChange(now_ms)
-        if self.has(session):
-            return wanted.seq, None
-        left = self.changes.get(session, MembershipChange(1))
-        seq = max(left.seq, wanted.seq if wanted.read_at >= left.at_ms else 0)
-        if wanted.joined_at >= left.at_ms:
-            return self.at_least_left(session, seq), MembershipChange(min(now_ms, wanted.joined_at))
-        if is_granted and wanted.read_at >= left.at_ms:
-            return self.at_least_left(session, seq), None
-        return None, left._replace(seq=seq) if seq > left.seq else None
-
-    def at_least_left(self, session: str, seq: int) -> int:
-        """Return the position to record for `seq` (rule 5)."""
-        return max(seq, self.left.get(session, 0))
-
-    def has(self, session: str) -> bool:
-        """Return whether the member has a position in this session."""
-        return session in self.positions.get(partition_of(session, self.partitions), ())
-
-    def of(self, session: str) -> int:
-        """Return the member's position in this session, or else the one at which it has left, or else 0."""
-        some = self.positions.get(partition_of(session, self.partitions))
-        return some[session] if some and session in some else self.left.get(session, 0)
-
-    def sessions(self) -> list[str]:
-        """Return the sessions in which the member has a position."""
-        return [session for some in self.positions.values() for session in some]
 
 
 class _Overtaken(Unavailable):
@@ -161,14 +55,14 @@ class Positions:
         new = {
             name: None if seq is None else known.at_least_left(name, seq)
             for name, seq in positions.items()
-            if seq is not None or known.has(name)
+            if seq is not None or name in known.positions
         }
         await self._append(member, new, ANY)
 
     async def change(
         self, member: str, wanted: Mapping[str, int | QueuedPosition | None], granted: Container[str], now_ms: int
     ) -> dict[str, int | None]:
-        """Like `read`, with rule 4. Return the seq that counts for each session, or None if the member is not in it."""
+        """Like `read`, but also record joins and leaves. Return the seq that counts in each session, or None after a leave."""
         seqs = {name: one.seq if isinstance(one, QueuedPosition) else one for name, one in wanted.items()}
         is_queued = any(isinstance(one, QueuedPosition) for one in wanted.values())
         for _ in range(RACES_MAX):
@@ -178,18 +72,38 @@ class Positions:
             new = {
                 name: seq
                 for name, (seq, change) in decided.items()
-                if change is not None or (seq is not None and (seq > known.of(name) or not known.has(name)))
+                if change is not None or (seq is not None and (seq > known.of(name) or name not in known.positions))
             }
             with contextlib.suppress(_Overtaken):
                 await self._append(member, new, known.upto if is_queued else ANY, changes)
                 return {name: seq for name, (seq, _) in decided.items()}
         raise Unavailable(_CONTESTED.format(member))
 
+    async def set_room(self, member: str, session: str, muted: object, hidden: object) -> None:
+        """Implement `Client.set_room`."""
+        if check_session(session).startswith(HIDDEN):
+            raise InvalidSession(f"session {session!r} is internal, so it is no room")
+        if not {type(muted), type(hidden)} <= {bool, type(None)} or muted is hidden is None:
+            raise UsageError("set `muted`, `hidden` or both to true or false")
+        known = await self._prepare(member, {})
+        if session not in known.settings and len(known.settings) >= (most := self._limits.positions_sessions_max):
+            raise InvalidRange(f"{member} may mute or hide at most {most} sessions: undo that for some first")
+        settings: dict[str, object] = {} if muted is None else {"muted": muted}
+        if hidden is not None:
+            settings["hidden"] = (await self._history.heads([session]))[session] if hidden else None
+        elif muted and not (present := known.settings_of(session)).muted and present.hidden is not None:
+            room = CountedRoom(session, head=(await self._history.heads([session]))[session])
+            if (last := await preview_of(self._history, room, room.head)) and not present.hides(last.seq):
+                settings["hidden"] = None  # It has come back, and muting must not hide it again.
+        await self._append(member, {session: settings}, ANY)
+
     async def clear(self, member: str) -> int:
-        """Remove all positions and changes, and return a seq at which the member has none."""
-        while (known := await self.load(member)).count or known.changes or known.left:
-            removed = {name: [0] for name in known.left} | dict.fromkeys(known.sessions())
+        """Remove all that is stored, and return a seq at which nothing is."""
+        while (known := await self.load(member)) != MemberPositions(known.first, known.upto):
+            removed = {name: [0] for name in known.left} | dict.fromkeys(known.positions)
+            settings = dict.fromkeys(known.settings, NO_SETTINGS._asdict()) | {SEEN: 0}
             await self._append(member, removed, ANY, dict.fromkeys(known.changes, MembershipChange(0)))
+            await self._append(member, settings, ANY)
         return known.upto
 
     async def _prepare(self, member: str, positions: Mapping[str, int | None]) -> MemberPositions:
@@ -202,23 +116,28 @@ class Positions:
                 raise InvalidRange(f"session {session!r} ends at {head}: nobody can have read up to {positions[session]}")
         known = await self.load(member)
         limits = self._limits
-        new = sum(seq is not None and not known.has(session) for session, seq in positions.items())
-        if known.count + new > limits.positions_sessions_max:
+        new = sum(seq is not None and session not in known.positions for session, seq in positions.items())
+        if len(known.positions) + new > limits.positions_sessions_max:
             raise InvalidRange(f"{member} may have at most {limits.positions_sessions_max} sessions: remove some first")
-        if known.upto - known.first >= limits.positions_messages_max:
-            await retry_until(self._history.links.deadline(), partial(self._compact, member))
+        await self.compact_if_due(member, known)
         return known
+
+    async def compact_if_due(self, member: str, known: MemberPositions) -> None:
+        if known.upto - known.first >= self._limits.positions_messages_max:
+            await retry_until(self._history.links.deadline(), partial(self._compact, member))
 
     async def _compact(self, member: str) -> None:
         known = await self.load(member)
         if (upto := known.upto) - known.first >= self._limits.positions_messages_max:
-            positions = {name: seq for some in known.positions.values() for name, seq in some.items()}
-            await self._append(member, {name: [seq] for name, seq in known.left.items()} | positions, upto, known.changes)
+            settings = {name: one._asdict() for name, one in known.settings.items()} | {SEEN: known.seen_ms}
+            positions = {name: [seq] for name, seq in known.left.items()} | known.positions
+            await self._append(member, settings, await self._append(member, positions, upto, known.changes))
             known.first = await self._history.trim(POSITIONS + member, upto + 1)
 
     async def _append(
         self, member: str, positions: Mapping[str, object], if_head: int, changes: Mapping[str, MembershipChange] = {}
-    ) -> None:
+    ) -> int:
+        """Return the `if_head` for a further append."""
         updates = _in_parts([*positions.items()], self._limits.positions_message_sessions_max)
         notes = _in_parts([*changes.items()][-CHANGES_MAX:], MESSAGE_CHANGES_MAX)
         for update, noted in zip_longest(updates, notes, fillvalue=dict[str, Any]()):
@@ -229,29 +148,28 @@ class Positions:
             if result.outcome != MutationOutcome.DONE:
                 raise SessionClosed(f"session {POSITIONS + member!r} is closed: use another name")
             if_head = ANY if if_head == ANY else result.seq
+        return if_head
 
     async def load(self, member: str) -> MemberPositions:
         """Return the member's current positions. Later calls may update the same object."""
         session = check_session(POSITIONS + check_sender(member))
-        partitions = (await self._history.links.layout()).partitions
-        cached = self._kept.get(member)
-        known = cached.known if cached is not None and cached.known.partitions == partitions else MemberPositions(partitions)
+        known = self._kept[member].known if member in self._kept else MemberPositions()
         limits = self._limits
         while True:
             try:
                 runs, head = await self._history.page(session, known.upto, limits.history_messages_max)
             except HistoryTrimmed as trimmed:
-                known = MemberPositions(partitions, trimmed.first_available, trimmed.first_available - 1)
+                known = MemberPositions(trimmed.first_available, trimmed.first_available - 1)
                 continue
             for run in runs:
                 for body in run.bodies[known.upto + 1 - run.first_seq :]:  # A concurrent call may have applied some already.
-                    known.take(body, limits.positions_sessions_max)
+                    known.take(update_in(body), limits.positions_sessions_max)
             if known.upto >= head:
                 self._keep(member, known)
                 return known
 
     def _keep(self, member: str, known: MemberPositions) -> None:
-        weight = known.count + len(known.left) + 2 * len(known.changes) + 2 * len(known.positions) + 4
+        weight = len(known.positions) + len(known.left) + 2 * len(known.changes) + 2 * len(known.settings) + 6
         if (replaced := self._kept.pop(member, None)) is not None:
             self._weight -= replaced.weight
         self._kept[member] = _Cached(known, weight)

@@ -1,23 +1,23 @@
-"""Unread counts. The gateway's streams, `GET /v1/unread-counts` and `Client.unread_counts` all count with this. Rules:
+"""Unread counts and previews, for the gateway's streams and for the lists of rooms and of members. Counts are never stored.
 
-1. A message is unread if it follows the member's position, is from another sender, and is neither erased nor trimmed
-   nor a *receipt*: the body `{"seen": SEQ}` in a session `ROOM/seen`, as the chat page writes it (``page/receipts.js``).
-2. Only a room's newest messages are counted, up to a *depth* that depends on the number of the member's rooms. A count that
-   needs more of them is *capped*: it is a lower bound, and says so.
-3. The size of bodies never changes a count. Small ones are read as history, which the SessionActor caches. Once a page is full,
-   only the senders of the remaining messages are requested, unless bodies decide what counts.
+A message is unread if it follows the member's position, is from another sender, and is neither erased nor trimmed. Two kinds
+never count: a *quiet* message, which has the header `QUIET_HEADER` and is no room's preview either, and a *receipt*, which is
+the body `{"seen": SEQ}` in a session `ROOM/seen`, as the chat page writes it (``page/receipts.js``).
+
+Only a room's newest messages are counted, up to a *depth* that depends on the number of the member's rooms. A count that needs
+more of them is *capped*: it is a lower bound, and says so.
 """
 
-import asyncio
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
+from itertools import filterfalse
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import HistoryTrimmed, Unavailable
-from trilogue.actors.protocol.format.records import NO_BODIES
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.runtime.clocks import EPOCH
+from trilogue.actors.runtime.tasks import for_each
 from trilogue.client.connection.queries import History
 
 COUNTED_MESSAGES_MAX: Final = 1_000
@@ -26,6 +26,7 @@ MEMBER_COUNTED_MESSAGES_MAX: Final = 300_000
 """A member's rooms share this many messages as the depth of their counts."""
 COUNTED_PAGE_BYTES_MAX: Final = 256 * 1024
 BATCH_ROOMS_MAX: Final = 64
+QUIET_HEADER: Final = "trilogue-quiet"
 _RECEIPT: Final = re.compile(rb'\s*\{\s*"seen"\s*:\s*\d+\s*\}\s*')
 
 
@@ -43,7 +44,7 @@ class UnreadCount(NamedTuple):
 
 
 def depth_for(rooms: int) -> int:
-    """Return the depth of the counts of a member with this many rooms (rule 2)."""
+    """Return the depth of the counts of a member with this many rooms."""
     return max(COUNTED_MESSAGES_MIN, min(COUNTED_MESSAGES_MAX, MEMBER_COUNTED_MESSAGES_MAX // max(rooms, 1)))
 
 
@@ -54,21 +55,26 @@ def _shared(sender: str) -> str:
 
 
 def may_hold_receipts(session: str) -> bool:
-    """Return whether the bodies of the session's messages decide which of them count (rule 1)."""
+    """Return whether the bodies of the session's messages decide which of them count."""
     return session.endswith("/seen")
 
 
+def is_quiet(message: Message) -> bool:
+    return message.headers.get(QUIET_HEADER) == "true"
+
+
 def _may_count(message: Message) -> bool:
-    return message.edit != "erased" and not (may_hold_receipts(message.session) and _RECEIPT.fullmatch(message.body))
+    is_receipt = may_hold_receipts(message.session) and _RECEIPT.fullmatch(message.body)
+    return not (message.edit == "erased" or is_receipt or is_quiet(message))
 
 
 def senders_of(messages: Iterable[Message]) -> list[str | None]:
-    """Return each message's sender, or None if the message counts for nobody (rule 1)."""
+    """Return each message's sender, or None if the message counts for nobody."""
     return [_shared(one.sender) if _may_count(one) else None for one in messages]
 
 
 def unread_among(senders: Sequence[str | None], member: str) -> int:
-    """Return how many of the messages with these senders count for the member (rule 1)."""
+    """Return how many of the messages with these senders count for the member."""
     return len(senders) - senders.count(member) - senders.count(None)
 
 
@@ -108,6 +114,26 @@ async def page_of(history: History, room: CountedRoom, after: int, limit: int) -
     return messages
 
 
+async def preview_of(history: History, room: CountedRoom, head: int) -> Message | None:
+    """Return the last message that is not quiet, among the newest `COUNTED_MESSAGES_MAX` up to seq `head`."""
+    upto, count, found = head, 1, None
+    while found is None and (after := max(upto - count, room.first_seq - 1, head - COUNTED_MESSAGES_MAX)) < upto:
+        at = after
+        while (at := max(at, room.first_seq - 1)) < upto:
+            messages = await page_of(history, room, at, upto - at)
+            if not messages and room.first_seq <= at + 1:
+                raise Unavailable(f"session {room.name!r} is reported to end at {at}, but had {upto} messages")
+            found = next(filterfalse(is_quiet, reversed(messages)), found)
+            at += len(messages)
+        upto, count = after, 8 * count
+    return found if found and found.seq >= room.first_seq else None
+
+
+async def counted_rooms(history: History, sessions: Iterable[str]) -> list[CountedRoom]:
+    """Return each session with its available seqs."""
+    return [CountedRoom(name, one.first_available, one.last_seq) for name, one in (await history.seek(sessions, EPOCH)).items()]
+
+
 async def read_senders(history: History, room: CountedRoom, count: int) -> None:
     """Read until the room knows the senders of its newest `count` messages, or of all that are available."""
     while (after := max(room.head - count, room.first_seq - 1)) < (upto := room.head - len(room.senders)):
@@ -124,8 +150,7 @@ async def _senders_between(history: History, session: str, after: int, upto: int
     """Return `senders_of` the messages with `after` < seq <= `upto`. Raises `HistoryTrimmed`."""
     found: list[str | None] = []
     while (at := after + len(found)) < upto:
-        size_bytes = NO_BODIES if found and not may_hold_receipts(session) else COUNTED_PAGE_BYTES_MAX
-        messages, head = await history.messages(session, at, upto - at, size_bytes)
+        messages, head = await history.messages(session, at, upto - at, COUNTED_PAGE_BYTES_MAX)
         if not messages:
             raise Unavailable(f"session {session!r} is reported to end at {head}, but had {upto} messages")
         found += senders_of(messages)
@@ -136,18 +161,16 @@ async def count_unread(
     history: History, member: str, positions: Mapping[str, int], depth: int
 ) -> tuple[dict[str, UnreadCount], int]:
     """Return the member's count in each of these sessions, and the number of messages that were read for that."""
-
-    async def count(session: str) -> int:
-        first_seq = max(found[session].first_available, extents[session].deleted_upto + 1)
-        room = CountedRoom(session, first_seq, found[session].last_seq)
-        await read_senders(history, room, min(room.available_after(positions[session]), depth))
-        counts[session] = room.unread(member, positions[session], depth)
-        return len(room.senders)
-
     counts, messages = dict.fromkeys(positions, UnreadCount(0, False)), 0
-    extents = await history.extents(positions)
-    behind = [session for session, extent in extents.items() if extent.last_seq > positions[session]]
-    found = await history.seek(behind, EPOCH)
-    for at in range(0, len(behind), BATCH_ROOMS_MAX):
-        messages += sum(await asyncio.gather(*map(count, behind[at : at + BATCH_ROOMS_MAX])))
+
+    async def count(room: CountedRoom) -> None:
+        nonlocal messages
+        await read_senders(history, room, min(room.available_after(positions[room.name]), depth))
+        counts[room.name] = room.unread(member, positions[room.name], depth)
+        messages += len(room.senders)
+        room.senders.clear()
+
+    behind = [session for session, head in (await history.heads(positions)).items() if head > positions[session]]
+    rooms = await counted_rooms(history, behind)
+    await for_each(rooms, count, min(len(rooms), BATCH_ROOMS_MAX))
     return counts, messages

@@ -11,7 +11,7 @@ import contextlib
 import math
 import threading
 from collections import defaultdict
-from collections.abc import Callable, Coroutine, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from time import monotonic
 from typing import Any, Final, NamedTuple
@@ -24,6 +24,7 @@ from trilogue.actors.net.expiry import CERTIFICATE_NOTICE_DAYS
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.clocks import wall_us
+from trilogue.actors.status import ReaderStatus
 from trilogue.cluster.config.addresses import is_same_host
 from trilogue.cluster.config.placement import CHOOSE_NODES, crowding_in_words, machine_of
 from trilogue.cluster.config.ray_settings import (
@@ -326,6 +327,7 @@ class Look(NamedTuple):
     status: SystemStatus
     groups: list[GroupStatus]
     problems: list[HealthProblem]
+    readers: Sequence[ReaderStatus]
 
 
 class _Refresher:
@@ -374,6 +376,8 @@ class Watch:
     def _keep(self, groups: Groups) -> None:
         missed = {group for group, one in groups.statuses.items() if one is None}
         earlier = [*self._groups.known, *self._unread]
+        if groups.unlisted_because or groups.readers is None:
+            groups = groups._replace(readers=self._groups.readers)
         self._groups, self._unread = groups, [one for one in earlier if groups.unlisted_because or one["group"] in missed]
 
     async def look(self) -> Look:
@@ -400,4 +404,4 @@ class Watch:
         problems += (
             one for group in self._unread for one in problems_of_group(group) if (one.kind, one.subject) not in current
         )
-        return Look(status, groups.known, worst_first(problems))
+        return Look(status, groups.known, worst_first(problems), groups.readers or ())

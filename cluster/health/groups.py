@@ -1,4 +1,4 @@
-"""Reads the status of all handler groups, and finds their problems."""
+"""Reads the status of all handler groups and named readers, and finds their problems."""
 
 import asyncio
 import contextlib
@@ -7,7 +7,11 @@ from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.delivery.named_limits import LimitStatus
 from trilogue.actors.protocol.errors import TrilogueError, counted
+from trilogue.actors.protocol.ids import READERS
+from trilogue.actors.status import ReaderStatus
 from trilogue.client import Client
+from trilogue.client.client import parts_of
+from trilogue.client.named_readers import reader_statuses
 from trilogue.cluster.health import kinds
 from trilogue.cluster.health.kinds import BACKLOG_AGE_MINUTES_MAX, HealthProblem, persistently_failing, worst_first
 from trilogue.cluster.health.problems import system_problems, utc_minute
@@ -41,6 +45,7 @@ class Groups(NamedTuple):
 
     statuses: Mapping[str, GroupStatus | None]
     unlisted_because: str = ""  # Why not even the names of the groups are known.
+    readers: Sequence[ReaderStatus] | None = ()  # None if they could not be read in time.
 
     @property
     def known(self) -> list[GroupStatus]:
@@ -55,6 +60,7 @@ async def read_groups(system: LocatedSystem, status: SystemStatus, parked_max: i
         return Groups({}, "that needs the system's token")
     timeout_s = timeout_s or LOOK_S_MAX
     names: list[str] | None = None
+    readers: list[ReaderStatus] | None = None
     found: dict[str, GroupStatus] = {}
     failed: dict[str, FailedCounts | None] = {}
     reads, counts = asyncio.Semaphore(GROUPS_AT_ONCE), asyncio.Semaphore(GROUPS_AT_ONCE)
@@ -64,6 +70,11 @@ async def read_groups(system: LocatedSystem, status: SystemStatus, parked_max: i
             with contextlib.suppress(TrilogueError):
                 found[group] = await group_status.status(client, group, parked_max=parked_max or PARKED_READ_MAX)
 
+    async def read_readers(client: Client) -> None:
+        nonlocal readers
+        with contextlib.suppress(TrilogueError):
+            readers = await reader_statuses(parts_of(client), timeout_s / 2)
+
     async def count(client: Client, group: str) -> None:
         async with counts:
             failed[group] = await failure_counts(client, group, timeout_s)
@@ -71,16 +82,16 @@ async def read_groups(system: LocatedSystem, status: SystemStatus, parked_max: i
     with contextlib.suppress(TrilogueError, TimeoutError):
         async with asyncio.timeout(timeout_s), system._replace(addresses=status["addresses"]).client() as client:
             names = await operator_commands.groups(client)
-            await asyncio.gather(*(step(client, group) for step in (read, count) for group in names))
+            await asyncio.gather(read_readers(client), *(step(client, group) for step in (read, count) for group in names))
     if names is None:
         return Groups({}, "their list could not be read in time")
     for group, one in found.items():
         one["failed"] = failed.get(group)
-    return Groups({group: found.get(group) for group in names})
+    return Groups({group: found.get(group) for group in names}, readers=readers)
 
 
 def with_group_facts(status: SystemStatus, groups: Groups) -> SystemStatus:
-    """Return the status with the keys `unserved`, `stuck`, `unexamined`, `limits` and `held_back`, unless they are empty."""
+    """Return the status with the keys `unserved`, `stuck`, `unexamined`, `limits`, `held_back` and `readers`, unless empty."""
     waiting = {group: _waiting(one) for group, one in groups.statuses.items() if not _is_served(group, status)}
     found = status.copy()
     if unserved := [UnservedGroup(group=group, waiting=count) for group, count in waiting.items() if count != 0]:
@@ -93,6 +104,8 @@ def with_group_facts(status: SystemStatus, groups: Groups) -> SystemStatus:
         found["limits"] = limits
     if held_back := {one["group"]: one["held_back"] for one in groups.known if "held_back" in one}:
         found["held_back"] = held_back
+    if groups.readers:
+        found["readers"] = [*groups.readers]
     return found
 
 
@@ -152,6 +165,13 @@ def _group_problems(status: SystemStatus, groups: Groups) -> Iterator[HealthProb
     for one in groups.known:
         yield from problems_of_group(one, named, is_up=is_up)
     details = shell_command_line("handlers", "status", *named)
+    if groups.readers is None:
+        yield kinds.APPS_UNEXAMINED.problem("the named readers could not be checked in time", "ask again")
+    late = [one for one in groups.readers or () if one["lag_s"] is None or one["lag_s"] > kinds.READER_LAG_S_MAX]
+    for name, lags in lags_in_words(late).items():
+        forget = shell_command_line("forget", *named, READERS + name)
+        remedy = f"start its processes, or add shares; if it is retired, run `{forget}`"
+        yield kinds.READER_BEHIND.problem(f"the reader {name} does not keep up ({lags})", remedy, name)
     if groups.unlisted_because:
         sentence = f"the apps were not checked, because {groups.unlisted_because}"
         yield kinds.APPS_UNEXAMINED.problem(sentence, f"run `{details}` with the system's token")
@@ -168,6 +188,9 @@ def problems_of_group(status: GroupStatus, named: Sequence[object] = (), *, is_u
     details = shell_command_line("handlers", "status", *named, group)
     if not status["workers"]:
         yield _unserved(group, _waiting(status), named, is_up=is_up)
+    elif frozen_s := status.get("frozen_s"):
+        sentence = f"the workers of {group} have not responded for {duration(frozen_s)}, so its work waits"
+        yield kinds.WORKERS_FROZEN.problem(sentence, f"restart {_listed([*status['workers']], 0)}", group)
     elif delayed is not None and delayed["for_s"] > 60 * BACKLOG_AGE_MINUTES_MAX:
         sentence = f"work has been waiting for {group} for {duration(delayed['for_s'])}, in {delayed['session']!r}"
         yield kinds.BACKLOG_OLD.problem(sentence, f"add workers, or see `{details}` for a limit that holds it back", group)
@@ -225,6 +248,15 @@ def choices_in_words(names: Sequence[str], named: Sequence[object]) -> str:
         shell_command_line("handlers", "retry", *named, option, names=names) for option in ("--anyway", "--afresh")
     )
     return f"`{anyway}` to go on, or `{afresh}` to run the call again under a new key"
+
+
+def lags_in_words(readers: Sequence[ReaderStatus]) -> dict[str, str]:
+    """Describe these shares, by their readers' names."""
+    parts: dict[str, list[str]] = {}
+    for one in readers:
+        lag = "unknown" if one["lag_s"] is None else duration(one["lag_s"]) if one["lag_s"] else "none"
+        parts.setdefault(one["name"], []).append(f"lag {lag}" + (f" in share {one['share']}" if one["shares"] > 1 else ""))
+    return {name: ", ".join(some) for name, some in parts.items()}
 
 
 def limit_in_words(limit: LimitStatus) -> str:

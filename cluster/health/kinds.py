@@ -18,13 +18,14 @@ if TYPE_CHECKING:
     from trilogue.durable.management.observations import FailingSession
 
 type Command = Literal["status", "handlers status", "doctor"]
-Label = Literal["", "actor", "partition", "group", "machine"]
+Label = Literal["", "actor", "partition", "group", "machine", "reader"]
 SEVERITIES: Final[tuple[Severity, ...]] = ("critical", "warning", "info")
 FREE_SHARE_MIN: Final = 0.15
 CLOCK_ERROR_S_MAX: Final = 5
 RETENTION_BEHIND_S_MAX: Final = 60
 BACKUP_AGE_HOURS_MAX: Final = 26
 BACKLOG_AGE_MINUTES_MAX: Final = 15
+READER_LAG_S_MAX: Final = 60
 
 
 class ProblemKind(NamedTuple):
@@ -168,6 +169,11 @@ GATEWAY_SILENT: Final = _add(ProblemKind(
     query="$problem or "
     + _without('max by ($system) (max_over_time(@problems{kind="gateway_silent"}[1d])) > 0', "@gateway_up", " == 1"),
 ))
+READER_BEHIND: Final = _add(ProblemKind(
+    "reader_behind", "warning", "5m", f"the reader {{reader}} is over {READER_LAG_S_MAX} s behind, or its lag is unknown",
+    "`trilogue status` names the shares; start their processes, or add shares",
+    about="reader", topic="readers", fails=(),
+))
 COPIES_BELOW_TARGET: Final = _add(ProblemKind(
     "copies_below_target", "warning", "10m", "partition {partition} has too few copies",
     "bring its stores back, or `trilogue up --stores N`",
@@ -259,6 +265,10 @@ FAILED_CALLS_EXPIRING: Final = _add(ProblemKind(
 
 NO_WORKER: Final = _add(ProblemKind(
     "no_worker", "critical", "5m", "{group} has no worker, so its work waits", _START_WORKER,
+    about="group", topic="workers", fails=("handlers status", "doctor"),
+))
+WORKERS_FROZEN: Final = _add(ProblemKind(
+    "workers_frozen", "critical", "1m", "the workers of {group} do not respond, so its work waits", "restart them",
     about="group", topic="workers", fails=("handlers status", "doctor"),
 ))
 APP_STOPPED: Final = _add(ProblemKind(

@@ -78,6 +78,7 @@ ROWS: Final = {
         ),
         Panel("Network traffic", "Bps", {"in": _rate("received_bytes_total"), "out": _rate("sent_bytes_total")}),
         Panel("Readers' lag, in messages", "short", _each("partition", "reader_lag_messages")),
+        Panel("Named readers' lag", "s", _each("reader", "reader_lag_seconds")),
     ),
     "Safety": (
         Panel(

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from trilogue.actors.protocol.format.refusals import Code
 from trilogue.actors.runtime.counters import BUCKETS_S
-from trilogue.actors.status import ServerStatus, SessionActorStatus, StoreStatus
+from trilogue.actors.status import ReaderStatus, ServerStatus, SessionActorStatus, StoreStatus
 from trilogue.cluster.health.kinds import SILENT, HealthProblem, ProblemKind, persistently_failing
 from trilogue.cluster.running.status import backfilling_replicas
 from trilogue.cluster.status_types import AnyActorStatus, AssignmentStatus, GatewayStatus, SupervisorStatus
@@ -169,6 +169,9 @@ OF_GATEWAYS: Final[tuple[Metric[GatewayStatus], ...]] = (
     Metric("gateway_refused_requests_total", "Responses with a status from 400 to 499", lambda s: s["refused"]),
     Metric("gateway_failed_requests_total", "Responses with a status of 500 or above", lambda s: s["failed"]),
 )
+READER_LAG: Final[Metric[ReaderStatus]] = Metric(
+    "reader_lag_seconds", "Age of the oldest message that a share of a named reader has yet to get", lambda s: s["lag_s"]
+)
 PROBLEMS: Final[Metric[Sequence[HealthProblem]]] = Metric("problems", "Current problems of one kind and subject", len, "kind")
 METRICS: Final[tuple[Metric[Any], ...]] = (
     *OF_ACTORS,
@@ -177,6 +180,7 @@ METRICS: Final[tuple[Metric[Any], ...]] = (
     *OF_THE_LEADER,
     *OF_GROUPS,
     *OF_GATEWAYS,
+    READER_LAG,
     PROBLEMS,
 )
 
@@ -211,6 +215,11 @@ def samples_of(system: dict[str, str], status: AnyActorStatus) -> Iterator[Metri
 
 def samples_of_group(system: dict[str, str], status: GroupStatus) -> Iterator[MetricSample]:
     return _samples(OF_GROUPS, status, {**system, "group": status["group"]})
+
+
+def samples_of_readers(system: dict[str, str], readers: Iterable[ReaderStatus]) -> Iterator[MetricSample]:
+    for one in readers:
+        yield from _samples([READER_LAG], one, {**system, "reader": one["name"], "share": str(one["share"])})
 
 
 def samples_of_problems(system: dict[str, str], problems: Iterable[HealthProblem]) -> Iterator[MetricSample]:

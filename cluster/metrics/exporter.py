@@ -22,6 +22,7 @@ from trilogue.cluster.metrics.definitions import (
     samples_of,
     samples_of_group,
     samples_of_problems,
+    samples_of_readers,
     system_labels,
 )
 from trilogue.cluster.running.locate import LocatedSystem
@@ -36,7 +37,7 @@ def _watch(system: LocatedSystem, set_up_in_s: float) -> Watch:
 
 def _of_whole_system(labels: dict[str, str], look: Look) -> list[MetricSample]:
     of_groups = [sample for one in look.groups for sample in samples_of_group(labels, one)]
-    return [*of_groups, *samples_of_problems(labels, look.problems)]
+    return [*of_groups, *samples_of_readers(labels, look.readers), *samples_of_problems(labels, look.problems)]
 
 
 class LeaderSampler:

@@ -183,14 +183,14 @@ class Context:
             call.sends_bytes += len(session.encode()) + SEND_OVERHEAD_BYTES
         return send
 
-    def grant(self, member: str, session: str, *, write: bool = True, after: int | None = None) -> None:
+    def grant(self, member: str, session: str, *, write: bool = True, after: int | None = None, moderate: bool = False) -> None:
         """Let a gateway's user read the session, and with `write` also write to it, when this event commits.
 
         Like a message from `send`, the grant is stored exactly once. This handler's changes for one member keep their order.
         It is stored just after the commit, so a caller may get its result a moment earlier. See `Client.grant`. If `after` is
         beyond the session's last seq, the event fails with `InvalidRange` when the handler returns.
         """
-        self._change_grant("grant", member, session, change_of(write, after))
+        self._change_grant("grant", member, session, change_of(write, after, moderate))
 
     def revoke(self, member: str, session: str) -> None:
         """Remove the member's grant of the session when this event commits. See `grant` and `Client.revoke`."""

@@ -47,6 +47,8 @@ ENTRIES_PER_PARKED_MAX: Final = 10
 """A bounded status reads at most this many entries per wanted session, because listed sessions may have resumed."""
 ALARMS_TIME_SHARE: Final = 1 / 3
 """The part of `Limits.status_ms` that may go to reading alarms."""
+FROZEN_S: Final = 20
+"""Workers that have been silent for this long count as frozen."""
 SIGNAL_SHOWN_BYTES_MAX: Final = 4 << 10
 SCAN_RUNS: Final = 4_000
 """A bounded status aims at this many runs in each read of the log, so that decoding them does not block the event loop."""
@@ -136,6 +138,7 @@ class GroupStatus(TypedDict):
     failing: NotRequired[list[FailingSession]]  # The calls whose steps are retried under their own policies. Likewise.
     unreceived_signals: NotRequired[list[UnreceivedSignal]]  # The newest first. Likewise.
     delayed: NotRequired[Delay]  # The oldest work that waits only for the workers or a limit. Likewise.
+    frozen_s: NotRequired[float]  # For how long the workers have been silent. Present only if that holds up work.
     failed: NotRequired[FailedCounts | None]  # Added by ``failure_counts``. None if they could not be counted.
 
 
@@ -183,6 +186,8 @@ async def _status(group: str, parked_max: int | None, partitions: list[Partition
         found["unreceived_signals"] = unreceived
     if delayed := longest(one.delayed for one in parts):
         found["delayed"] = delayed
+    if (frozen_s := max(one.silent_s if one.behind["messages"] else 0 for one in parts)) >= FROZEN_S:
+        found["frozen_s"] = frozen_s
     if limits:
         found["limits"] = limits
     if held_back := sorted({text for one in notices.values() for text in one.held_back}):
@@ -208,6 +213,7 @@ class _PartitionSurvey:
         self._due_by_us = 0
         self._seen: set[str] = set()
         self.workers: Mapping[str, bool] = {}
+        self.silent_s = 0.0
         self.behind = total()
         self.delayed: Delay | None = None
         self.hung: list[HungSession] = []
@@ -219,7 +225,7 @@ class _PartitionSurvey:
     async def take(self, parked_max: int | None) -> None:
         """Look at the unfinished sessions, at those with due alarms, at the handlers that sleep, and at the parked ones."""
         self._present = await read_workers(self._access, self._names.group)
-        self.workers = self._present.workers or {}
+        self.workers, self.silent_s = self._present.workers or {}, self._present.silent_s
         self._due_by_us = wall_us() - (GRACE_S * 1_000_000 if self.workers else 0)
         access, names, limits = self._access, self._names, self._access.limits
         sessions_max = parked_max and max(limits.checkpoint_sessions_max, ENTRIES_PER_PARKED_MAX * parked_max)

@@ -169,6 +169,7 @@ class PartitionWorkers(NamedTuple):
 
     workers: Mapping[str, bool] | None  # None if the token may not list them.
     blocking: Mapping[str, BlockingCall]
+    silent_s: float = 0  # For how long none of them has been heard.
 
     def blocked_s(self, session: str) -> float | None:
         return self.blocking[session]["for_s"] if session in self.blocking else None
@@ -179,8 +180,10 @@ UNKNOWN_WORKERS: Final = PartitionWorkers(None, {})
 
 async def read_workers(access: PartitionAccess, group: str) -> PartitionWorkers:
     """Ask the partition's SessionActor. Raises `Unavailable` or `Forbidden`."""
-    workers, blocking = await access.workers_and_blocking_calls(group)
-    return PartitionWorkers(workers, {call["session"]: call for call in sorted(blocking, key=lambda call: call["for_s"])})
+    workers, blocking, silent_s = await access.workers_and_blocking_calls(group)
+    return PartitionWorkers(
+        workers, {call["session"]: call for call in sorted(blocking, key=lambda call: call["for_s"])}, silent_s
+    )
 
 
 async def read_workers_if_allowed(access: PartitionAccess, group: str) -> PartitionWorkers:

@@ -1,7 +1,7 @@
 """The back end keeps the accounts, issues tokens, creates rooms, and serves the page.
 
 It believes any name: put your sign-in into `user` before you let others reach it. Its files `users.db` and `jwt.key` are in the
-current directory. The variable `GATEWAY_URL` says where browsers and this program find the gateway.
+current directory. The variable `GATEWAY_URL` says where browsers find the gateway.
 """
 
 import os
@@ -12,8 +12,6 @@ from contextlib import closing
 from functools import cache
 from pathlib import Path
 from typing import NoReturn
-from urllib.parse import quote
-from urllib.request import Request, urlopen
 
 import jwt
 from flask import Flask, Response, abort, request
@@ -100,8 +98,7 @@ def token() -> str:
 def create() -> tuple[str, int]:
     """Create the session before any member has a grant, because its creator chooses its content type and may close it."""
     founder, room = id_of(user()), name_in("id")
-    headers = {"Authorization": "Bearer " + sign("backend", write=[f"chat/{room}"]), "Content-Type": "application/json"}
-    urlopen(Request(f"{web.config['GATEWAY_URL']}/v1/stream/chat/{quote(room)}", headers=headers, method="PUT")).close()
+    client().create(f"chat/{room}")
     if not client().actor(Room, room).create(founder):
         refuse(409, "this name is taken")
     return "", 204

@@ -1,15 +1,19 @@
 """The actors that decide who is in a room, the check of what members write, and the handler that notifies them."""
 
+import asyncio
 import json
+import os
 import re
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
+from urllib.request import Request, urlopen
 
 from trilogue import App, Client, Context, Event, TerminalError, exposed, read_only
 from trilogue.cluster.gateway import Draft
 
 app = App("messenger")
-QUIET_S = 10
+SOON_S = 10  # time to read a message, and for a crashed gateway's members to count as absent
+LATE_S = 90  # time for a gateway to notice a phone that has lost its network
 CARD_NUMBER = re.compile(r"\b\d{4}(?:[ -]?\d{4}){3}\b")
 
 
@@ -43,7 +47,7 @@ class Room:
     """The members of the room whose messages are in the session `chat/ID`."""
 
     exists: bool = False  # stays true when all have left, so that nobody else inherits the messages
-    members: list[str] = field(default_factory=list)  # the first is the owner
+    members: list[str] = field(default_factory=list)  # the first is the owner, who may erase the others' messages
 
     async def create(self, ctx: Context, founder: str) -> bool:
         if not self.exists:
@@ -66,6 +70,8 @@ class Room:
 
     def drop(self, ctx: Context, member: str) -> None:
         if member in self.members:
+            if self.members[0] == member and self.members[1:]:
+                ctx.grant(self.members[1], f"chat/{ctx.id}", moderate=True)
             self.members.remove(member)
             ctx.revoke(member, f"Room/{ctx.id}")
             ctx.revoke(member, f"chat/{ctx.id}")
@@ -83,13 +89,13 @@ class Room:
         await ctx.actor(Account, member).join(ctx.id)
         self.members.append(member)
         ctx.grant(member, f"Room/{ctx.id}")
-        ctx.grant(member, f"chat/{ctx.id}")
+        ctx.grant(member, f"chat/{ctx.id}", moderate=member == self.members[0])
         ctx.actor(self).changed.send()
 
 
 def moderate(draft: Draft) -> bytes:
     """The gateway calls this before it stores anything that a member writes."""
-    if draft.kind == "signal":  # The page shows only who is typing.
+    if draft.kind in ("signal", "erasure"):  # Of a signal, the page shows only who is typing.
         return draft.body
     match draft.values:
         case [{"text": str(text), **others}] if not others:
@@ -108,21 +114,25 @@ async def client() -> AsyncIterator[Client]:
         yield opened
 
 
-def push(member: str, room: str) -> None:
-    print(f"{member} has unread messages in {room}", flush=True)  # call your push provider here
+def push(members: list[str], room: str) -> None:
+    """Call your push provider here, with the room as its collapse key, so that a repeated notification shows once."""
+    if url := os.environ.get("PUSH_URL"):
+        body = json.dumps({"members": members, "room": room}).encode()
+        urlopen(Request(url, body, {"Content-Type": "application/json"}), timeout=10).close()
+    for member in members:
+        print(f"{member} has unread messages in {room}", flush=True)
 
 
 @app.on("chat/*")
 async def notify(event: Event, ctx: Context) -> None:
-    if not event.timer:
-        ctx.later(QUIET_S, name="unread")  # Each message moves this timer.
-        return
-    room = ctx.session.removeprefix("chat/")
-    for member in await ctx.actor(Room, room).everyone():
-        await ctx.once(f"push/{member}", push_if_unread, ctx.resource(client), member, room)
+    if event.timer:
+        await ctx.once("push", push_round, ctx.resource(client), ctx.session, int(event.body or 0))
+    elif "trilogue-quiet" not in event.headers:
+        ctx.later(SOON_S, name=f"soon {event.at_us // (SOON_S * 10**6)}")  # The messages of each period share a timer.
+        ctx.later(LATE_S, name="late", body=b"%d" % event.at_us)  # For those who seemed connected at first.
 
 
-async def push_if_unread(client: Client, member: str, room: str) -> None:
-    counts = await client.unread_counts(member, read=[], session=f"chat/{room}")  # Tokens have only grants.
-    if counts.get(f"chat/{room}"):
-        push(member, room)
+async def push_round(client: Client, chat: str, seen_since_us: int) -> None:
+    absent = [one for one in await client.members(chat) if one.unread and not (one.connected or one.muted)]
+    if names := [one.name for one in absent if (one.last_seen_us or 0) >= seen_since_us]:
+        await asyncio.to_thread(push, names, chat.removeprefix("chat/"))

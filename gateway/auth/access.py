@@ -20,13 +20,13 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.grants import AFTER_MAX, Grant, Level, after_in, level_in
+from trilogue.actors.protocol.format.grants import AFTER_MAX, Grant, after_in, level_in
 from trilogue.actors.protocol.format.handler_sessions import is_call_body
 from trilogue.actors.protocol.globs import matcher
-from trilogue.actors.protocol.ids import check_session, has_epochs
+from trilogue.actors.protocol.ids import HIDDEN, check_session, has_epochs
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.rights import CALL, Rights
-from trilogue.actors.protocol.sequencing.mutations import DELETE, LOOK, REPLACE, Mutation
+from trilogue.actors.protocol.sequencing.mutations import DELETE, LOOK, Mutation
 from trilogue.gateway.auth.grant_cache import GrantCache, MemberGrants
 from trilogue.gateway.responses import BEARER, RETRY_SOON, BadRequest
 
@@ -78,7 +78,10 @@ class Access:
 
     async def check(self, mutation: Mutation) -> None:
         """Raise `BadRequest` unless the member may apply the mutation. Raise `InvalidSession` for an invalid name."""
-        await self.require(_verb_of(mutation), [mutation.session])
+        verb = {LOOK: "read", DELETE: "trim"}.get(mutation.action, "write")
+        if mutation.of_anyone:
+            verb = "trim" if self.token_may("trim", mutation.session) else "moderate"
+        await self.require(verb, [mutation.session])
         if mutation.closes:
             await self.require("trim", [mutation.session])
 
@@ -86,7 +89,7 @@ class Access:
         """Like `check`, for the right to "read", "write", "trim" or `CALL` all these sessions."""
         is_fresh = False
         for session in sessions:
-            if self._token_may(verb, check_session(session)):
+            if self.token_may(verb, check_session(session)):
                 continue
             if self.has_grants and verb != "trim" and not is_fresh:
                 is_usable = self._cache.is_confirmed(self._attached()) and len(self.granted) <= GRANTS_MAX
@@ -98,6 +101,15 @@ class Access:
             self._relied = self._relied or {}
             self._relied[session, verb] = self.hidden_upto(session) if verb == READ_PART else AFTER_MAX
 
+    async def may_edit_any(self, edit: Mutation) -> bool:
+        """Return whether the edit may concern another's message. A moderator only erases, and only what it may see."""
+        if self.token_may("trim", edit.session):
+            return True
+        if edit.body is not None:
+            return False
+        await self.refresh()
+        return self._is_granted("moderate", edit.session) and edit.seq > self.hidden_upto(edit.session)
+
     def may_see(self, message: Message) -> bool:
         """Return whether the member may see this message of a session that it may read."""
         return message.seq > self.hidden_upto(message.session) and not self._hides(message)
@@ -108,20 +120,34 @@ class Access:
             raise BadRequest(403, self._only_own_calls(messages[0].session))
 
     def _hides(self, message: Message) -> bool:
-        return is_call(message) and not self._token_may("read", message.session)
+        return is_call(message) and not self.token_may("read", message.session)
 
     # ------------------------------------------------------------------ many sessions
+
+    def may_list(self, session: str) -> bool:
+        """Return whether the member may see the session's other members. Call `refresh` once before.
+
+        It must be able to write too, so the audience of a channel, and the customers who share an actor, stay unknown.
+        """
+        is_inside = self.may(READ_PART, session) and self.may("write", session)
+        return not session.startswith(HIDDEN) and (is_inside or self.may_grant(session))
+
+    def may_see_joined(self, session: str) -> bool:
+        """Those whose grant was revoked still have a position. So a token that needs a grant itself sees only the granted."""
+        return self.token_may("read", session)
+
+    def may_grant(self, session: str) -> bool:
+        return bool(matcher((*self._rights.grant,))(session))
 
     def check_followable(self, patterns: Sequence[str]) -> None:
         """Raise `BadRequest` if a pattern names the class of an actor whose grant hides its calls. Call `refresh` before."""
         if of_actors := tuple(one for one in patterns if self._cache.is_actor(one)):
             for session in filter(matcher(of_actors), self.granted):
-                if not self._token_may("read", session):
+                if not self.token_may("read", session):
                     raise BadRequest(403, self._only_own_calls(session))
 
     @property
     def has_grants(self) -> bool:
-        """Whether the token uses grants."""
         return self._rights.grants
 
     async def refresh(self) -> None:
@@ -138,12 +164,12 @@ class Access:
 
     def may(self, verb: str, session: str) -> bool:
         """Return whether the member may "read", "write" or "trim" the session now. Call `refresh` once before."""
-        return self._is_granted(verb, session) or self._token_may(verb, session)
+        return self._is_granted(verb, session) or self.token_may(verb, session)
 
     def hidden_upto(self, session: str) -> int:
         """Return the last seq that the member may not read now. Call `refresh` or `require` once before."""
         after = AFTER_MAX if (grant := self.granted.get(session)) is None or self._cache.is_actor(session) else after_in(grant)
-        return 0 if after and self._token_may("read", session) else after
+        return 0 if after and self.token_may("read", session) else after
 
     @property
     def granted(self) -> Mapping[str, Grant]:
@@ -156,15 +182,15 @@ class Access:
         The result says which classes to describe to the member. It must not decide about a session.
         """
         await self.refresh()
-        patterns: dict[Level, set[str]] = {"read": set(), "write": set()}
+        patterns: dict[str, set[str]] = {"read": set(), "write": set()}
         for session, grant in self.granted.items():
             name, slash, _ = session.partition("/")
             if slash and name in classes:
-                patterns[level_in(grant)].add(f"{glob.escape(name)}/*")
+                patterns["read" if level_in(grant) == "read" else "write"].add(f"{glob.escape(name)}/*")
         rights, writable = self._rights, patterns["write"]
         return replace(rights, read=(*rights.read, *patterns["read"], *writable), write=(*rights.write, *writable))
 
-    # ------------------------------------------------------------------ changes (rule 4)
+    # ------------------------------------------------------------------ changes
 
     def check_unchanged(self) -> None:
         """Raise `BadRequest` if the request has lost its access."""
@@ -209,7 +235,6 @@ class Access:
             self.check_unchanged()
 
     def grants_changed(self, sessions: Collection[str]) -> None:
-        """See `GrantListener`."""
         for (session, verb), hidden_upto in (self._relied or {}).items():
             if not self._is_granted(verb, session):
                 self._lose(403, self._refusal(verb, session))
@@ -219,7 +244,6 @@ class Access:
             on_change(sessions)
 
     def grants_lapsed(self) -> None:
-        """See `GrantListener`."""
         if self._relied is not None:
             self._lose(503, self._unconfirmed())
 
@@ -238,9 +262,9 @@ class Access:
             self._member = self._cache.attach(self._rights.name, self)
         return self._member
 
-    def _token_may(self, verb: str, session: str) -> bool:
+    def token_may(self, verb: str, session: str) -> bool:
         if (is_allowed := self._by_token.get(verb)) is None:
-            is_allowed = self._by_token[verb] = self._rights.may("read" if verb == READ_PART else verb)
+            is_allowed = self._by_token[verb] = self._rights.may({READ_PART: "read", "moderate": "trim"}.get(verb, verb))
         return bool(is_allowed(session))
 
     def _is_granted(self, verb: str, session: str) -> bool:
@@ -248,7 +272,7 @@ class Access:
             return False
         if verb in ("read", READ_PART):
             return not self._cache.is_actor(session) and (verb == READ_PART or not after_in(grant))
-        return verb in (CALL, level_in(grant))
+        return verb in (CALL, level_in(grant)) or (verb, level_in(grant)) == ("write", "moderate")
 
     def _refusal(self, verb: str, session: str) -> str:
         name = self._rights.name
@@ -270,9 +294,3 @@ class Access:
 
     def _unconfirmed(self) -> str:
         return f"the grants of {self._rights.name} cannot be confirmed, because the system does not answer: try again"
-
-
-def _verb_of(mutation: Mutation) -> str:
-    if mutation.action == LOOK:
-        return "read"
-    return "trim" if mutation.action == DELETE or (mutation.action == REPLACE and mutation.of_anyone) else "write"

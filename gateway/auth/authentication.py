@@ -232,7 +232,6 @@ class Capacity:
             raise
 
     def release(self, amount: int) -> None:
-        """Release `amount`, and grant the queued requests that now fit."""
         self._used -= amount
         while self._queue:
             wanted, maximum, granted = self._queue[0]
@@ -288,7 +287,7 @@ class Ticket:
 
 
 class Admission:
-    """Delays each request until it fits within its member's limits and the gateway's memory limit (rules 3 and 4)."""
+    """Delays each request until it fits within its member's limits and the gateway's memory limit."""
 
     def __init__(self, limits: Limits) -> None:
         self._limits, self._loop = limits, asyncio.get_running_loop()

@@ -127,11 +127,10 @@ class GrantCache:
             self._idle_weight += weight
 
     def is_confirmed(self, member: MemberGrants) -> bool:
-        """Return whether the member's grants count now (rule 1)."""
+        """Return whether the member's grants count now."""
         return self._loop.time() < member.as_of_s() + LEASE_S
 
     def is_actor(self, session: str) -> bool:
-        """Return whether a granted session is an actor's."""
         return is_of_actor(session, self._class_names or ())
 
     async def refresh(self, member: MemberGrants) -> None:
@@ -196,7 +195,6 @@ class GrantCache:
     # ------------------------------------------------------------------ the actor classes
 
     async def _read_classes(self) -> int:
-        """Read the catalogue, and return its number."""
         catalogue = await catalogue_of(self._parts)
         before, self._class_names = self._class_names, frozenset(catalogue.entries)
         if before is None:
@@ -287,7 +285,6 @@ class GrantCache:
         self._is_ticking = False
 
     def _evict(self) -> None:
-        """Apply rule 4."""
         while self._idle:
             member, (since_s, weight) = next(iter(self._idle.items()))
             if self._idle_weight <= IDLE_GRANTS_MAX and self._loop.time() < since_s + IDLE_S:

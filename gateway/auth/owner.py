@@ -63,7 +63,6 @@ class OwnKeys:
         self.keys: list[Key] = []
 
     def reload(self) -> bool:
-        """Return whether the keys have changed."""
         before, self.keys = self.keys, [_key_of(token)] if (token := self._system_token()) else []
         return self.keys != before
 

@@ -120,7 +120,6 @@ class ActorRoutes:
         self._caller.time_out_acked()
 
     async def call(self, admitted: AdmittedRequest) -> HttpResponse:
-        """Call a method."""
         request = admitted.request
         rights = admitted.rights
         target = target_of(admitted, "actor/CLASS/ID/METHOD")
@@ -162,7 +161,6 @@ class ActorRoutes:
         return await self._responded(self._result(admitted, group, target.session, waiting, seq), late)
 
     async def document(self, admitted: AdmittedRequest) -> HttpResponse:
-        """Return the OpenAPI document of the calls that the member may make."""
         current = await self.current_catalogue()
         rights = await admitted.access.rights_by_class(current.entries)
         estimate_s = openapi.document_s(current, rights)
@@ -171,7 +169,7 @@ class ActorRoutes:
         return await self._work.run(admitted, estimate_s, openapi.document_response, *arguments)
 
     async def check_change(self, rights: Rights, mutation: Mutation) -> None:
-        """Raise `BadRequest` if the mutation changes an actor's session, and the member may not trim that (rule 6)."""
+        """Raise `BadRequest` if the mutation changes an actor's session, and the member may not trim that."""
         session = mutation.session
         class_name, slash, _ = session.partition("/")
         if not slash or session.startswith(HIDDEN):
@@ -206,7 +204,7 @@ class ActorRoutes:
         if refusal := name_refusal(rights.name):
             raise BadRequest(403, refusal)
 
-    # ------------------------------------------------------------------ the catalogue (rule 2)
+    # ------------------------------------------------------------------ the catalogue
 
     async def group_of(self, class_name: str) -> str:
         """Return the group of a class. Raises `BadRequest` if there is no such class."""
@@ -247,7 +245,6 @@ class ActorRoutes:
             raise BadRequest(404, str(error)) from None
 
     async def current_catalogue(self) -> Catalogue:
-        """Fetch the catalogue."""
 
         async def read() -> Catalogue:
             self._catalogue = await read_catalogue(self._client, self._catalogue)
@@ -302,7 +299,6 @@ class ActorRoutes:
         return problem(500 if _EXPECTED_ERRORS.isdisjoint(failure.classes) else 422, str(failure), error=error)
 
     async def may_read_commits(self, admitted: AdmittedRequest, group: str, session: str) -> bool:
-        """Return whether the member may read the actor's commits."""
         return may_read_commits(admitted.rights, group, session, (await parts_of(self._client).links.layout()).partitions)
 
     async def _responded(

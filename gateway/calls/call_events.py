@@ -31,7 +31,7 @@ _POSITION: Final = "[0-9]{1,16}"
 
 
 def position_of(request: Request, restore: int) -> int:
-    """Return the position after which a request reads (rule 1). Raises `BadRequest`."""
+    """Return the position after which a request reads. Raises `BadRequest`."""
     after = dict(query_of(request, ["after", "live"])).get("after", "0")
     if not re.fullmatch(_POSITION, after):
         raise BadRequest(400, "after must be the position of an event, or 0 for all events")

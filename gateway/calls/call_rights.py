@@ -74,7 +74,6 @@ def _owned(party: Party, method: str) -> CallOrigin:
 
 
 def shown_to(rights: MemberRights, described: ClassDescription) -> ClassDescription:
-    """Return a class with only the methods that the member may call."""
     return described if rights.is_owner else described.for_members()
 
 

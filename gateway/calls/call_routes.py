@@ -71,7 +71,6 @@ class CallRoutes:
         return EventReader(self._parts, group, call.session, call.seq, after, call_events.WINDOW_BYTES)
 
     async def progress(self, admitted: AdmittedRequest) -> HttpResponse:
-        """Return where a call is."""
         call = _address_of(admitted, PROGRESS, "result/CLASS/ID/SEQ/progress")
         await admitted.access.require(CALL, [call.session])
         group = await self._group_of(call)
@@ -157,7 +156,7 @@ def _address_of(admitted: AdmittedRequest, suffix: str, form: str) -> CallAddres
 
 
 def _change_of(admitted: AdmittedRequest) -> tuple[CallAddress, str]:
-    """Parse the path of a POST into the call, and the signal's name or `STOP` (rule 2). Raises `BadRequest`."""
+    """Parse the path of a POST into the call, and the signal's name or `STOP`. Raises `BadRequest`."""
     path, raw_path = admitted.request.name, admitted.scope.get("raw_path") or b""
     name = unquote_to_bytes(raw_path.rpartition(b"/")[2]).decode(errors="replace") if raw_path else path.rpartition("/")[2]
     if path.endswith(suffix := f"/signals/{name}"):

@@ -35,7 +35,6 @@ _FORMATS: Final[dict[str, Callable[[str], object]]] = {
 
 
 def adapt(paths: dict[str, Any], components: dict[str, Schema]) -> dict[str, Schema]:
-    """Adapt the operations of `paths` in place, and return the adapted schema components."""
     adapter = _Adapter(components)
     adapted = adapter.components()
     operations = [operation for path in paths.values() for operation in path.values()]
@@ -193,7 +192,7 @@ def _members(schema: Schema) -> list[Schema]:
 
 
 def _hiding(schema: Schema, *keywords: str) -> Schema:
-    """Move keywords out of a generator's sight (rule 3), and return the schema. One with its own condition stays unchanged."""
+    """Move keywords out of a generator's sight, and return the schema. One with its own condition stays unchanged."""
     if not schema.setdefault("if", {}):
         schema["then"] = {**schema.get("then", {}), **{keyword: schema.pop(keyword) for keyword in keywords}}
     return schema

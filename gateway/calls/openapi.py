@@ -120,7 +120,6 @@ def document(catalogue: Catalogue, rights: MemberRights, root: str) -> dict[str,
 
 
 def document_response(catalogue: Catalogue, rights: MemberRights, root: str) -> HttpResponse:
-    """Return the `document` as a response."""
     return json_response(document(catalogue, rights, root))
 
 

@@ -21,23 +21,20 @@ def may_read_commits(rights: Rights, group: str, session: str, partitions: int) 
 
 
 def is_operator(rights: Rights, session: str) -> bool:
-    """Apply rule 4."""
     return rights.watch and not session.startswith(HIDDEN) and bool(rights.may("trim")(session))
 
 
 def may_resume(rights: Rights, session: str) -> bool:
-    """Apply rule 6."""
     return is_operator(rights, session) and bool(rights.may("write")(session))
 
 
 def check_may_watch(rights: Rights) -> None:
-    """Apply rule 3. Raises `BadRequest`."""
     if not rights.watch:
         raise BadRequest(403, f"the token of {rights.name} may not watch the system: ask for a token with that right")
 
 
 def check_same_origin(headers: dict[bytes, bytes]) -> None:
-    """Apply rule 5. Browsers send Sec-Fetch-Site only to HTTPS and loopback, and otherwise at least the Origin of a POST."""
+    """Browsers send Sec-Fetch-Site only to HTTPS and loopback, and otherwise at least the Origin of a POST."""
     if (site := headers.get(b"sec-fetch-site")) is not None:
         is_own = site in (b"same-origin", b"none")
     else:

@@ -39,7 +39,6 @@ class Action(NamedTuple):
 
 
 def json_body(request: Request, bytes_max: int) -> object:
-    """Return the body of a request that changes something. Raises `BadRequest`."""
     # A page of another site cannot send this type without the browser asking the gateway first.
     if request.headers.get(b"content-type", b"").partition(b";")[0].strip().lower() != JSON.encode():
         raise BadRequest(415, f"an action's Content-Type must be {JSON}")
@@ -49,7 +48,6 @@ def json_body(request: Request, bytes_max: int) -> object:
 
 
 def choice_in(body: Mapping[Any, object]) -> Choice | None:
-    """Return the choice that a request makes, if any. Raises `BadRequest`."""
     match body.get("choice"):
         case None:
             return None
@@ -61,7 +59,6 @@ def choice_in(body: Mapping[Any, object]) -> Choice | None:
 
 
 def action_of(request: Request) -> Action:
-    """Parse the body of a request. Raises `BadRequest` or `UsageError`."""
     match json_body(request, BODY_BYTES_MAX):
         case {"action": str(action), "session": str(session), "group": str(group), **more} if action in _RESPONSES:
             seq, key = more.get("seq") or 0, more.get("key") or ""
@@ -73,7 +70,6 @@ def action_of(request: Request) -> Action:
 
 
 async def apply(client: Client, wanted: Action) -> dict[str, object]:
-    """Apply an action, and return the response. Raises `UsageError` or `Unavailable`."""
     action, session, group, seq, key, choice = wanted
     if group not in await operator_commands.groups(client):
         raise BadRequest(404, f"there is no app {group}")

@@ -32,7 +32,7 @@ type Report = Callable[[Sequence[OpenFailedCall], MayResume, int], dict[str, Any
 
 
 def kinds_report(failures: Sequence[OpenFailedCall], may_resume: MayResume, most: int) -> dict[str, Any]:
-    """Return the kinds of these failures in the order of rule 1, and then with the most calls first."""
+    """Return the kinds of these failures: errors before refusals, and then with the most calls first."""
     by_kind: dict[tuple[str, str, str], list[OpenFailedCall]] = {}
     for one in failures:
         by_kind.setdefault(one.kind, []).append(one)
@@ -71,7 +71,7 @@ def kind_report(failures: Sequence[OpenFailedCall], may_resume: MayResume, most:
 
 
 def selection_report(failures: Sequence[OpenFailedCall], may_resume: MayResume, most: int) -> dict[str, Any]:
-    """Return the selection of rule 2. The calls of each actor are in the order of their failures."""
+    """Return the calls to resume. Those of each actor are in the order of their failures."""
     allowed = [one for one in failures if may_resume(one.session)]
     unclosed = [one for one in allowed if not one.is_closed]
     calls = [*map(_name_of, fair_share(unclosed, most))]
@@ -97,7 +97,6 @@ class Batch(NamedTuple):
 
 
 def batch_of(request: Request) -> Batch:
-    """Parse a request to resume calls. Raises `BadRequest` or `UsageError`."""
     match json_body(request, BATCH_BYTES_MAX):
         case {"calls": list(calls), **more} if 0 < len(calls) <= BATCH_CALLS_MAX:
             included = Included(closed=more.get("include_closed") is True, refusals=True)

@@ -83,7 +83,6 @@ class ConsoleRoutes:
         self._changes = {"action": _Route(self._act), "resume": _Route(self._resume)}
 
     async def serve(self, call: AdmittedRequest) -> HttpResponse:
-        """Respond to a request, whose name is the rest of its path."""
         request = call.request
         access.check_same_origin(request.headers)
         route = (self._reads if request.method == "GET" else self._changes).get(request.name)

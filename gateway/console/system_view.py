@@ -10,6 +10,7 @@ import contextlib
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterator
+from functools import partial
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
@@ -18,8 +19,9 @@ from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
 from trilogue.client.client import parts_of
+from trilogue.client.named_readers import reader_statuses
 from trilogue.cluster.health.doctor import Finding, examine_set_up
-from trilogue.cluster.health.groups import Groups, all_problems
+from trilogue.cluster.health.groups import LOOK_S_MAX, Groups, all_problems
 from trilogue.cluster.health.problems import notes_in_words
 from trilogue.cluster.metrics.activity import total_activity
 from trilogue.cluster.running.locate import LocatedSystem
@@ -45,7 +47,7 @@ ERROR_CHARACTERS_MAX: Final = 1_000
 
 
 class _Snapshot[T]:
-    """The newest result of `read` (rules 1 and 2)."""
+    """The newest result of `read`."""
 
     def __init__(self, name: str, read: Callable[[], Awaitable[T]], fresh_s: float, tasks: Tasks) -> None:
         self._name = name
@@ -70,6 +72,11 @@ class _Snapshot[T]:
             raise Unavailable(f"{self._name} is not known: {self._error or 'it takes long to read'}")
         return self._value
 
+    async def if_known(self) -> T | None:
+        with contextlib.suppress(Unavailable):
+            return await self.get(2 * PATIENCE_S)
+        return None
+
     async def _refresh(self) -> None:
         began_s = self._clock()
         try:
@@ -93,6 +100,9 @@ class SystemView:
         self._status = _Snapshot("the system's status", self._read_status, FRESH_S, tasks)
         self._groups = _Snapshot("the workers' status", self._read_groups, FRESH_S, tasks)
         self._failed = _Snapshot("the number of failed calls", self._count_failed_calls, FAILED_FRESH_S, tasks)
+        self._readers = _Snapshot(
+            "the readers' lag", partial(reader_statuses, parts_of(client), LOOK_S_MAX), FAILED_FRESH_S, tasks
+        )
         self._findings = _Snapshot("the examination", self._examine, FINDINGS_FRESH_S, tasks)
         self._has_failures = False  # Whether the snapshot of the groups has their failed calls.
         self._previous: tuple[float, SystemStatus] | None = None
@@ -105,8 +115,10 @@ class SystemView:
 
     async def health(self, viewer: Viewer, classes: Collection[str]) -> dict[str, Any]:
         """Return the system's health, as far as the viewer may see it."""
-        status, groups = await asyncio.gather(self._status.get(None), self._groups_if_known())
-        known = Groups({one["group"]: one for one in groups or ()}, "that takes long" if groups is None else "")
+        status, groups, readers = await asyncio.gather(
+            self._status.get(None), self._groups.if_known(), self._readers.if_known()
+        )
+        known = Groups({one["group"]: one for one in groups or ()}, "that takes long" if groups is None else "", readers or ())
         held_up = [*viewer.held_up(one for group in known.known for one in _troubled(group))]
         held_up.sort(key=lambda one: (HELD_UP.index(one["status"]), -one["for_s"]))
         record = record_in(status)
@@ -118,6 +130,7 @@ class SystemView:
             **_parts(status),
             "activity": [one for one in self._samples if one["at_ms"] > self._status.at_ms - SAMPLES_AGE_MS_MAX],
             "groups": None if groups is None else [*map(viewer.app, groups)],
+            "readers": readers if viewer.reads_all_sessions else [],
             "attention": [_attention_row(one, classes) for one in held_up[:ATTENTION_MAX]],
             "lacks_failures": not self._has_failures or groups is None,
             "attention_more": len(held_up[ATTENTION_MAX:]) + sum(map(viewer.unlisted, known.known)),
@@ -157,11 +170,6 @@ class SystemView:
 
     async def _count_failed_calls(self) -> dict[str, FailedCounts | None]:
         return {name: await failure_counts(self._client, name) for name in await operator_commands.groups(self._client)}
-
-    async def _groups_if_known(self) -> list[GroupStatus] | None:
-        with contextlib.suppress(Unavailable):
-            return await self._groups.get(2 * PATIENCE_S)
-        return None
 
 
 def _parts(status: SystemStatus) -> dict[str, Any]:

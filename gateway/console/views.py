@@ -36,7 +36,6 @@ ITEMS_SHOWN_BYTES_MAX: Final = 512 << 10
 
 
 def classes_report(catalogue: Catalogue, rights: MemberRights) -> dict[str, Any]:
-    """List the classes of which the member may read some actor."""
     readable, classes = Automaton(rights.read), []
     for name in catalogue.names:
         if readable.may_continue(f"{name}/"):

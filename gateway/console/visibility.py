@@ -103,11 +103,9 @@ class Viewer:
         self.reads_everything = self.reads_all_sessions and COMMITS.startswith((*prefixes,))
 
     def has_internals(self, group: str, session: str) -> bool:
-        """Return whether the member may read an actor and its commits."""
         return access.may_read_commits(self._rights, group, session, self._partitions)
 
     def of_actor(self, group: str, session: str) -> ActorRights:
-        """Return the member's rights for an actor that it may read."""
         rights = self._rights
         return ActorRights(
             self.has_internals(group, session), access.is_operator(rights, session), access.may_resume(rights, session)
@@ -128,6 +126,7 @@ class Viewer:
             "workers": status["workers"],
             "behind": status["behind"] if self.reads_all_sessions else None,
             "warnings": status["warnings"] if self.reads_everything else [],
+            "is_frozen": "frozen_s" in status,
             "has_warnings": bool(status["warnings"]),
         }
 

@@ -27,8 +27,11 @@ export interface Client {
   /** Why the state is "offline", "busy" or "unauthorized". Otherwise it is null. */
   readonly problem: Problem | null
 
-  /** Returns the stored rooms, the most recently active first, without granted actors. */
-  rooms(): Promise<Room[]>
+  /**
+   * Returns the stored rooms, the most recently active first, without granted actors: all, or `limit` after the room `after`.
+   * With `hidden`, it returns only the hidden rooms, which are otherwise omitted.
+   */
+  rooms(range?: { after?: Room; limit?: number; hidden?: boolean }): Promise<Room[]>
   /** Returns one stored room, or null. */
   room(name: string): Promise<Room | null>
   /**
@@ -43,9 +46,10 @@ export interface Client {
   /**
    * Saves a JSON value in the outbox, and resolves to its id. It is then stored exactly once, after the earlier ones for its
    * room, or it is refused. With `create`, a missing session is created. If neither a "refused" listener nor `outbox()` has
-   * shown a refusal, the next `synced()` or `close()` rejects with it.
+   * shown a refusal, the next `synced()` or `close()` rejects with it. A `quiet` message, such as a reaction, is neither unread
+   * nor a room's `last`.
    */
-  send(room: string, value: unknown, options?: { create?: boolean }): Promise<string>
+  send(room: string, value: unknown, options?: { create?: boolean; quiet?: boolean }): Promise<string>
   /** Calls a durable actor through the outbox, at most once, and resolves to the result. Rejects if the call fails. */
   call(actorClass: string, id: string, method: string, args?: Record<string, unknown>): Promise<any>
   /** Like `call`, but resolves to a handle once the call is stored. A read-only method cannot be started. */
@@ -64,12 +68,16 @@ export interface Client {
   /** Raises the member's read position, by default to the room's end. It works offline. */
   read(room: string, seq?: number): Promise<void>
 
-  // These five need a connection. They make one attempt, and reject with a `TrilogueError`.
+  // These seven need a connection. They make one attempt, and reject with a `TrilogueError`.
 
   /** Creates a JSON session, unless it exists. It does not join it. */
   create(room: string): Promise<void>
   /** Undoes `join`. A granted room stays until its grant is revoked. What was read stays read. */
   leave(room: string): Promise<void>
+  /** Mutes or hides a room on all devices. A hidden room comes back with its next message, unless it is muted. */
+  setRoom(room: string, settings: { muted?: boolean; hidden?: boolean }): Promise<void>
+  /** Returns `limit` members (100, at most 1,000) with a name above `after`, by name. It needs the right to write. */
+  members(room: string, range?: { after?: string; limit?: number }): Promise<Member[]>
   edit(room: string, seq: number, value: unknown): Promise<void>
   erase(room: string, seq: number): Promise<void>
   /** Requests another route with the member's token, such as `request("GET", "v1/sessions")`, and resolves to its JSON. */
@@ -79,9 +87,12 @@ export interface Client {
   signal(room: string, value: unknown): Promise<void>
   /** Call it at each keystroke. Others see the member typing until 6 s after the last signal, a message, or `false`. */
   typing(room: string, isTyping?: boolean): void
-  /** Shows the member as present until `false` or `close()`, or for 30 s after the connection is lost. */
-  presence(room: string, isPresent?: boolean): void
-  /** Returns the other members who are typing or present, sorted by name. */
+  /**
+   * Watches which of the room's members are connected, until `false` or `close()`. That needs the right to write. A tab's watched
+   * rooms, at most 100, share one further connection, so watch only what is on the screen.
+   */
+  presence(room: string, isWatched?: boolean): void
+  /** Returns the other members who are typing, and in a watched room those who are connected, sorted by name. */
   activity(room: string): { typing: string[]; present: string[] }
 
   /** Adds a listener, and returns a function that removes it. Every tab gets the events, whichever has the stream. */
@@ -177,7 +188,21 @@ export interface Room {
   deleted: boolean
   /** True from `join` until the gateway has described the room. */
   joining: boolean
+  muted: boolean
+  hidden: boolean
+  /** The last message that is not quiet. */
   last: (Message & { shortened?: boolean }) | null
+}
+
+export interface Member extends Pick<Room, "position" | "unread" | "unreadCapped"> {
+  name: string
+  /** The level of its grant, or null if it has only joined. */
+  right: "read" | "write" | "moderate" | null
+  connected: boolean
+  /** When it was last connected, in Unix milliseconds. It is null if it is connected, or never was. */
+  lastSeen: number | null
+  /** Others see it only with the claim `grant`. */
+  muted?: boolean
 }
 
 export interface Message {

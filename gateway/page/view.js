@@ -92,7 +92,7 @@ export function suggest(sessions) {
 export function showActivity({ typing, present }) {
   const names = typing.length ? typing : present
   const who = names.length > NAMED_MAX_MEMBERS ? `${names.length} members` : new Intl.ListFormat("en").format(names)
-  say("activity", who && `${who} ${names.length > 1 ? "are" : "is"} ${typing.length ? "typing…" : "here"}`)
+  say("activity", who && `${who} ${names.length > 1 ? "are" : "is"} ${typing.length ? "typing…" : "online"}`)
 }
 
 // Messages

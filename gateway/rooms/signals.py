@@ -28,7 +28,7 @@ _ONE_LINE: Final = bytes.maketrans(b"\r\n", b"  ")
 
 
 class SignalRates:
-    """Applies rule 3. It remembers only the members that have sent a signal in the last few seconds. Pure."""
+    """Limits each member's signals. It remembers only the members that have sent a signal in the last few seconds. Pure."""
 
     def __init__(self) -> None:
         self._recovered_s = OrderedDict[str, float]()  # when each member may send a whole burst again, by its last signal
@@ -55,7 +55,6 @@ class SignalRoute:
         self._rates = SignalRates()
 
     async def post(self, call: AdmittedRequest) -> HttpResponse:
-        """Serve the route. Raises `BadRequest` or `InvalidSession`."""
         session, member, body = call.request.name, call.rights.name, call.request.body
         await call.access.check(Mutation(session, APPEND))
         if session.startswith(HIDDEN):

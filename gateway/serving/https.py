@@ -32,7 +32,6 @@ class Certificate:
         self.context = _load(*self._files)
 
     def refresh(self) -> None:
-        """Load the files again if they have changed (rule 1)."""
         if (marks := [file_mark(str(file)) for file in self._files]) != self._marks:
             self._marks = marks
             try:
@@ -87,7 +86,7 @@ class Handshaking(Protocol):
 
 
 class TlsLayer(SSLProtocol):
-    """asyncio's TLS protocol between a socket and an HTTP connection (rule 2)."""
+    """asyncio's TLS protocol between a socket and an HTTP connection."""
 
     max_size = READ_BYTES
 

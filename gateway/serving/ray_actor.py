@@ -26,7 +26,6 @@ class Gateway:
         spawn(_serve_when_free(data, GatewayOptions(host, port, keys, origins, *policy), self._url.set_result), "gateway")
 
     async def ready(self) -> str:
-        """Return the gateway's URL once it is serving."""
         return await shielded(self._url)
 
 

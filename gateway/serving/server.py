@@ -119,7 +119,7 @@ class HttpConnectionTracker:
         self.limits, self.connections_max = limits, connections_max
         self.idle: dict[HttpConnection, None] = {}  # connections without a request in progress, oldest first
         self.deadline_s: dict[HttpConnection, float] = {}  # deadlines of incomplete requests
-        self.lingering: dict[HttpConnection, float] = {}  # the deadlines of rule 7, oldest first
+        self.lingering: dict[HttpConnection, float] = {}  # when each must close, oldest first
 
     def limit_lingering(self, most: int) -> None:
         """Close the oldest lingering connections, until at most `most` remain."""
@@ -184,7 +184,7 @@ class HttpConnection(HttpToolsProtocol):
             self.transport.close()
 
     def _linger(self) -> None:
-        """Stop sending, and apply rule 7."""
+        """Stop sending, but keep reading for a while, so that the client gets the response."""
         if self.transport.is_closing() or self in self._tracker.lingering:
             return
         self.forget()
@@ -212,7 +212,6 @@ class HttpConnection(HttpToolsProtocol):
             super().shutdown()
 
     def close(self) -> None:
-        """Close the connection at once."""
         self.forget()
         if not self.transport.is_closing():
             self.transport.close()
@@ -221,7 +220,6 @@ class HttpConnection(HttpToolsProtocol):
             self._below_tls.close()
 
     def forget(self) -> None:
-        """Stop counting this connection."""
         self.connections.discard(self)
         self._tracker.idle.pop(self, None)
         self._tracker.deadline_s.pop(self, None)
@@ -231,7 +229,7 @@ class HttpConnection(HttpToolsProtocol):
         self._tracker.deadline_s.setdefault(self, self.loop.time() + self._tracker.limits.http_head_ms / 1000)
 
     def accepted(self, socket_transport: asyncio.Transport) -> None:
-        """Count a connection whose TLS handshake begins (rule 6). Until that ends, a refusal is sent as plain text."""
+        """Count a connection whose TLS handshake begins. Until that ends, a refusal is sent as plain text."""
         self.transport = self._below_tls = socket_transport
         self.connections.add(self)
         self._count()

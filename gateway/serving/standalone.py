@@ -28,7 +28,6 @@ class GatewayOptions(NamedTuple):
 async def serve(
     known: LocatedSystem, options: GatewayOptions, on_ready: Callable[[str], object], before_write: Check | None = None
 ) -> None:
-    """Run the gateway until cancelled."""
     await check_system_responds(known)
     settle_process()
     gateway = Gateway(

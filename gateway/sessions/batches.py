@@ -91,7 +91,6 @@ def _from_base64(element: Any, number: int) -> bytes:
 
 
 def stored(mutation: Mutation, result: MutationResult) -> HttpResponse:
-    """Return the HTTP response to a batch."""
     if result.outcome == MutationOutcome.OTHER_BODY:
         return problem(409, "this Idempotency-Key was used for another batch: use a new key", kind=ProblemType.KEY_REUSED)
     if result.outcome > MutationOutcome.DUPLICATE:

@@ -1,19 +1,22 @@
-"""Listing sessions (`GET /v1/sessions`) and reading from a point in time (the parameter `since`) over HTTP. No I/O."""
+"""`GET /v1/sessions`: the sessions that the token's patterns allow, merged with the granted ones."""
 
+import glob
 import re
-from datetime import datetime, timedelta
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.messages import SessionInfo
 from trilogue.actors.protocol.name_filter import NameFilter
-from trilogue.actors.protocol.rights import Rights
-from trilogue.cluster.config.quantities import parse_time
+from trilogue.actors.protocol.rights import CALL, Rights
+from trilogue.client.connection.links import Links
+from trilogue.client.reading.listing import list_sessions
+from trilogue.gateway.auth.access import Access
 from trilogue.gateway.responses import BadRequest, HttpResponse, Request, json_response, query_of
 
 PAGE_SESSIONS, PAGE_SESSIONS_MAX = 100, 1_000
 _LIMIT: Final = re.compile(r"[1-9][0-9]{0,15}")
-_UNESCAPED_PLUS: Final = re.compile(r"(:\d\d(?:\.\d+)?) (\d\d(?::?\d\d)?)$")
 _PARAMETERS: Final = ("pattern", "prefix", "after", "limit")
+GRANTS_PER_SEARCH: Final = 200
 
 
 class ListingQuery(NamedTuple):
@@ -45,12 +48,23 @@ def listed(query: ListingQuery, page: list[SessionInfo]) -> HttpResponse:
     return json_response({"sessions": rows, "next": page[-1].session if len(page) == query.limit else None})
 
 
-def since_of(text: str) -> datetime | timedelta:
-    """Parse the parameter `since`. The plus sign of a time zone may have become a space in the URL. Raises `BadRequest`."""
-    try:
-        since = parse_time(_UNESCAPED_PLUS.sub(r"\1+\2", text))
-    except ValueError as error:
-        raise BadRequest(400, f"since must be an age such as 10m, or a time such as 2030-01-31T09:30Z: {error}") from None
-    if isinstance(since, datetime) and since.tzinfo is None:
-        raise BadRequest(400, "since needs a time of day with a time zone, as in 2030-01-31T09:30Z")
-    return since
+async def find_page(links: Links, query: ListingQuery, access: Access, charge: Callable[[], None]) -> list[SessionInfo]:
+    """Return the page of the sessions that the member's patterns or grants allow. `charge` is called for each long search."""
+    wanted, after, limit = query
+    await access.refresh()
+    page = await list_sessions(links, wanted, after, limit, charge)
+    granted = sorted(name for name in access.granted if name > after and name.startswith(wanted.prefix))
+    for at in range(0, len(granted), GRANTS_PER_SEARCH):
+        if len(page) == limit and page[-1].session < granted[at]:
+            break
+        literals = tuple(map(glob.escape, granted[at : at + GRANTS_PER_SEARCH]))
+        found = await list_sessions(links, wanted._replace(readable=literals), after, limit, charge)
+        known = {one.session: one for one in (*page, *found) if access.may(CALL, one.session)}
+        page = sorted(known.values())[:limit]
+    return [_visible_part(one, access.hidden_upto(one.session)) for one in page]
+
+
+def _visible_part(info: SessionInfo, hidden_upto: int) -> SessionInfo:
+    session, first_seq, last_seq, at_us = info
+    first_seq = max(first_seq, min(hidden_upto, last_seq) + 1)
+    return SessionInfo(session, first_seq, last_seq, at_us if first_seq <= last_seq else None)

@@ -1,18 +1,21 @@
-"""Serves live readers (long polls and event streams). All readers of a session share one subscription. Rules:
+"""Serves live readers (long polls and event streams). All readers of a session share one subscription.
 
-1. A reader holds only its offset. It fetches the next page when its socket has room, from the cache of recent messages or else
-   from a store. A slow reader therefore builds no queue and delays no other reader.
-2. After an edit in the session, the messages cached before the edit are no longer served, because they may be outdated.
-3. Each reader is woken every `sse_comment_ms` to send a keep-alive. Readers are woken in batches, spread over that interval.
-4. A subscription outlives its last reader for a while, because long polls reconnect at once.
+A reader holds only its offset. It fetches the next page when its socket has room, from the cache of recent messages or else
+from a store. A slow reader therefore builds no queue and delays no other reader. Waking a task costs more than a small write,
+so the event for the readers that are up to date is encoded once, and is written for them if their sockets have room.
+
+After an edit in the session, the messages cached before it are no longer served, because they may be outdated. A subscription
+outlives its last reader for a while, because long polls reconnect at once. Each reader is woken every `sse_comment_ms` to send
+a keep-alive, in batches that are spread over that interval.
 """
 
 import asyncio
 import contextlib
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import cycle
+from typing import Final
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.fan_out import cost_of_messages
@@ -23,16 +26,21 @@ from trilogue.actors.protocol.sequencing.mutations import MutationResult
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
 from trilogue.client.direct.mutation_requests import MutationSender
-from trilogue.gateway.sessions.streams import StreamPage, data_event
+from trilogue.gateway.auth.access import is_call
+from trilogue.gateway.heavy_work import INLINE_S_MAX
+from trilogue.gateway.sessions.streams import StreamPage, StreamReadQuery, control_event, data_event, encoding_s, with_restore
+
+NEWS_BYTES_MAX: Final = 16 * 1024
 
 
 class LiveReader:
     """An HTTP request that waits for new messages (a long poll or an event stream), until `is_over` is set."""
 
-    __slots__ = ("_woken", "is_over")
+    __slots__ = ("_woken", "is_over", "write_news")
 
     def __init__(self) -> None:
         self.is_over = False
+        self.write_news: Callable[[], bool] | None = None  # Set while the reader is idle. False means that it must be woken.
         self._woken: asyncio.Future[None] | None = None
 
     def wait(self) -> asyncio.Future[None]:
@@ -41,7 +49,6 @@ class LiveReader:
         return self._woken
 
     async def pause(self, seconds: float) -> None:
-        """Sleep for `seconds`, or until the reader ends."""
         if seconds:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
@@ -68,6 +75,7 @@ class FollowedSession:
         self._bytes = 0
         self._edited_upto = state.head
         self._events: dict[str, tuple[tuple[int, ...], bytes]] = {}  # view -> (cache key, last encoded event)
+        self._news: dict[tuple[object, ...], tuple[StreamPage, bytes] | None] = {}  # The results of `news`, in one delivery.
 
     def merge(self, state: MutationResult) -> None:
         """Update the cached session state with a higher head or revision from `state`, which may itself be outdated."""
@@ -80,7 +88,6 @@ class FollowedSession:
             self._set_state(known._replace(head=head))
 
     def add(self, messages: list[Message]) -> None:
-        """Cache newly received consecutive messages."""
         if self._bytes > self._bytes_max or (self._newest and self._newest[-1].seq + 1 != messages[0].seq):
             self.clear_cache()
         self._newest += [one for one in messages if one.seq > self._edited_upto]
@@ -109,14 +116,29 @@ class FollowedSession:
         return event
 
     def cached_event(self, page: StreamPage, view: str) -> bytes | None:
-        """Return the page's `event`, if it is still known."""
         key, event = self._events.get(view, (None, b""))
         return event if key == _key_of(page) else None
+
+    def news(self, page: StreamPage, query: StreamReadQuery, cursor: int) -> tuple[StreamPage, bytes] | None:
+        """Return the position and the events that follow `page`, or None unless they are a few cached, ordinary messages."""
+        state, view = self.state, query.view
+        if (key := (page.upto, page.state.properties, view, query.limit, cursor)) not in self._news:
+            self._news[key] = None
+            messages = self.after(page.upto, query.limit)
+            is_whole = state.properties == page.state.properties and page.upto + len(messages) == state.head > page.upto
+            is_cheap = encoding_s(state, (one.body for one in messages), view, is_event=True) <= INLINE_S_MAX
+            if is_whole and is_cheap and cost_of_messages(messages) <= NEWS_BYTES_MAX and not any(map(is_call, messages)):
+                page = StreamPage(state, state.head, messages)
+                events = with_restore(self.event(page, view), query.restore) + control_event(page, cursor, query.restore, view)
+                self._news[key] = StreamPage(state, state.head), events
+        return self._news[key]
 
     def _set_state(self, state: MutationResult) -> None:
         self.state = state
         for reader in self.readers:
-            reader.wake()
+            if reader.is_over or reader.write_news is None or not reader.write_news():
+                reader.wake()
+        self._news.clear()
 
 
 def _key_of(page: StreamPage) -> tuple[int, int, int]:
@@ -137,12 +159,10 @@ class Live:
 
     @property
     def reader_count(self) -> int:
-        """The number of live readers."""
         return sum(map(len, self._batches))
 
     @property
     def session_count(self) -> int:
-        """The number of followed sessions."""
         return len(self._sessions)
 
     @contextlib.contextmanager
@@ -177,7 +197,7 @@ class Live:
                 reader.end()
 
     async def wake_and_expire(self) -> None:
-        """Wake each reader so that it can send a keep-alive (rule 3), then drop unused subscriptions and cached messages."""
+        """Wake each reader so that it can send a keep-alive, then drop unused subscriptions and cached messages."""
         for batch in self._batches:
             await asyncio.sleep(self._limits.sse_comment_ms / 1000 / len(self._batches))
             for reader in batch:

@@ -4,7 +4,7 @@
    A restored system adds its `restore_number`, except for clients that count in seqs themselves (`counts_seqs`).
 2. A posted JSON array is stored without its outer brackets. A read joins the bodies with commas into one array.
 3. Python clients may write any bytes to any session. In a JSON response, a text (``provenance``) is returned as a string.
-4. A request that reuses a Producer-Seq with a different body is refused (G5). Durable Streams itself specifies that such a
+4. A request that reuses a Producer-Seq with a different body is refused. Durable Streams itself specifies that such a
    request is silently dropped.
 5. Messages can be erased, so caches must always revalidate. The ETag includes the session's revision.
 6. The official producer clients retry at once after a 403, and after a 409 that looks like a gap in Producer-Seq. To avoid
@@ -56,24 +56,26 @@ from trilogue.actors.protocol.sequencing.mutations import (
     split_number,
     types_match,
 )
+from trilogue.cluster.config.quantities import parse_time
 from trilogue.gateway.responses import (
     JSON,
     NO_STORE,
+    NUMBER,
     BadRequest,
     Header,
     HttpResponse,
     ProblemType,
     Request,
+    flag_of,
     idempotency_key_of,
     json_of,
     parsing_s,
     problem,
     query_of,
     value_of,
+    whole_number,
 )
-from trilogue.gateway.sessions.listing import since_of
 from trilogue.gateway.sessions.message_json import needs_text
-from trilogue.gateway.sessions.rewrites import REWRITTEN
 
 BYTES: Final = "application/octet-stream"
 FIRST, NOW = -1, -2
@@ -106,7 +108,8 @@ FORGETS: Final = "\N{WASTEBASKET}"
 """Takes the place of the producer of a DELETE that forgets its session."""
 # These headers stop a browser from running a session's content as a page of this origin.
 _NO_PAGE: Final = (b"content-security-policy", b"sandbox"), (b"cross-origin-resource-policy", b"same-origin")
-_NUMBER: Final = re.compile(rb"0|[1-9][0-9]{0,15}")
+_UNESCAPED_PLUS: Final = re.compile(r"(:\d\d(?:\.\d+)?) (\d\d(?::?\d\d)?)$")
+REWRITTEN: Final = "trilogue-rewritten"
 _OFFSET: Final = re.compile(r"([0-9]{16})(?:-r([0-9]{1,6}))?")
 _RESTORED: Final = "the system was restored from a backup since this offset was read: begin again with offset=-1"
 _TYPE: Final = re.compile(rb"[a-z0-9!#$&^_.+-]{1,31}/[a-z0-9!#$&^_.+-]{1,95}")
@@ -125,21 +128,14 @@ def check_not_reserved(session: str) -> None:
 
 
 def for_producer(response: HttpResponse) -> HttpResponse:
-    """Turn a permission error (403) into a 400 for a request with a Producer-Id (rule 6)."""
+    """Turn a permission error (403) into a 400 for a request with a Producer-Id."""
     if response.status != 403 or b"producer-epoch" in dict(response.headers):
         return response
     return problem(400, f"forbidden: {value_of(response.body)['detail']}", kind=ProblemType.FORBIDDEN)
 
 
 def offset_of(seq: int) -> bytes:
-    """Return the offset that resumes reading after `seq`."""
     return b"%016d" % seq
-
-
-def _number(name: str, text: bytes, most: int, least: int = 0) -> int:
-    if not _NUMBER.fullmatch(text) or not least <= int(text) <= most:
-        raise BadRequest(400, f"{name} must be a whole number from {least} to {most}")
-    return int(text)
 
 
 # ---------------------------------------------------------------------- writing
@@ -198,7 +194,9 @@ def edit_of(request: Request) -> Mutation:
         raise BadRequest(400, "form must be value, or left out")
     session, _, seq = request.name.rpartition("/")
     kind, body = _message(request) if request.method == "PUT" else ("", None)
-    edit = Mutation(session, REPLACE, body=body, content_type=kind, seq=_number("the seq", seq.lstrip("0").encode(), 2**53))
+    edit = Mutation(
+        session, REPLACE, body=body, content_type=kind, seq=whole_number("the seq", seq.lstrip("0").encode(), 2**53)
+    )
     if body is None:
         return edit
     return edit._replace(form=BodyForm.VALUE if form else BodyForm.POSTED)
@@ -214,7 +212,7 @@ def _message(request: Request) -> tuple[str, bytes]:
 
 
 def content_type_of(header: bytes) -> str:
-    """Return the content type to store for a Content-Type header (rule 7). Raises `BadRequest`."""
+    """Return the content type to store for a Content-Type header. Raises `BadRequest`."""
     header = header.lower()
     kind = header.partition(b";")[0].strip()
     if not _TYPE.fullmatch(kind):
@@ -265,7 +263,7 @@ def _producer(headers: dict[bytes, bytes]) -> tuple[str, int]:
         return "", 0
     if not name or epoch is None or seq is None:
         raise BadRequest(400, "give all of Producer-Id, Producer-Epoch and Producer-Seq, or none")
-    n = number_of(_number("Producer-Epoch", epoch, EPOCH_MAX), _number("Producer-Seq", seq, EPOCH_NUMBERS - 1))
+    n = number_of(whole_number("Producer-Epoch", epoch, EPOCH_MAX), whole_number("Producer-Seq", seq, EPOCH_NUMBERS - 1))
     return name.decode("latin-1"), n
 
 
@@ -388,23 +386,24 @@ def read_query_of(request: Request, limits: Limits) -> StreamReadQuery:
     if len(offsets) > 1 or (live and not offsets and "since" not in params):
         raise BadRequest(400, "give one offset: -1 for all messages, now for new ones")
     offset = params.get("offset", "-1")
-    cursor_number = int(cursor) if _NUMBER.fullmatch(cursor) else 0
+    cursor_number = int(cursor) if NUMBER.fullmatch(cursor) else 0
     resumed_restore = cursor_number // CURSORS_PER_RESTORE if cursor_number else None
     if live == "sse" and b"last-event-id" in request.headers:
         event_offset, _, number = request.headers[b"last-event-id"].partition(b"-r")
-        offset, resumed_restore = event_offset.decode("latin-1"), _number("Last-Event-ID", number or b"0", RESTORE_NUMBERS)
+        offset, resumed_restore = (
+            event_offset.decode("latin-1"),
+            whole_number("Last-Event-ID", number or b"0", RESTORE_NUMBERS),
+        )
     found = _OFFSET.fullmatch(offset)
     after = int(found[1]) if found else {"-1": FIRST, "now": NOW}.get(offset)
     if found and (found[2] or (resumed_restore is None and not view)):
         resumed_restore = int(found[2] or 0)
     if after is None:
         raise BadRequest(400, "an offset must be -1, now, or the Stream-Next-Offset of an earlier response")
-    limit, revision = (_number(name, params.get(name, "0").encode(), 2**53) for name in ("limit", "revision"))
+    limit, revision = (whole_number(name, params.get(name, "0").encode(), 2**53) for name in ("limit", "revision"))
     before = 0
     if params.keys() & {"before", "last"}:
         before, limit = _backwards(params)
-    if params.get("joined", "true") not in ("true", "false"):
-        raise BadRequest(400, "joined must be true or false")
     limit = min(limit or limits.page_messages_max, limits.page_messages_max)
     since = since_of(params["since"]) if "since" in params else None
     if since is not None and after == NOW:
@@ -420,9 +419,20 @@ def read_query_of(request: Request, limits: Limits) -> StreamReadQuery:
         revision,
         since,
         resumed_restore,
-        is_since_joining=params.get("joined") == "true",
+        is_since_joining=flag_of(params, "joined"),
         before=before,
     )
+
+
+def since_of(text: str) -> datetime | timedelta:
+    """Parse the parameter `since`. The plus sign of a time zone may have become a space in the URL. Raises `BadRequest`."""
+    try:
+        since = parse_time(_UNESCAPED_PLUS.sub(r"\1+\2", text))
+    except ValueError as error:
+        raise BadRequest(400, f"since must be an age such as 10m, or a time such as 2030-01-31T09:30Z: {error}") from None
+    if isinstance(since, datetime) and since.tzinfo is None:
+        raise BadRequest(400, "since needs a time of day with a time zone, as in 2030-01-31T09:30Z")
+    return since
 
 
 def _has_only_ignored(names: set[str]) -> bool:
@@ -438,7 +448,7 @@ def _backwards(params: dict[str, str]) -> tuple[int, int]:
     """Parse a backward read into `before` and the number of messages, which is 0 for a whole page."""
     if params.keys() & {"offset", "since", "live", "limit"} or params.get("view") == "edits":
         raise BadRequest(400, "a read backwards takes only before=SEQ, last=COUNT and view=messages")
-    numbers = {name: _number(name, params[name].encode(), 2**53, least=1) for name in ("before", "last") if name in params}
+    numbers = {name: whole_number(name, params[name].encode(), 2**53, least=1) for name in ("before", "last") if name in params}
     return numbers.get("before", 2**53), numbers.get("last", 0)
 
 
@@ -469,7 +479,6 @@ def check_condition(request: Request, restore: int) -> None:
 
 
 def in_restored(response: HttpResponse, restore: int) -> HttpResponse:
-    """Add the `restore_number` to the offsets in a response."""
     names, suffix = (b"stream-next-offset", b"stream-first-offset"), suffix_of(restore)
     return response._replace(headers=[(name, text + suffix if name in names else text) for name, text in response.headers])
 
@@ -555,7 +564,6 @@ def _message_json(kind: str, message: Message) -> bytes:
 
 
 def body_of(page: StreamPage, view: str) -> bytes:
-    """Encode the page's messages as a response body."""
     kind, messages = page.state.properties.content_type, page.messages
     if view:
         return b"[%b]" % b",".join([_message_json(kind, one) for one in messages])
@@ -590,7 +598,6 @@ def _offset_headers(page: StreamPage) -> list[Header]:
 
 
 def described(state: MutationResult) -> HttpResponse:
-    """Return the response to a HEAD request."""
     offsets = _offset_headers(StreamPage(state, state.head))
     return HttpResponse(200, [(b"content-type", _kind(state, "").encode()), NO_STORE, *offsets])
 
@@ -631,7 +638,6 @@ def edits_read(state: MutationResult, edits: list[Edit], upto: int | None) -> Ht
 
 
 def events_headers(state: MutationResult, view: str) -> list[Header]:
-    """Return the response headers for a stream of server-sent events."""
     return [*EVENTS_HEADERS] if _is_text(_kind(state, view)) else [*EVENTS_HEADERS, (b"stream-sse-data-encoding", b"base64")]
 
 
@@ -647,7 +653,6 @@ def data_event(page: StreamPage, view: str) -> bytes:
 
 
 def with_restore(event: bytes, restore: int) -> bytes:
-    """Add the `restore_number` to the id of a `data_event`."""
     return b"%b%b\n\n" % (event.removesuffix(b"\n\n"), suffix_of(restore)) if restore and event else event
 
 
@@ -657,7 +662,6 @@ def suffix_of(restore: int) -> bytes:
 
 
 def control_event(page: StreamPage, cursor: int, restore: int, view: str) -> bytes:
-    """Encode the SSE control event that reports the reader's next offset."""
     more = b'"streamClosed":true' if page.is_end else b'"streamCursor":"%d"' % cursor
     if page.upto >= page.state.head:
         more += b',"upToDate":true'

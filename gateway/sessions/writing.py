@@ -2,7 +2,7 @@
 
 1. Rights are confirmed first, and then the program's check runs (``checks``), if there is one.
 2. A check may answer differently for a retry. So before its refusal or failure is reported, the system is asked whether the
-   request is stored already. If so, the member gets the original's ack (``rewrites``).
+   request is stored already. If so, the member gets the original's ack.
 """
 
 import asyncio
@@ -18,6 +18,7 @@ from trilogue.actors.protocol.sequencing.mutations import (
     APPEND,
     CREATE,
     DELETE,
+    REPLACE,
     Mutation,
     MutationOutcome,
     MutationResult,
@@ -29,7 +30,7 @@ from trilogue.client.outbox.bulk_input import check_size
 from trilogue.client.parts import ClientParts
 from trilogue.gateway.auth.authentication import AdmittedRequest
 from trilogue.gateway.responses import JSON, BadRequest, HttpResponse, problem
-from trilogue.gateway.sessions import batches, rewrites, streams
+from trilogue.gateway.sessions import batches, checks, streams
 from trilogue.gateway.sessions.checks import Checker
 
 
@@ -52,11 +53,9 @@ class Writer:
         self._gaps: set[int] = set()  # hashes of recent requests that were refused for skipping a Producer-Seq
 
     def forget_gaps(self) -> None:
-        """Call this regularly."""
         self._gaps.clear()
 
     async def write(self, call: AdmittedRequest, sent: Mutation, producer: str, restore: int) -> HttpResponse:
-        """Apply the mutation, and return the response. Raises `BadRequest` or `TrilogueError`."""
         member = call.rights.name
         await call.access.check(sent._replace(closes=False))
         if sent.if_head != ANY:
@@ -108,18 +107,29 @@ class Writer:
             result = await self._compared(sent, result, member, producer)
         response = _response(mutation, result, producer)
         if is_rewritten and result.outcome == MutationOutcome.DONE:
-            return response._replace(headers=[*response.headers, (rewrites.REWRITTEN.encode(), b"true")])
+            return response._replace(headers=[*response.headers, (streams.REWRITTEN.encode(), b"true")])
         return response
 
     async def _checked(self, sent: Mutation, member: str, producer: str, session_type: str) -> Mutation:
         """Return `sent` itself unless the check rewrites it."""
-        if self._checker is None or (sent.body is None and not sent.batch):
+        if self._checker is None or (sent.body is None and not sent.batch and sent.action != REPLACE):
             return sent
-        mutation = await self._checker.checked(sent, member, session_type)
+        original = None
+        if sent.action == REPLACE:
+            original = next(iter(await self._parts.history.left(sent.session, sent.seq - 1, sent.seq)), None)
+            if original is None and (
+                sent.body is not None or sent.seq > (await self._parts.history.extent(sent.session)).last_seq
+            ):
+                raise BadRequest(404, "there is no such message, or not any more")
+            if original is None or original.edit == "erased" or not (sent.of_anyone or original.sender == member):
+                return sent  # The system refuses it, or it erases what no reader gets.
+            if sent.body is None:
+                session_type = (await self._parts.mutations.look(sent.session)).properties.content_type
+        mutation = await self._checker.checked(sent, member, session_type, original)
         if (mutation.body, mutation.bodies) == (sent.body, sent.bodies):
             return sent
         if producer:
-            mutation = rewrites.marked(mutation, rewrites.mark_of(sent, member, producer, self._system_token()))
+            mutation = checks.marked(mutation, checks.mark_of(sent, member, producer, self._system_token()))
         try:
             check_size(mutation.size_bytes, self._limits)
         except MessageTooLarge as error:
@@ -147,7 +157,7 @@ class Writer:
         stored = await self._parts.history.left(sent.session, other.seq - 1, other.seq - 1 + count)
         if not stored and self._checker is None:  # They were trimmed, and no check here could have rewritten them.
             return other
-        is_same = rewrites.are_rewritten_from(stored, rewrites.mark_of(sent, member, producer, self._system_token()))
+        is_same = checks.are_rewritten_from(stored, checks.mark_of(sent, member, producer, self._system_token()))
         return other._replace(outcome=MutationOutcome.DUPLICATE) if is_same else other
 
     async def _submit(self, mutation: Mutation, sender: str, producer: str) -> MutationResult:

@@ -29,7 +29,6 @@ _ONE_LINE: Final = bytes.maketrans(b"\r\n", b"  ")  # Valid JSON has line breaks
 
 
 def event(name: bytes, value: Any) -> bytes:
-    """Encode an event whose data is `value`."""
     return b"event: %b\ndata:%b\n\n" % (name, json_of(value))
 
 
@@ -56,7 +55,6 @@ def messages_prefix(session: str, messages: bytes) -> bytes:
 
 
 def read_prefix(session: str, position: int) -> bytes:
-    """Encode the prefix of a `read` event."""
     return b'event: read\ndata:{"session":%b,"position":%d,"unread":' % (json_of(session), position)
 
 
@@ -71,18 +69,15 @@ def edits_event(session: str, since: int, properties: Properties, edits: list[Ed
 
 
 def signal_event(signal: wire.Signalled) -> bytes:
-    """Encode a `signal` event."""
     fields = json_of(signal.session), json_of(signal.sender), signal.value
     return b'event: signal\ndata:{"session":%b,"sender":%b,"value":%b}\n\n' % fields
 
 
 def problem_event(refusal: HttpResponse) -> bytes:
-    """Encode the error that ends a stream."""
     return b"event: problem\ndata:%b\n\n" % refusal.body.strip()
 
 
 def rooms_event(rows: list[bytes]) -> bytes:
-    """Encode a `rooms` event."""
     return b"event: rooms\ndata:[%b]\n\n" % b",".join(rows)
 
 

@@ -23,6 +23,7 @@ from trilogue.gateway.responses import RETRY_SOON, BadRequest, query_of
 from trilogue.gateway.sessions.live import LiveReader
 from trilogue.gateway.sync import events, summary
 from trilogue.gateway.sync.output import Flusher
+from trilogue.gateway.sync.presence import GatewayPresence
 from trilogue.gateway.sync.rooms import Rooms
 from trilogue.gateway.sync.stream import OpeningQueue, StreamStart, SyncStream
 
@@ -52,6 +53,7 @@ class SyncHub:
         self._clock = asyncio.get_running_loop().time
         self._rooms = Rooms(parts_of(client), open_client, self._tasks, self._clock)
         self._flusher = Flusher()
+        self.presence = GatewayPresence(self._links, self._tasks, self._flusher)
         self._turns = OpeningQueue()
         self._streams: set[SyncStream] = set()
         self._is_ticking = False
@@ -59,7 +61,6 @@ class SyncHub:
 
     @property
     def room_count(self) -> int:
-        """The number of followed rooms."""
         return len(self._rooms)
 
     async def prepare(self, call: AdmittedRequest) -> None:
@@ -77,19 +78,29 @@ class SyncHub:
         """Send events until `reader` ends. Return the error that has ended it, if any."""
         if self._is_closed:
             return None
-        if not self._is_ticking:
-            self._is_ticking = True
-            self._tasks.spawn(self._tick(), "the maintenance of sync streams")
-            self._tasks.spawn(self._watch_classes(), "the actor classes of sync streams")
+        self._begin_ticking()
         cursor = dict(query_of(call.request)).get("cursor")
         buckets = summary.buckets_of(call.request.headers, self._system)
         stream = SyncStream(call, reader, self._rooms, self._flusher, self._turns, StreamStart(cursor, buckets))
         self._streams.add(stream)
         try:
-            await stream.run(events.event(b"hello", {"member": call.rights.name, "system": self._system}))
+            with self.presence.connected(call.rights.name):
+                await stream.run(events.event(b"hello", {"member": call.rights.name, "system": self._system}))
         finally:
             self._streams.discard(stream)
         return stream.error
+
+    async def prepare_presence(self, call: AdmittedRequest) -> None:
+        await self.presence.prepare(call)
+        if self._is_offline:
+            raise BadRequest(503, _OFFLINE, RETRY_SOON)
+        self._begin_ticking()
+
+    def _begin_ticking(self) -> None:
+        if not self._is_ticking:
+            self._is_ticking = True
+            self._tasks.spawn(self._tick(), "the maintenance of sync streams")
+            self._tasks.spawn(self._watch_classes(), "the actor classes of sync streams")
 
     async def close(self) -> None:
         """End all background work. The caller ends the streams' readers."""
@@ -128,6 +139,7 @@ class SyncHub:
                 if offline_ticks > OFFLINE_TICKS_MAX:
                     stream.fail(BadRequest(503, _OFFLINE))
                 stream.output.keep_alive(now_s)
+            self.presence.tick(now_s)
             self._rooms.drop_unused()
             if tick % CHECK_ROUND_TICKS_MIN == 0:
                 self._rooms.begin_checks()

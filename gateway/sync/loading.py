@@ -18,10 +18,9 @@ from typing import Final
 
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
 from trilogue.actors.protocol.format.records import Properties
-from trilogue.actors.protocol.messages import Message
 from trilogue.actors.runtime.clocks import EPOCH
 from trilogue.actors.runtime.tasks import Tasks
-from trilogue.client.direct.unread_counts import BATCH_ROOMS_MAX, may_hold_receipts, page_of, read_senders
+from trilogue.client.direct.unread_counts import BATCH_ROOMS_MAX, may_hold_receipts, preview_of, read_senders
 from trilogue.client.parts import ClientParts
 from trilogue.gateway.sync.room import Room
 
@@ -42,7 +41,6 @@ class RoomLoader:
         self._unchecked: set[Room] = set()
 
     def schedule(self, room: Room, is_urgent: bool) -> None:
-        """Have the room's needs served."""
         if room in self._passing:
             self._passing[room] |= is_urgent
         elif room.is_subscribed:
@@ -53,14 +51,13 @@ class RoomLoader:
             self._queues[key][room] = None
 
     def check(self, room: Room) -> None:
-        """Look for a trim (rule 3), and free the room's older senders."""
+        """Look for a trim, and free the room's older senders."""
         if room not in self._passing:
             room.forget_senders()
         self._unchecked.add(room)
         self.schedule(room, False)
 
     def forget(self, room: Room) -> None:
-        """Stop serving a room."""
         room.is_subscribed = False
         self._unchecked.discard(room)
 
@@ -137,12 +134,11 @@ class RoomLoader:
         self._end_pass(room)
 
     async def _look(self, room: Room) -> None:
-        """Bring the room's properties up to date."""
         state = await self._parts.mutations.look(room.name)
         if room.is_loaded and await self._continue(room, state.properties):
             return
         head = max(state.head, room.head, (room.heard or 0) if room.changed_at is None else room.changed_at)
-        room.reset(state.properties, head, await self._message(room, head))
+        room.reset(state.properties, head, await preview_of(self._parts.history, room, head))
 
     async def _continue(self, room: Room, properties: Properties) -> bool:
         """Send the held messages and the new edits. Return False if the room must be reset instead."""
@@ -158,12 +154,9 @@ class RoomLoader:
         if may_hold_receipts(room.name) and any(one.body is not None for one in edits):
             return False  # A new body may change whether its message counts.
         last = None
-        if any(one.seq == room.head for one in edits) and (last := await self._message(room, room.head)) is None:
+        if any(one.seq >= room.last_seq for one in edits) and not (
+            last := await preview_of(self._parts.history, room, room.head)
+        ):
             return False
         room.edited(properties, edits, last)
         return True
-
-    async def _message(self, room: Room, seq: int) -> Message | None:
-        """Return a message, or None if it is not available."""
-        messages = await page_of(self._parts.history, room, seq - 1, 1) if seq >= room.first_seq else []
-        return messages[0] if messages else None

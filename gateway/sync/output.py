@@ -23,7 +23,7 @@ UNPAID_BYTES_MAX: Final = 16 * 1024
 
 
 class Flusher:
-    """Flushes all outputs that have new events, in one callback (rule 1)."""
+    """Flushes all outputs that have new events, in one callback."""
 
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
@@ -84,19 +84,16 @@ class Output:
         self.queued_bytes += len(event) + len(suffix)
 
     def withdraw(self, owners: Container[object]) -> None:
-        """Remove the queued events of these owners."""
         for k, owner in enumerate(self._owners):
             if owner in owners:
                 self._queue[2 * k : 2 * k + 2] = b"", b""
         self.queued_bytes = sum(map(len, self._queue))
 
     def keep_alive(self, now_s: float) -> None:
-        """Apply rule 4."""
         if now_s - self._sent_at_s >= SILENCE_S_MAX and not self._queue:
             self.add(COMMENT)
 
     def flush(self, now_s: float) -> None:
-        """Write the queue, or have the task do that (rule 2)."""
         if not self._is_idle or not self._queue or self._reader.is_over:
             return
         unpaid_bytes = self._unpaid_bytes + self.queued_bytes
@@ -128,7 +125,6 @@ class Output:
         await self._reader.pause(wait_s)
 
     async def write(self) -> None:
-        """Write the queue, and charge the member for it."""
         size_bytes = self._unpaid_bytes + self.queued_bytes
         await self._send(self._take())
         requests, self.unpaid_requests = divmod(self.unpaid_requests, 1)

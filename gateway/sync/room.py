@@ -10,15 +10,17 @@
 
 from collections import Counter
 from collections.abc import Callable
+from itertools import filterfalse
 from typing import Final, Protocol
 
 from trilogue import wire
 from trilogue.actors.protocol.delivery.fan_out import cost_of_messages
 from trilogue.actors.protocol.errors import TrilogueError
+from trilogue.actors.protocol.format.read_positions import NO_SETTINGS
 from trilogue.actors.protocol.format.records import NO_PROPERTIES, Properties
 from trilogue.actors.protocol.messages import Edit, Message
 from trilogue.actors.protocol.provenance import shown_time_us
-from trilogue.client.direct.unread_counts import COUNTED_MESSAGES_MAX, CountedRoom, senders_of, unread_among
+from trilogue.client.direct.unread_counts import COUNTED_MESSAGES_MAX, CountedRoom, is_quiet, senders_of, unread_among
 from trilogue.gateway.auth.access import is_call
 from trilogue.gateway.responses import json_of
 from trilogue.gateway.sync import events, summary
@@ -64,6 +66,7 @@ class RoomPosition:
         "outlet",
         "position",
         "room",
+        "settings",
         "unread",
     )
 
@@ -74,6 +77,7 @@ class RoomPosition:
         self.hidden_upto = 0  # The last seq that the member's grant hides.
         self.position = 0  # The read position for which `unread` is counted.
         self.next_position = 0  # The newest known read position.
+        self.settings = NO_SETTINGS
         self.unread = 0
         self.is_capped = False
         self.is_current = False
@@ -86,23 +90,29 @@ class RoomPosition:
 
     @property
     def last_at_us(self) -> int:
-        """The time of the last message that the member may see, or 0."""
-        return self.room.last_at_us if self.hidden_upto < self.room.head else 0
+        return self.room.last_at_us if self._preview_seq else 0
+
+    @property
+    def _preview_seq(self) -> int:
+        """The seq of the room's preview if the member may see it, or 0."""
+        return self.room.last_seq if self.hidden_upto < self.room.last_seq else 0
 
     def tag(self, may_write: bool, is_actor: bool) -> int:
         """Return the tag of the place's row (``summary``)."""
         room = self.room
         flags = self.is_capped, room.properties.closed, room.is_deleted, is_actor, may_write
-        return summary.tag_of(room.name, [*self._numbers(), *flags])
+        settings = self.settings.muted, self.settings.hides(self._preview_seq)
+        return summary.tag_of(room.name, [*self._numbers(), *flags, *(settings if any(settings) else ())])
 
     def row(self, may_write: bool, is_actor: bool) -> bytes:
-        """Encode the place's row."""
         room = self.room
         flags = b'"unread_capped":true,' if self.is_capped else b""
         flags += b'"closed":true,' if room.properties.closed else b""
         flags += b'"deleted":true,' if room.is_deleted else b""
         flags += b'"actor":true,' if is_actor else b""
-        last = room.last if max(room.first_seq, self.hidden_upto + 1) <= room.head else events.NO_MESSAGE
+        flags += b'"muted":true,' if self.settings.muted else b""
+        flags += b'"hidden":true,' if self.settings.hides(self._preview_seq) else b""
+        last = room.last if self._preview_seq else events.NO_MESSAGE
         return _ROW % (json_of(room.name), *self._numbers(), flags, b"true" if may_write else b"false", last)
 
     def _numbers(self) -> tuple[int, ...]:
@@ -125,6 +135,7 @@ class Room(CountedRoom):
         "is_subscribed",
         "last",
         "last_at_us",
+        "last_seq",
         "places",
         "properties",
         "waiting",
@@ -136,8 +147,8 @@ class Room(CountedRoom):
         self.is_subscribed = False
         self.is_loaded = False
         self.properties = NO_PROPERTIES
-        self.last = events.NO_MESSAGE
-        self.last_at_us = 0
+        self.last = events.NO_MESSAGE  # The preview: the last message that is not quiet.
+        self.last_at_us = self.last_seq = 0
         self.places: dict[RoomPosition, None] = {}
         self.waiting: dict[RoomPosition, None] = {}  # The places that need a count.
         self.checked_at = 0  # The moment at which `first_seq` was requested.
@@ -208,7 +219,6 @@ class Room(CountedRoom):
         return max(0, min(self.available_after(position), place.outlet.depth) - len(self.senders))
 
     def count(self, place: RoomPosition) -> None:
-        """Count with the known senders (rule 2)."""
         outlet = place.outlet
         before = place.position, place.unread, place.is_capped
         place.position = place.next_position
@@ -216,7 +226,7 @@ class Room(CountedRoom):
         outlet.counted(place, before != (place.position, place.unread, place.is_capped))
 
     def hold(self) -> None:
-        """Hold all further messages until the session has been looked at again (rule 3)."""
+        """Hold all further messages until the session has been looked at again."""
         if self._held is None:
             self._held = []
         if self.changed_at is None:
@@ -240,25 +250,24 @@ class Room(CountedRoom):
             self._held = None
 
     def reset(self, properties: Properties, head: int, last: Message | None) -> None:
-        """Continue from this state. `last` is the message `head`, if that is available."""
+        """Continue from this state, with the preview `last`."""
         self.is_loaded = True
         self.properties = properties
         self.head = head
-        self.first_seq = max(self.first_seq, properties.after + 1, head + 1 if last is None else 1)
-        self.senders = senders_of([last] if last else [])
-        self._set_last(last)
+        self.first_seq = max(self.first_seq, properties.after + 1)
+        self.senders = senders_of([last] if last and last.seq == head else [])
+        self._set_last(last if last and last.seq >= self.first_seq else None)
         self._outdate()
 
     def trimmed(self, first_seq: int) -> None:
-        """Note the first available seq."""
         if first_seq > self.first_seq:
             self.first_seq = first_seq
-            if first_seq > self.head:
+            if first_seq > self.last_seq:
                 self._set_last(None)
             self._outdate()
 
     def edited(self, properties: Properties, edits: list[Edit], last: Message | None) -> None:
-        """Apply edits of messages up to `head`. `last` is the new form of the message `head`, if that is among them."""
+        """Apply edits of messages up to `head`. `last` is the new preview, if they concern that."""
         event = events.edits_event(self.name, self.properties.revision, properties, edits)
         self.properties = properties
         if last is not None:
@@ -288,7 +297,7 @@ class Room(CountedRoom):
         self.last = (
             events.NO_MESSAGE if message is None or is_call(message) else events.preview(self.properties, message, whole)
         )
-        self.last_at_us = 0 if message is None else shown_time_us(message)
+        self.last_seq, self.last_at_us = (0, 0) if message is None else (message.seq, shown_time_us(message))
 
     def _outdate(self) -> None:
         for place in self.places:
@@ -304,7 +313,9 @@ class Room(CountedRoom):
         prefix = None if listed is None or self.is_deleted else events.messages_prefix(self.name, listed)
         senders = senders_of(messages)
         self.head = upto
-        self._set_last(messages[-1], listed if len(messages) == 1 else None)
+        former_seq = self.last_seq
+        if (last := next(filterfalse(is_quiet, reversed(messages)), None)) is not None:
+            self._set_last(last, listed if len(messages) == 1 else None)
         self.senders += senders
         del self.senders[:-COUNTED_MESSAGES_MAX]
         sent_by = Counter(senders)
@@ -318,5 +329,12 @@ class Room(CountedRoom):
             else:  # The position, the grant or a trim has overtaken this delivery.
                 place.unread += unread_among(senders[max(place.counted_after, read_before) - before :], outlet.member)
             if place.is_current:
-                outlet.offer(place, prefix if is_visible else None, events.unread_suffix(place.unread, place.is_capped))
+                comes_back = place.settings is not NO_SETTINGS and place.settings.hides(former_seq) != place.settings.hides(
+                    self.last_seq
+                )
+                outlet.offer(
+                    place,
+                    prefix if is_visible and not comes_back else None,
+                    events.unread_suffix(place.unread, place.is_capped),
+                )
         return True

@@ -4,16 +4,25 @@
 2. The places of all streams are bounded, and so are those of one member.
 """
 
+import contextlib
+import math
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable
-from typing import Final
+from collections.abc import Awaitable, Callable, Collection, Iterator
+from functools import partial
+from typing import Final, Protocol
 
+from trilogue import wire
+from trilogue.actors.net.request_strategies import retry_until
+from trilogue.actors.protocol.errors import TrilogueError
+from trilogue.actors.protocol.format.read_positions import SEEN, MemberPositions, update_in
+from trilogue.actors.protocol.ids import POSITIONS
+from trilogue.actors.protocol.messages import Message
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
+from trilogue.client.direct.read_positions import Positions
 from trilogue.client.parts import ClientParts
 from trilogue.gateway.responses import BadRequest
 from trilogue.gateway.sync.loading import RoomLoader
-from trilogue.gateway.sync.positions import FollowedPositions, PositionListener
 from trilogue.gateway.sync.room import Outlet, Room, RoomPosition
 from trilogue.gateway.sync.subscriptions import Subscriptions
 
@@ -65,7 +74,7 @@ class Rooms:
             self._unused[positions] = self._clock()
 
     def join(self, outlet: Outlet, session: str, moment: int) -> RoomPosition:
-        """Give a stream that follows its positions a place in a room. Raises `BadRequest` (rule 2)."""
+        """Give a stream that follows its positions a place in a room. Raises `BadRequest`."""
         positions = self._members[outlet.member]
         if positions.places >= (most := self._parts.links.limits.member_rooms_max):
             raise BadRequest(429, f"the streams of {outlet.member} have {most} rooms in all: close some streams")
@@ -89,7 +98,6 @@ class Rooms:
             self._unused[place.room] = self._clock()
 
     def drop_unused(self) -> None:
-        """Apply rule 1."""
         oldest_s = self._clock() - UNUSED_S
         while self._unused and (next(iter(self._unused.values())) <= oldest_s or len(self._unused) > UNUSED_SESSIONS_MAX):
             unused, _ = self._unused.popitem(last=False)
@@ -112,7 +120,81 @@ class Rooms:
         del self._to_check[-count:]
 
     async def close(self) -> None:
-        """End all background work."""
         for room in self._rooms.values():
             self._loader.forget(room)
         await self._subscriptions.close()
+
+
+class PositionListener(Protocol):
+    """A stream, as its member's positions see it."""
+
+    def moved(self, sessions: Collection[str] | None) -> None:
+        """Handle newly loaded positions, which may differ in these sessions, or in any if None."""
+
+    def fail(self, error: TrilogueError) -> None:
+        """End the stream."""
+
+
+class FollowedPositions:
+    """The `Watcher` of a member's positions. A delivery only says what has changed; `Positions` interprets the session."""
+
+    def __init__(self, member: str, positions: Positions, tasks: Tasks, moments: Iterator[int]) -> None:
+        self.name = POSITIONS + member
+        self.heard: int | None = None
+        self.known = MemberPositions()
+        self.loaded_at = 0  # The moment at which `known` was requested.
+        self.streams: set[PositionListener] = set()
+        self.places = 0  # The number of rooms in all these streams.
+        self.member = member
+        self._positions = positions
+        self._tasks = tasks
+        self._moments = moments
+        self._changed: set[str] | None = set()  # None stands for all sessions.
+        self._is_subscribed = False
+        self._is_stale = False
+        self._is_loading = False
+
+    def refresh(self) -> None:
+        """Load the positions in the background, as soon as their changes are followed."""
+        self._is_stale = True
+        if self._is_subscribed and not self._is_loading:
+            self._is_loading = True
+            self._tasks.spawn(self._load(), "a member's read positions")
+
+    def subscribed(self) -> None:
+        self._is_subscribed = True
+        self.changed()
+
+    def changed(self) -> None:
+        self._changed = None
+        self.refresh()
+
+    def delivered(self, messages: list[Message]) -> None:
+        if not (sessions := {session for message in messages for session in update_in(message.body)} - {SEEN}):
+            return
+        if self._changed is not None:
+            self._changed |= sessions
+            if len(self._changed) > len(self.known.positions) + 1:
+                self._changed = None
+        self.refresh()
+
+    def signalled(self, signal: wire.Signalled) -> None:
+        pass
+
+    async def _load(self) -> None:
+        try:
+            while self._is_stale and self.streams:
+                self._is_stale = False
+                changed, self._changed = self._changed, set()
+                moment = next(self._moments)
+                self.known = await retry_until(math.inf, partial(self._positions.load, self.member))
+                self.loaded_at = moment
+                for stream in self.streams:
+                    stream.moved(changed)
+                with contextlib.suppress(TrilogueError):  # A member who only connects adds messages too.
+                    await self._positions.compact_if_due(self.member, self.known)
+        except TrilogueError as error:
+            for stream in self.streams:
+                stream.fail(error)
+        finally:
+            self._is_loading = False

@@ -49,11 +49,11 @@ class StreamStart(NamedTuple):
     """What a request says about the device's state."""
 
     cursor: str | None  # Only a long poll has one.
-    buckets: list[int] | None  # Of the device's summary. None unless the device knows rule 7.
+    buckets: list[int] | None  # Of the device's summary. None unless the device can send one.
 
 
 class OpeningQueue:
-    """The queue of one gateway's opening streams (rule 5)."""
+    """The queue of one gateway's opening streams."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -100,7 +100,6 @@ class SyncStream:
         self._positions = rooms.follow(self.member, self)
 
     async def run(self, hello: bytes) -> None:
-        """Send events until the reader ends."""
         self._hello = hello
         try:
             with self._access.watching(self._access_changed):
@@ -139,7 +138,7 @@ class SyncStream:
 
     def moved(self, sessions: Collection[str] | None) -> None:
         if self._has_rooms:
-            self._update({*self._places, *self._positions.known.sessions()} if sessions is None else sessions)
+            self._update({*self._places, *self._positions.known.positions} if sessions is None else sessions)
         self._reader.wake()
 
     def classes_changed(self, names: Collection[str]) -> None:
@@ -163,11 +162,15 @@ class SyncStream:
             self._update(sessions)
 
     def _update(self, sessions: Collection[str]) -> None:
-        """Join, leave or recount each of these sessions, as needed (rule 1)."""
+        """Join, leave or recount each of these sessions, as needed."""
         moment = self._rooms.now() if self._is_ready else self._opened_at
         withdrawn = set()
         for session in sessions:
             place = self._places.get(session)
+            if place is not None and place.settings != (settings := self._positions.known.settings_of(session)):
+                place.settings = settings
+                if place.is_current:
+                    self._make_due(place)
             if not self._is_room(session):
                 if place is not None:
                     self._leave(place)
@@ -193,6 +196,7 @@ class SyncStream:
             return
         self._places[place.room.name] = place
         place.hidden_upto, place.next_position = self._access.hidden_upto(session), self._positions.known.of(session)
+        place.settings = self._positions.known.settings_of(session)
         self.output.unpaid_requests += 1 / REQUEST_ROOMS
         self._recount(place)
 
@@ -215,9 +219,8 @@ class SyncStream:
     # ------------------------------------------------------------------ opening
 
     async def _open(self) -> None:
-        """Apply rule 2."""
         await self._until(lambda: self._positions.loaded_at > self._opened_at)
-        sessions = [*filter(self._is_room, {*self._access.granted, *self._positions.known.sessions()})]
+        sessions = [*filter(self._is_room, {*self._access.granted, *self._positions.known.positions})]
         self._has_rooms = True
         depth = depth_for(len(sessions))
         self.depth = depth if len(sessions) <= EVENT_ROWS_MAX else 1
@@ -250,7 +253,7 @@ class SyncStream:
                 self._enqueue_rows([place for place in batch if place in self._due])
 
     async def _send_differences(self, buckets: list[int], is_shallow: bool) -> None:
-        """Apply rule 7."""
+        """Send only the rows that differ from the device's summary."""
         for batch in _in_buckets(self._places.values(), len(buckets)):
             await self._count_fully([place for places in batch.values() for place in places], is_shallow)
             if self._reader.is_over:
@@ -277,7 +280,7 @@ class SyncStream:
         await self._until_due(places)
 
     async def _poll(self) -> None:
-        """Apply rule 6."""
+        """Send the rows if the cursor is outdated, and otherwise the next events."""
         await self._until(lambda: all(place.is_current or place in self._due for place in reversed(self._places.values())))
         is_current, before_bytes = bool(self._cursor) and self._digest() == self._cursor, self.output.queued_bytes
         if is_current:
@@ -302,7 +305,7 @@ class SyncStream:
         return digest.hexdigest()
 
     async def _take_turn(self) -> bool:
-        """Send events until the opening may take its next step (rule 5). Return False if the reader has ended instead."""
+        """Send events until the opening may take its next step. Return False if the reader has ended instead."""
         if not self._reader.is_over:
             turn = self._turns.ask(self._reader)
             await self._until(turn.done)

@@ -46,7 +46,7 @@ class Watcher(Protocol):
     heard: int | None
 
     def subscribed(self) -> None:
-        """Handle the start of a subscription: every later message and revision will be reported (rule 3)."""
+        """Handle the start of a subscription: every later message and revision will be reported."""
 
     def delivered(self, messages: list[Message]) -> None:
         """Handle new messages, in seq order. The list must not be changed."""
@@ -87,7 +87,6 @@ class Subscriptions:
             self.tasks.spawn(self._open_lane(), "a further client")
 
     def remove(self, session: str) -> None:
-        """Stop calling the session's watcher."""
         self._unplaced.pop(session, None)
         if (partition := self.queues.pop(session, None)) is not None:
             del partition.queue[session]
@@ -123,7 +122,7 @@ class Subscriptions:
 
 
 class _Lane:
-    """One client's part of the sessions (rule 4)."""
+    """One client's part of the sessions."""
 
     def __init__(self, owner: Subscriptions, links: Links, sessions_max: int) -> None:
         self.owner = owner
@@ -234,7 +233,6 @@ class _Group:
         return len(self.watchers) + len(self._unwanted)
 
     def accepts(self, watchers: list[Watcher]) -> bool:
-        """Return whether these sessions can be added to the subscription."""
         has_room = not self.is_over and self._size + len(watchers) <= GROUP_SESSIONS_MAX
         return has_room and self._unwanted.isdisjoint(one.name for one in watchers)
 
@@ -260,7 +258,7 @@ class _Group:
             self.dissolve()
 
     def dissolve(self) -> None:
-        """End the subscription, and have its wanted sessions join other groups (rule 2)."""
+        """End the subscription, and have its wanted sessions join other groups."""
         if self.is_over:
             return
         self.is_over = True

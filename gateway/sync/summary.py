@@ -49,23 +49,20 @@ def buckets_of(headers: Mapping[bytes, bytes], system: str) -> list[int] | None:
 
 
 def rank_of(session: str) -> int:
-    """Return the hash that orders the rooms by their buckets (rule 2)."""
+    """Return the hash that orders the rooms by their buckets."""
     return _hash(session)
 
 
 def bucket_of(rank: int, buckets: int) -> int:
-    """Return the index of a room's bucket."""
     return rank * buckets >> 32
 
 
 def tag_of(session: str, numbers: Sequence[int]) -> int:
-    """Return the tag of a room whose row has these numbers and flags (rule 1)."""
     state = _hash(" ".join([*(f"{number:d}" for number in numbers), session]))
     return state << 32 | _hash(str(state))
 
 
 def compare(index: int, bucket: int, tags: Mapping[str, int]) -> BucketDifference:
-    """Compare a summary's bucket with the current tags of its rooms (rule 3)."""
     difference = reduce(xor, tags.values(), bucket)
     if not difference:
         return BucketDifference((), None)

@@ -1,6 +1,7 @@
 """examples/messenger/ in separate processes, with only its ports changed: in Chromium, and in Node on the packed client."""
 
 import asyncio
+import json
 import re
 import secrets
 import shutil
@@ -9,10 +10,10 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
-from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler, SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Event, Thread
-from typing import NamedTuple
+from typing import ClassVar, NamedTuple
 
 import httpx
 import pytest
@@ -20,9 +21,10 @@ from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from example_programs import EXAMPLES, copy_with_ports
 from local_system.browser import chromium
+from local_system.nginx import nginx
 from local_system.ports import unused_port
 from local_system.scripts import DEADLINE_S, Running, Scripts
-from local_system.system import directory_on_disk
+from local_system.system import LocalSystem, directory_on_disk
 from local_system.waiting import eventually
 from manual import block_with
 from trilogue import Client, SyncClient
@@ -30,6 +32,7 @@ from trilogue.client import Prefix
 from trilogue.client.client import parts_of
 from trilogue.client.commit_io.partition_io import all_partitions
 from unread import numbers_of
+from web_certificates import write_certificate
 
 pytestmark = pytest.mark.part("web")
 
@@ -109,8 +112,8 @@ class Installation:
         stack.callback(shutil.rmtree, self.folder)
         self.scripts = stack.enter_context(closing(Scripts(self.folder)))
         self.scripts.environment["no_proxy"] = "127.0.0.1"
-        self._gateway_port, self._web_port = unused_port(), unused_port()
-        copy_with_ports(EXAMPLES / "messenger", self.folder, {4437: self._gateway_port, 8000: self._web_port})
+        self.gateway_port, self.web_port = unused_port(), unused_port()
+        copy_with_ports(EXAMPLES / "messenger", self.folder, {4437: self.gateway_port, 8000: self.web_port})
         (self.folder / "jwt.key").write_text(secrets.token_hex(32) + "\n")
 
     def launch(self, data: str, partitions: int) -> dict[str, str]:
@@ -122,16 +125,16 @@ class Installation:
     @contextmanager
     def serving(self, system: dict[str, str]) -> Iterator[Messenger]:
         """Run the back end, a worker and a gateway."""
-        scripts, url = self.scripts, f"http://127.0.0.1:{self._web_port}"
+        scripts, url = self.scripts, f"http://127.0.0.1:{self.web_port}"
         scripts.environment |= system
-        web = scripts.python("-m", "flask", "--app", "backend", "run", "--port", self._web_port)
+        web = scripts.python("-m", "flask", "--app", "backend", "run", "--port", self.web_port)
         worker = scripts.command("handlers", "run", "messenger:app")
         gateway = scripts.command(
-            "gateway", "--port", self._gateway_port, "--key", "jwt.key", "--origin", url, "--before-write", "messenger:moderate"
+            "gateway", "--port", self.gateway_port, "--key", "jwt.key", "--origin", url, "--before-write", "messenger:moderate"
         )
         for program, text in ((web, url), (gateway, "://"), (worker, "messenger")):
             program.until(text)
-        yield Messenger(self.folder, url, f"http://127.0.0.1:{self._gateway_port}", scripts, worker)
+        yield Messenger(self.folder, url, f"http://127.0.0.1:{self.gateway_port}", scripts, worker)
         for program in (web, gateway, worker):
             assert "Traceback" not in program.output
             program.process.terminate()
@@ -436,27 +439,66 @@ def test_dev_ends_quietly_while_pages_are_open(browser: Browser) -> None:
         assert "Traceback" not in dev.output
 
 
-def test_only_the_member_who_has_not_read_a_message_is_notified(browser: Browser, messenger: Messenger) -> None:
-    eve, fay = (visit(browser, messenger, name) for name in ("eve", "fay"))
-    enter(eve, "#create", "garden")
-    enter(eve, "#say", "hello")
-    # The handler waits, so that Fay reads in time however slow the machine is. Only a session that it has seen can be paused.
-    pause = ("handlers", "pause", "messenger", "chat/garden")
-    eventually(lambda: messenger.scripts.command(*pause).process.wait() == 0, DEADLINE_S, "the room is paused")
-    enter(eve, "#invite", "fay")
-    fay.click("#rooms button")
-    zoe = Member(messenger, "zoe")
-    enter(eve, "#invite", "zoe")
-    zoe.wait_for("garden")
-    enter(eve, "#say", "roses")
-    shows(fay, "#messages li", "eve: hello", "eve: roses")
-    with httpx.Client(trust_env=False, timeout=DEADLINE_S) as http:
-        http.headers["authorization"] = "Bearer " + http.post(f"{messenger.url}/token?name=fay").text
-        unread = f"{messenger.gateway_url}/v1/unread-counts"
-        eventually(lambda: numbers_of(http.get(unread).json()).get("chat/garden") == 0, DEADLINE_S, "Fay has read the message")
-    messenger.scripts.command("handlers", "unpause", "messenger", "chat/garden").finish()
-    output = messenger.worker.until(f"{zoe.id} has unread messages in garden").output  # The handler reaches her last.
-    assert {*re.findall(r"(\w+) has unread messages in garden", output)} == {zoe.id}
+class PushService(BaseHTTPRequestHandler):
+    """Notes each notification. It does not answer the first until `may_answer` is set."""
+
+    pushes: ClassVar[list[dict]] = []
+    may_answer = Event()
+
+    def do_POST(self) -> None:
+        self.pushes.append(json.loads(self.rfile.read(int(self.headers["content-length"]))))
+        self.may_answer.wait(DEADLINE_S)
+        with suppress(OSError):
+            self.send_response(204)
+            self.end_headers()
+
+
+def test_on_ray_behind_https_only_absent_members_are_notified_in_a_busy_room_and_through_a_crash(browser: Browser) -> None:
+    with ThreadPoolExecutor(1) as thread, ExitStack() as stack:  # Playwright occupies this thread's event loop.
+        system = thread.submit(LocalSystem(partitions=2).__enter__).result()
+        stack.push(lambda *error: thread.submit(system.__exit__, *error).result())
+        service = stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), PushService))
+        Thread(target=service.serve_forever, daemon=True).start()
+        stack.callback(service.shutdown)
+        installation = Installation(stack)
+        certificate, key = write_certificate(installation.folder, "site")
+        site = f"""server {{ listen 443 ssl; ssl_certificate {certificate}; ssl_certificate_key {key}; proxy_http_version 1.1;
+            location /chat/ {{ proxy_pass http://127.0.0.1:4437/; }}
+            location / {{ proxy_pass http://127.0.0.1:{installation.web_port}; }} }}"""
+        public = stack.enter_context(nginx(installation.folder, f"http://127.0.0.1:{installation.gateway_port}", site))
+        variables = {
+            "TRILOGUE_ADDRESS": ",".join(thread.submit(system.status).result()["addresses"]),
+            "TRILOGUE_TOKEN_FILE": str(system.data / "token"),
+            "GATEWAY_URL": public,
+            "PUSH_URL": f"http://127.0.0.1:{service.server_port}",
+        }
+        messenger = stack.enter_context(installation.serving(variables))
+        secure = messenger._replace(url=public.removesuffix("/chat/"))
+        eve, fay = (visit(browser, secure, name, ignore_https_errors=True) for name in ("eve", "fay"))
+        zoe, mia = Member(messenger, "zoe"), Member(messenger, "mia")
+        enter(eve, "#create", "garden")
+        for name in "fay", "zoe", "mia":
+            enter(eve, "#invite", name)
+            expect(eve.locator("#members")).to_contain_text(name, timeout=WAIT_MS)
+        shows(eve, "#members .online", "fay")
+        mia.wait_for("garden")
+        mia.ask("POST", "rooms/chat/garden", {"muted": True}).raise_for_status()
+
+        def is_pushed_while_busy() -> bool:
+            enter(eve, "#say", "roses")
+            eve.wait_for_timeout(1_000)
+            return bool(PushService.pushes)
+
+        eventually(is_pushed_while_busy, DEADLINE_S, "a notification is sent")
+        messenger.worker.process.kill()
+        PushService.may_answer.set()
+        assert PushService.pushes.pop(0) == {"members": [zoe.id], "room": "garden"}
+        fay.context.close()
+        shows(eve, "#members .online")
+        worker = messenger.scripts.command("handlers", "run", "messenger:app")
+        worker.until(f"{zoe.id} has unread messages in garden")
+        assert {*PushService.pushes[0]["members"]} == {zoe.id, Member(messenger, "fay").id}
+        eve.context.close()
 
 
 def test_no_member_can_close_a_room_or_remove_its_founder(messenger: Messenger) -> None:

@@ -703,16 +703,16 @@ def test_a_sign_out_elsewhere_is_completed_at_the_next_visit_and_spares_unsent_m
 
 
 @pytest.mark.long
-def test_members_see_who_is_here_and_who_is_typing(device: Device, new_device: Callable[..., Device]) -> None:
+def test_members_see_who_is_online_and_who_is_typing(device: Device, new_device: Callable[..., Device]) -> None:
     watcher, typist = new_device().signed_in(), device.signed_in()
     activity = watcher.locator("#activity")
-    expect(activity).to_have_text(f"{device.member} is here")
+    expect(activity).to_have_text(f"{device.member} is online")
     box(typist).fill("hel")
     expect(activity).to_have_text(f"{device.member} is typing…")
     write(typist, "hello")
-    expect(activity).to_have_text(f"{device.member} is here")
-    typist.goto(device.address(session=""))
-    expect(activity).to_be_empty()
+    expect(activity).to_have_text(f"{device.member} is online")
+    typist.close()
+    expect(activity).not_to_contain_text(device.member, timeout=10_000)
 
 
 def test_receipts_appear_once_a_new_token_allows_them(device: Device, room: Room, client: SyncClient) -> None:

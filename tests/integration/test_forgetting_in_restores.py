@@ -50,7 +50,9 @@ def test_no_forgotten_state_result_message_or_grant_returns(trilogue, back_up, t
             client.send(room, b"secret" if room == "room" else b"public")
             client.grant("guest", room)
         client.grant("dee", "kept")
-        client.read("kept", 1, member="dee")
+        for name in "dee", "guest":
+            client.read("kept", 1, member=name)
+            client.set_room("kept", muted=True, member=name)
         back_up()
         for name in "Diary/ann", f"Diary/{long_name}", "room", "~read/dee", "$trilogue/grants/dee~":
             client.forget(name)
@@ -64,6 +66,7 @@ def test_no_forgotten_state_result_message_or_grant_returns(trilogue, back_up, t
     with started("restored") as client:
         assert app.ids(client, Diary) == ["cy"]
         assert (client.grants("guest"), client.grants("dee")) == ({"kept": "write"}, {})
+        assert [one[:6] for one in client.members("kept", joined=True)] == [("guest", "write", 1, 0, False, True)]
         assert client.history("room") == client.history("Diary/ann") == client.history("~read/dee") == []
         with pytest.raises(NoResult):
             client.actor(Diary, "ann").add.handle(1).result()

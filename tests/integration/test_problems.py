@@ -362,6 +362,46 @@ def test_slow_calls(operator, shop, monkeypatch):
         assert operator.hears("worker_blocked", by=EVERYWHERE) == [0, 0, 1]
 
 
+@causes("reader_behind")
+def test_a_dead_reader_is_reported_until_it_is_forgotten(operator, shop, monkeypatch):
+    _, _, client, _ = shop
+    monkeypatch.setattr("trilogue.cluster.health.kinds.READER_LAG_S_MAX", 0)
+    for number in range(8):
+        client.send(f"chat-{number}", b"")
+    with client.follow("chat-*", share=(1, 2), name="index"):
+        pass
+    with client.follow("chat-*", share=(0, 2), name="index", live=False) as messages:
+        assert 0 < len([*messages]) < 8
+    assert operator.hears("reader_behind") == [0, 0]
+    assert re.search(r"reader +index: lag none in share 0, lag \d.* in share 1", operator.run("status")[1])
+    assert re.search(r'reader_lag_seconds\{.*reader="index",share="0".*\} 0.0\n', operator.run("metrics")[1])
+    assert operator.run("forget", "$trilogue/readers/index")[0] == 0
+    assert "index" not in operator.run("status")[1]
+
+
+@causes("workers_frozen")
+def test_a_frozen_worker_with_a_waiting_call(operator, system, monkeypatch):
+    monkeypatch.setattr(group_status, "FROZEN_S", 1)
+    (operator.root / "frozen_shop.py").write_text(OLD_APP)
+    command = [sys.executable, "-m", "trilogue.cluster", "handlers", "run", "frozen_shop:app", *operator.options]
+    with subprocess.Popen(command, cwd=operator.root, env={**os.environ, "PYTHONPATH": str(operator.root)}) as worker:
+        try:
+            eventually(
+                lambda: (
+                    "ray_trilogue_handler_workers" in (text := operator.run("metrics")[1])
+                    and "app_stopped" not in kinds_in(text)
+                ),
+                DEADLINE_S,
+                "it works",
+            )
+            worker.send_signal(signal.SIGSTOP)
+            assert "workers_frozen" not in kinds_in(operator.run("metrics")[1])
+            assert operator.run("call", "Order/1", "ship", "--one-way")[0] == 0
+            assert operator.hears("workers_frozen", by=EVERYWHERE) == [0, 1, 1]
+        finally:
+            worker.kill()
+
+
 @causes("calls_failed", "failed_calls_expiring")
 def test_a_failed_call_is_reported_until_it_is_resumed(operator, shop, monkeypatch):
     app, order, client, _ = shop

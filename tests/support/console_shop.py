@@ -3,7 +3,7 @@
 import asyncio
 import enum
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import datetime, timedelta
 from decimal import Decimal
 
 from trilogue import exposed, retried, signal_queue
@@ -150,6 +150,9 @@ class Purchase:
         except Exception:
             await ctx.once("refund", list)
             raise
+
+    def remind(self, every: timedelta, since: datetime) -> None:
+        pass
 
     @read_only
     def has_finished(self) -> bool:

@@ -233,7 +233,7 @@ def json_keys(value: Any, path: str = "") -> Iterator[str]:
 
 
 _DEPENDS_ON_STATE = re.compile(
-    r"\.actors\.[^.]+\.(refusals|counts\.refusals|took_ms|workers|worker_versions|vacant_slots|record|losses|troubles|gave_up"
+    r"\.actors\.[^.]+\.(refusals|counts\.refusals|took_ms|workers|worker_versions|vacant_slots|workers_silent_s|record|losses|troubles|gave_up"
     r"|register\.gone)[.\[]"
     r"|\.actors\.[^.]+\.(damage|index\.indexed_upto)[.\[]|\.register\.gone\."
     r"|\.left_behind\.|\.problems\[|\.balance|\.last_backup\.|\.actors\.[^.]+\.(balance\.|last_backup\.|move\[)"

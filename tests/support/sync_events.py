@@ -57,7 +57,8 @@ def _change(row: dict[str, Any], name: str, value: Any) -> None:
     if name == "messages":
         seqs = [one["seq"] for one in value["messages"]]
         assert seqs == [*range(row["last_seq"] + 1, row["last_seq"] + 1 + len(seqs))]
-        row.update(last_seq=seqs[-1], last=value["messages"][-1])
+        shown = [one for one in value["messages"] if "trilogue-quiet" not in one.get("headers", ())]
+        row.update(last_seq=seqs[-1], last=[row["last"], *shown][-1])
     elif name == "edits":
         assert value["since"] == row["revision"] < value["revision"]
         assert all(one["seq"] <= row["last_seq"] for one in value["edits"])

@@ -418,6 +418,14 @@ class Feeds:
         """Return each blocked worker with the session whose call blocks it, and the time in ms of its first report."""
         return [(one.slot, *one.blocking) for followers in self.groups.values() for one in followers.values() if one.blocking]
 
+    def silent_s(self, now_ms: int) -> dict[str, float]:
+        """Return for how long no worker has been heard, for each group. A worker with a blocking call counts as heard."""
+        return {
+            group: min(0 if one.request is not None or one.blocking else now_ms - one.since_ms for one in followers.values())
+            / 1000
+            for group, followers in self.groups.items()
+        }
+
     def _keep(self, committed: int) -> None:
         if not self.is_kept:
             self.is_kept = True

@@ -2,8 +2,8 @@
 
 1. A member's grants are in the session `$trilogue/grants/NAME~`. That prefix is hidden, retention spares it, and
    restricted tokens may not write it. A commit's send may have a number after the name, which `restored_name` removes.
-2. Each message is a JSON object. A *change* has one key, "read", "write" or "revoke", with a list of sessions. The last change
-   of a session counts. Anything else is ignored.
+2. Each message is a JSON object. A *change* has one key, a level or "revoke", with a list of sessions. The last change of a
+   session counts. Anything else is ignored.
 3. A *snapshot* has the key "upto" as well, and repeats the grants as they were at that seq. It may take several messages, with
    other messages between them. Once it is stored, the messages up to that seq are trimmed. So it needs no lock.
 4. A reader that began after a trim takes from a snapshot only the sessions for which it has seen no change. It ignores a
@@ -18,11 +18,12 @@
 
 import json
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import batched
 from typing import Any, Final, Literal, NamedTuple
 
 from trilogue.actors.protocol.errors import InvalidRange, InvalidSender, InvalidSession, UsageError
+from trilogue.actors.protocol.format.read_positions import update_in
 from trilogue.actors.protocol.ids import HIDDEN, RESERVED, check_sender, check_session
 from trilogue.actors.protocol.plain_numbers import plain_number
 
@@ -36,9 +37,11 @@ SENDER: Final = "grants"
 REVOKE: Final = "revoke"
 _REVOCATION: Final = b'{"revoke":'
 
-Level = Literal["read", "write"]
-"""What a grant allows. "write" includes reading."""
-LEVELS: Final[tuple[Level, ...]] = "read", "write"
+Level = Literal["read", "write", "moderate"]
+"""What a grant allows. Each level includes those before it. A moderator may also erase the messages of others."""
+LEVELS: Final[tuple[Level, ...]] = "read", "write", "moderate"
+LEVEL_BITS: Final = 2
+"""As a number, a grant is its last hidden seq, followed by these bits with its level, counted from 1."""
 AFTER_MAX: Final = 2**53 - 1
 
 
@@ -77,7 +80,7 @@ def common_part(one: Grant | None, other: Grant | None) -> Grant | None:
     """Return the grant that allows only what both allow. None is no grant."""
     if one is None or other is None:
         return None
-    return grant_of(level_in(one) == level_in(other) == "write", max(after_in(one), after_in(other)))
+    return grant_of(min(level_in(one), level_in(other), key=LEVELS.index), max(after_in(one), after_in(other)))
 
 
 def shown(grant: Grant) -> str | dict[str, Any]:
@@ -94,7 +97,7 @@ def grants_session(member: object) -> str:
 
 
 def restored_name(session: str) -> str:
-    """Return the true name of a grants session (rule 1)."""
+    """Return the true name of a grants session."""
     return session.rpartition("~")[0] + "~"
 
 
@@ -105,19 +108,22 @@ def check_grantable(session: object) -> str:
     return name
 
 
-def grant_of(write: object, after: object = 0) -> Grant:
-    """Return the grant for the arguments `write` and `after`. Raises `UsageError` unless they are a bool and a seq."""
-    if type(write) is not bool:
-        raise UsageError(f"write={write!r:.40}: pass True or False")
+def grant_of(level: Level, after: object = 0) -> Grant:
+    """Raises `InvalidRange` unless `after` is a seq."""
     if type(after := plain_number(after)) is not int or not 0 <= after <= AFTER_MAX:
         raise InvalidRange(f"after={after!r:.40}: pass the last seq that the member must not see, or 0")
-    level: Level = "write" if write else "read"
     return PartialGrant(level, after) if after else level
 
 
-def change_of(write: object, after: object) -> Grant | NewLevel:
-    """Like `grant_of`, but None keeps the present `after`."""
-    return NewLevel(level_in(grant_of(write))) if after is None else grant_of(write, after)
+def change_of(write: object, after: object, moderate: object = False) -> Grant | NewLevel:
+    """Return the change for the arguments of `Client.grant`. Raises `UsageError`."""
+    for name, flag in ("write", write), ("moderate", moderate):
+        if type(flag) is not bool:
+            raise UsageError(f"{name}={flag!r:.40}: pass True or False")
+    if moderate and not write:
+        raise UsageError("a moderator may also write: leave out write=False")
+    level = LEVELS[bool(write) + bool(moderate)]
+    return NewLevel(level) if after is None else grant_of(level, after)
 
 
 def hidden_upto(changes: Mapping[str, Change]) -> dict[str, int]:
@@ -147,12 +153,12 @@ def ending_body(session: str) -> bytes:
 
 def is_ending(body: bytes) -> bool:
     """Return whether the message comes from `ending_body`."""
-    return "ended" in _fields_of(body)
+    return "ended" in update_in(body)
 
 
 def changes_in(body: bytes) -> dict[str, Change]:
     """Return the grants in a change or a snapshot. None stands for a revocation."""
-    return _changes_of(_fields_of(body))
+    return _changes_of(update_in(body))
 
 
 def _changes_of(fields: dict[str, Any]) -> dict[str, Change]:
@@ -162,7 +168,7 @@ def _changes_of(fields: dict[str, Any]) -> dict[str, Change]:
         for session in _sessions_in(fields.get(level or REVOKE))
     }
     match fields:
-        case {"grant": "read" | "write" as level, "after": list(seqs), "revoke": list(sessions)}:
+        case {"grant": "read" | "write" | "moderate" as level, "after": list(seqs), "revoke": list(sessions)}:
             for session, after in zip(sessions, seqs, strict=False):
                 if type(session) is str and session in changes and type(after) is int and 0 < after <= AFTER_MAX:
                     changes[session] = PartialGrant(level, after)
@@ -206,7 +212,7 @@ class GrantTable:
     def take(self, body: bytes) -> list[str]:
         """Apply the next message, and return the sessions whose grant has changed."""
         self.upto += 1
-        fields = _fields_of(body)
+        fields = update_in(body)
         changed: list[str] = []
         changes = _changes_of(fields)
         self.entries += len(changes)
@@ -259,17 +265,20 @@ class GrantTable:
                 yield session, _at_level(present, change)
 
 
+def grant_numbers_after(bodies: Sequence[bytes], trimmed: int, present: Callable[[str], int]) -> dict[str, int]:
+    """Apply messages to the `present` grants, which are numbers. Return those of the sessions that they name."""
+    table, numbers = GrantTable(trimmed), {session: 0 for body in bodies for session in changes_in(body)}
+    for session in numbers:
+        if number := present(session):
+            table.levels[session] = grant_of(LEVELS[number % 2**LEVEL_BITS - 1], number >> LEVEL_BITS)
+    for body in bodies:
+        table.take(body)
+    return numbers | {name: after_in(one) << LEVEL_BITS | LEVELS.index(level_in(one)) + 1 for name, one in table.levels.items()}
+
+
 def _at_level(level: Grant | NewLevel, hiding: Grant | None) -> Grant:
     """Return the grant with the level of the first, and the `after` of the second."""
-    return grant_of(level_in(level) == "write", after_in(hiding) if hiding else 0)
-
-
-def _fields_of(body: bytes) -> dict[str, Any]:
-    try:
-        fields = json.loads(body)
-    except ValueError, RecursionError:
-        return {}
-    return fields if isinstance(fields, dict) else {}
+    return grant_of(level_in(level), after_in(hiding) if hiding else 0)
 
 
 def _sessions_in(items: object) -> Iterable[str]:

@@ -28,7 +28,7 @@ from trilogue.actors.protocol.format.handler_sessions import (
     WORKERS,
     LogKind,
 )
-from trilogue.actors.protocol.ids import CATALOGUE, POSITIONS
+from trilogue.actors.protocol.ids import CATALOGUE, POSITIONS, READERS
 
 
 class Reach(Enum):
@@ -195,8 +195,16 @@ STORED_KINDS: Final = (
     _of_partition("The catalogue of actor classes", CATALOGUE, bound=_NEWEST_BOUND, moving=Moving.LEFT)._replace(
         scope=Reach.OWN
     ),
+    _of_member("How far a share of a named reader has got", READERS, ReadBy.NAMED, left_behind="bookkeeping")._replace(
+        bound="The reader trims all but the newest messages.", moving=Moving.LEFT
+    ),
     GRANT_KIND,
-    _of_member("A member's read positions", POSITIONS, ReadBy.MEMBER, left_behind="read_positions"),
+    _of_member(
+        "A member's read positions, its muted and hidden rooms, and when it was last seen",
+        POSITIONS,
+        ReadBy.MEMBER,
+        left_behind="read_positions",
+    ),
 )
 
 

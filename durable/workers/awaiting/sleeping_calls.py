@@ -64,7 +64,7 @@ async def served_among(
     Also return those whose class some of the group's running workers lack, as during a deploy.
     """
     try:
-        workers, blocking = await access.workers_and_blocking_calls(group)
+        workers, blocking, _ = await access.workers_and_blocking_calls(group)
         [(_, body)] = await access.newest([access.names_of(group).checkpoints])
     except Forbidden:
         return {}, set()

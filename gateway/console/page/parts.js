@@ -9,7 +9,7 @@ const PHONE_MAX_COLUMNS = 3
 const KINDS = { schedule: "sets a schedule", unschedule: "cancels a schedule" }
 const TONES = {
   good: ["succeeded", "open", "passed", "up"],
-  bad: ["failing", "retrying", "failed", "parked", "hung", "full", "silent", "not served", "not open", "no worker"],
+  bad: ["failing", "retrying", "failed", "parked", "hung", "full", "silent", "not served", "not open", "no worker", "frozen"],
   busy: ["running", "suspended"],
   plain: ["idle", "done", "skipped", "cancelled", "stopped"],
 }

@@ -110,13 +110,20 @@ function workers({ groups }) {
   return card("Workers", null,
     table(groups, one => one.group, {
       "App": one => named(one.group),
-      "State": one => badge(lacksWorker(one) ? "no worker" : one.has_warnings ? "warning" : "up"),
+      "State": one => badge(lacksWorker(one) ? "no worker" : one.is_frozen ? "frozen" : one.has_warnings ? "warning" : "up"),
       "Workers": one => Object.entries(one.workers).map(([name, held]) =>
         h("div", named(name), h("span.faint", ` · ${counted(held.length, "partition")}`))),
       "Backlog": one => one.behind ? backlog(one.behind) : "not shown to this token",
     }),
     groups.map(one => one.warnings.map(text => warning(named(text)))))
 }
+
+const readers = system => system.readers?.length > 0 && card("Readers", null,
+  table(system.readers, one => `${one.name}/${one.share}`, {
+    "Reader": one => named(one.name),
+    "Share": one => `${one.share} of ${one.shares}`,
+    "#Lag": one => one.lag_s === null ? "unknown" : one.lag_s ? duration(one.lag_s) : "none",
+  }))
 
 const findingRow = one => h("li", badge(one.kind ? "warning" : "passed"),
   h("div.what",
@@ -156,6 +163,7 @@ export function systemView(_, me) {
       h("div.pair", [RATE, LATENCY].map(one => plot(one, system.activity, system.at_ms))),
       h("div.pair", partitions(system), stores(system)),
       workers(system),
+      readers(system),
       doctor(findings),
     ]),
   ]

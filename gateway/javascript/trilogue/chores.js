@@ -8,7 +8,7 @@ import { keyOf } from "./database.js"
 import { failure, hasType, isRefusal } from "./errors.js"
 import { pathOf } from "./gateway.js"
 import { fetchRange } from "./history.js"
-import { dropMessages, idOf, keepEdits } from "./messages.js"
+import { dropMessages, idOf, keepEdits, QUIET_HEADER } from "./messages.js"
 import { append, getEntry } from "./outbox.js"
 import { positions } from "./positions.js"
 import { ForeignError } from "./responses.js"
@@ -91,7 +91,8 @@ async function suspects(gateway, database) {
       for (const message of messages) {
         const id = message.sentAs ?? ""
         const isDue = missing.includes(message) && await tx.get(keyOf("suspect", id)) && !await getEntry(tx, id)
-        if (isDue) await append(tx, { id, at: message.at, room, value: message.values[0], problem: LOST })
+        const quiet = message.headers?.[QUIET_HEADER] === "true" || undefined
+        if (isDue) await append(tx, { id, at: message.at, room, value: message.values[0], quiet, problem: LOST })
         tx.remove(keyOf("suspect", id))
       }
       tx.changed(room)

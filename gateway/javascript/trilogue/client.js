@@ -19,6 +19,7 @@ import * as rooms from "./rooms.js"
 import { Tokens } from "./tokens.js"
 
 const PAGE_MESSAGES = 50
+const PAGE_MEMBERS = 100
 const LEAVES_MAX = 1000
 const OPTIONS = ["url", "getToken", "member", "storage"]
 
@@ -75,8 +76,25 @@ class Client {
     return this.#engine.problem ?? null
   }
 
-  rooms() {
-    return this.#engine.roomList.get()
+  /** @param {Parameters<PublicClient["rooms"]>[0]} range */
+  async rooms(range = {}) {
+    const { after, limit = Number.MAX_SAFE_INTEGER, hidden = false } = checkOptions(range, ["after", "limit", "hidden"])
+    if (after !== undefined) checkName(after?.name, "the name of the room `after`")
+    return this.#engine.roomList.get({ after, limit: checkWhole(limit, "limit", 1), hidden: Boolean(hidden) })
+  }
+
+  /** @param {string} room @param {{ muted?: boolean, hidden?: boolean }} settings */
+  async setRoom(room, settings) {
+    await this.#gateway.ask("POST", pathOf("rooms", checkName(room)), { value: checkOptions(settings, ["muted", "hidden"]) })
+  }
+
+  /** @param {string} room @param {{ after?: string, limit?: number }} range */
+  async members(room, range = {}) {
+    const { after = "", limit = PAGE_MEMBERS } = checkOptions(range, ["after", "limit"])
+    const query = `joined=true&limit=${checkWhole(limit, "limit", 1)}&after=${after && encodeURIComponent(checkName(after, "after"))}`
+    /** @type {any[]} */
+    const members = (await this.#gateway.ask("GET", `${pathOf("members", checkName(room))}?${query}`)).json
+    return members.map(({ unread_capped: unreadCapped, last_seen: lastSeen, ...fields }) => ({ ...fields, unreadCapped, lastSeen }))
   }
 
   /** @param {string} name */
@@ -94,9 +112,9 @@ class Client {
   }
 
   /** @param {string} room @param {unknown} value */
-  async send(room, value, { create = false } = {}) {
-    const entry = { id: newId(), room: checkName(room), value: checkJson(value), create }
-    this.#engine.own.wrote(room)
+  async send(room, value, { create = false, quiet = false } = {}) {
+    const entry = { id: newId(), room: checkName(room), value: checkJson(value), create, ...(quiet && { quiet: true }) }
+    if (!quiet) this.#engine.own.wrote(room)
     await this.#engine.refusals.track(entry.id, this.#database.write(tx => outbox.enqueue(tx, entry), "durable"))
     return entry.id
   }
@@ -234,13 +252,13 @@ class Client {
   }
 
   /** @param {string} room */
-  presence(room, isPresent = true) {
-    if (this.state !== "closed") this.#engine.own.presence(checkName(room), Boolean(isPresent))
+  presence(room, isWatched = true) {
+    if (this.state !== "closed") this.#engine.presence.watch(checkName(room), Boolean(isWatched))
   }
 
   /** @param {string} room */
   activity(room) {
-    return this.#engine.others.of(room)
+    return { typing: this.#engine.others.of(room), present: this.#engine.presence.of(room) }
   }
 
   /** @template {keyof Events} Name @param {Name} event @param {(detail: Events[Name]) => void} listener */

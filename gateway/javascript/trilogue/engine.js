@@ -5,7 +5,6 @@
 /** @import { Standing } from "./tabs.js" */
 /** @import { Tokens } from "./tokens.js" */
 
-import { isActivity, OthersActivity, OwnActivity } from "./activity.js"
 import { Database } from "./database.js"
 import { closedError, failure, TrilogueError } from "./errors.js"
 import { EVICTIONS } from "./eviction.js"
@@ -17,15 +16,16 @@ import { IndexedDbStorage } from "./indexeddb_storage.js"
 import { Leader } from "./leader.js"
 import { MemoryStorage } from "./memory_storage.js"
 import { countersOf, discard } from "./outbox.js"
+import { Presence } from "./presence.js"
 import { Refusals } from "./refusals.js"
 import { takeOverReleasedPage } from "./released_page.js"
 import { RoomList } from "./room_list.js"
 import { forgetRooms } from "./rooms.js"
 import { Tabs } from "./tabs.js"
+import { isTyping, OthersTyping, OwnTyping } from "./typing.js"
 import { Bell } from "./waiting.js"
 
 const DRAIN_MAX_MS = 10_000
-const FAREWELL_MAX_MS = 1000
 const RESUMED_SILENCE_MAX_MS = 5000
 const EVENTS = ["change", "message", "delivered", "refused", "state", "signal", "activity", "reset", "error"]
 
@@ -65,8 +65,9 @@ export class Engine {
     this.database = new Database(storage, notices => this.publish(notices), EVICTIONS, () => this.close(false))
     this.history = new History(this.gateway, this.database, this.closed)
     this.roomList = new RoomList(this.database)
-    this.own = new OwnActivity((room, value) => this.signal(room, value))
-    this.others = new OthersActivity(room => this.#emit("activity", { room }))
+    this.own = new OwnTyping((room, value) => this.signal(room, value))
+    this.others = new OthersTyping(room => this.#emit("activity", { room }))
+    this.presence = new Presence(this.gateway, this.closed, room => this.#emit("activity", { room }))
     this.#feed = new Feed(this, this.closed, {
       exist: () => this.state !== "closed" && Boolean(this.#listeners.get("message")?.size),
       emit: message => this.#emit("message", message),
@@ -130,9 +131,6 @@ export class Engine {
     const unsent = this.#storage instanceof MemoryStorage ? await this.#drain() : 0
     this.#tabs.close()
     this.#setState("closed")
-    const farewell = new AbortController()
-    this.own.leaveAll().then(() => farewell.abort())
-    await new Bell().wait(farewell.signal, FAREWELL_MAX_MS)
     this.#closing.abort()
     this.others.clear()
     this.history.unstored.clear()
@@ -249,7 +247,7 @@ export class Engine {
       case "signal":
         return this.#receiveSignal(notice)
       case "wrote":
-        return notice.senders.forEach(sender => this.others.set(notice.room, sender, "typing", false))
+        return notice.senders.forEach(sender => this.others.set(notice.room, sender, false))
       case "forget":
         this.close(false)
     }
@@ -278,8 +276,8 @@ export class Engine {
 
   /** @param {Events["signal"]} signal */
   #receiveSignal({ room, sender, value }) {
-    if (!isActivity(value)) this.#emit("signal", { room, sender, value })
-    else if (sender !== this.gateway.tokens.member) this.others.set(room, sender, value.trilogue, value.on === true)
+    if (!isTyping(value)) this.#emit("signal", { room, sender, value })
+    else if (sender !== this.gateway.tokens.member) this.others.set(room, sender, value.on === true)
   }
 
   /**

@@ -11,6 +11,7 @@ import { keyOf } from "./database.js"
 import { deliver, getEntry } from "./outbox.js"
 
 export const ID_HEADER = "trilogue-id"
+export const QUIET_HEADER = "trilogue-quiet"
 const KEPT_MESSAGES = 1000  // Each time a room has grown by this many, all but the newest this many are dropped.
 
 /**
@@ -113,7 +114,7 @@ export async function keepMessage(tx, room, message, member) {
   if (message.seq < room.firstSeq) return
   if (tx.hasSpace) tx.put(key, kept)
   else tx.remove(key)
-  if (message.seq >= (room.last?.seq ?? 0)) room.last = kept
+  if (message.seq >= (room.last?.seq ?? 0) && kept.headers?.[QUIET_HEADER] !== "true") room.last = kept
 }
 
 /**

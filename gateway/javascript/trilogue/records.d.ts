@@ -36,6 +36,8 @@ export interface WireRow extends WireUnread {
   closed?: boolean
   deleted?: boolean
   actor?: boolean
+  muted?: boolean
+  hidden?: boolean
   last: WireMessage | null
 }
 
@@ -69,6 +71,8 @@ export interface RoomRecord {
   /** When this device's user has joined it. */
   joinedAt?: number
   isActor?: boolean
+  muted?: boolean
+  hidden?: boolean
   /** The last seq that the stream has reported. */
   streamSeq: number
   /** The stored messages have all edits up to `revision`. The gateway has reported `latestRevision`. */
@@ -110,6 +114,7 @@ export interface SuspectRecord {
 export interface EntryRecord extends Entry {
   order: number
   create?: boolean
+  quiet?: boolean
   /** The call leaves the outbox once it is stored. */
   onlyStarts?: boolean
   /** A message's producer number, from its first attempt on. */

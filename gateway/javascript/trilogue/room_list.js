@@ -11,6 +11,9 @@ const CHANGED_MAX_ROOMS = 100  // Above this, one read of all rooms is faster.
 /** @param {Room} room */
 const timeOf = room => room.last?.sentAt ?? 0
 
+/** @param {Room} a @param {Room} b */
+const newestFirst = (a, b) => timeOf(b) - timeOf(a) || Number(a.name > b.name) - Number(a.name < b.name)
+
 export class RoomList {
   #database
   #turns = new Turns(1)
@@ -30,10 +33,11 @@ export class RoomList {
     else for (const name of names) this.#changed?.add(name)
   }
 
-  /** Returns the rooms, the most recently active first. */
-  async get() {
+  /** @param {{ after?: Room, limit: number, hidden: boolean }} range */
+  async get({ after, limit, hidden }) {
     await this.#turns.run(() => this.#refresh())
-    return [...this.#rooms.values()].sort((a, b) => timeOf(b) - timeOf(a) || (a.name < b.name ? -1 : 1))
+    const rooms = [...this.#rooms.values()].filter(room => room.hidden === hidden && (!after || newestFirst(after, room) < 0))
+    return rooms.sort(newestFirst).slice(0, limit)
   }
 
   async #refresh() {

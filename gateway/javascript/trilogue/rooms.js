@@ -36,11 +36,11 @@ const newRoom = name => ({
 
 /** @param {RoomRecord} room @returns {Room} */
 export function publicRoom(room) {
-  const { name, firstSeq, lastSeq, position, write, closed, deleted, joining } = room
+  const { name, firstSeq, lastSeq, position, write, closed, deleted, joining, muted = false, hidden = false } = room
   const unread = position > room.gatewayPosition ? Math.min(room.unread, Math.max(0, lastSeq - position)) : room.unread
   const unreadCapped = room.unreadCapped && unread === room.unread
   const last = room.last && publicMessage(name, room.last)
-  return { name, firstSeq, lastSeq, position, unread, unreadCapped, write, closed, deleted, joining, last }
+  return { name, firstSeq, lastSeq, position, unread, unreadCapped, write, closed, deleted, joining, muted, hidden, last }
 }
 
 /** @param {Transaction} tx @param {string} name @returns {Promise<RoomRecord | undefined>} */
@@ -116,6 +116,7 @@ export async function keepRow(tx, row, member, absentAt) {
   }
   const isNews = row.last_seq > room.streamSeq || row.revision > room.latestRevision
   Object.assign(room, { write: row.write, closed: row.closed ?? false, deleted: row.deleted ?? false, isActor: row.actor })
+  Object.assign(room, { muted: row.muted, hidden: row.hidden })
   room.streamSeq = Math.max(room.streamSeq, row.last_seq)
   room.latestRevision = Math.max(room.latestRevision, row.revision)
   await keepPosition(tx, room, row, wasJoining)

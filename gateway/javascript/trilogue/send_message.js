@@ -6,12 +6,15 @@
 
 import { hasType, isRefusal, problemOf } from "./errors.js"
 import { pathOf } from "./gateway.js"
-import { ID_HEADER, keepMessage, markSent } from "./messages.js"
+import { ID_HEADER, keepMessage, markSent, QUIET_HEADER } from "./messages.js"
 import { deliver, dropNumber, getEntry, numbered, queueOf, refuse } from "./outbox.js"
 import { ForeignError } from "./responses.js"
 import { changeRoom } from "./rooms.js"
 
 /** @typedef {Awaited<ReturnType<typeof numbered>>} NumberedEntry */
+
+/** @param {EntryRecord} entry */
+const headersOf = ({ id, quiet }) => ({ [ID_HEADER]: id, ...(quiet && { [QUIET_HEADER]: "true" }) })
 
 /** @param {Gateway} gateway @param {NumberedEntry} entry @param {AbortSignal} signal */
 async function post(gateway, entry, signal) {
@@ -20,7 +23,7 @@ async function post(gateway, entry, signal) {
     "producer-id": entry.number.producer,
     "producer-epoch": "0",
     "producer-seq": String(entry.number.seq),
-    "message-headers": JSON.stringify({ [ID_HEADER]: entry.id }),
+    "message-headers": JSON.stringify(headersOf(entry)),
   }
   // The gateway removes the outer brackets, so a value that is an array stays one value.
   const append = () => gateway.ask("POST", path, { value: [entry.value], headers, signal })
@@ -36,7 +39,7 @@ async function post(gateway, entry, signal) {
 
 /** @param {Transaction} tx @param {EntryRecord} entry @param {{ seq: number, isAsSent: boolean }} ack @param {string} member */
 async function keepAck(tx, entry, { seq, isAsSent }, member) {
-  const message = { seq, sender: member, at: Date.now(), values: [entry.value], headers: { [ID_HEADER]: entry.id } }
+  const message = { seq, sender: member, at: Date.now(), values: [entry.value], headers: headersOf(entry) }
   await changeRoom(tx, queueOf(entry), async room => {
     if (isAsSent) await keepMessage(tx, room, { ...message, isProvisional: true }, member)
     else await markSent(tx, room, seq, entry.id)  // It was rewritten, or stored some time ago and perhaps erased since.

@@ -18,6 +18,7 @@ const TAG_BYTES = 8
 function textOf(room) {
   const numbers = [room.firstSeq, room.streamSeq, room.latestRevision, room.life, room.gatewayPosition, room.unread]
   const flags = [room.unreadCapped, room.closed, room.deleted, room.isActor, room.write]
+  if (room.muted || room.hidden) flags.push(room.muted, room.hidden)
   return [...numbers, ...flags.map(flag => flag ? 1 : 0), room.name].join(" ")
 }
 

@@ -6,13 +6,15 @@ import json
 import re
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from datetime import datetime, timedelta
+from zoneinfo import ZoneInfo
 
 import pytest
 from playwright.sync_api import expect
 
 import console_shop
 from console_pages import DEADLINE_S, button, card, confirm, entry, link, sign_in, status_of, visit, visit_order
-from console_shop import Order, Purchase, Sale
+from console_shop import Order, Payment, Purchase, Sale
 from local_system.gateway import token_of
 from trilogue.client import CallFailed
 from trilogue.cluster import App, Context
@@ -281,6 +283,63 @@ def test_a_call_that_needs_a_choice_begins_with_its_reason_and_its_choices(page,
     button(details, "Go on anyway").click()
     confirm(page, "Go on anyway")
     expect(status_of(entry(page, 2))).to_have_text("succeeded")
+
+
+def test_a_parked_calls_reason_is_whole_on_a_phone(page, gateway, sale, order_id):
+    park_after_refund(sale, order_id)
+    page.set_viewport_size({"width": 360, "height": 700})
+    visit_sale(page, gateway, order_id)
+    expect(status_of(entry(page, 2))).to_have_text("parked")
+    assert entry(page, 2).locator("summary .outcome").evaluate("one => one.scrollWidth <= one.clientWidth")
+    sale.sell.handle(1).cancel(running=True)
+
+
+def test_a_duration_and_a_zone_are_spelled_out(page, gateway, order_id, client):
+    paris = datetime(2030, 1, 1, tzinfo=ZoneInfo("Europe/Paris"))
+    client.actor(Purchase, order_id).remind(timedelta(days=400, minutes=150), paris)
+    visit(page, gateway, "actor", **{"class": "Purchase", "id": order_id})
+    entry(page, 1).locator("summary").click()
+    expect(entry(page, 1)).to_contain_text("400 days, 2:30:00")
+    expect(entry(page, 1)).to_contain_text("2030-01-01T00:00:00+01:00 (Europe/Paris)")
+
+
+def test_a_child_that_was_resumed_before_its_parent_is_shown_to_have_run_once(page, gateway, client, order_id):
+    purchase = client.actor(Purchase, order_id)
+    console_shop.bugs.add(order_id)
+    with pytest.raises(ValueError, match=order_id):
+        purchase.place(order_id, has_child=True)
+    console_shop.bugs.remove(order_id)
+    client.actor(Payment, order_id).collect.handle(1).resume().result()
+    purchase.place.handle(1).resume().result()
+    visit(page, gateway, "actor", **{"class": "Payment", "id": order_id})
+    expect(entry(page, 3)).to_contain_text("did not run: outcome of #2")
+    expect(entry(page, 2)).not_to_contain_text("did not run")
+
+
+def test_refusals_speak_to_a_person(page, keyed_gateway):
+    visit(page, keyed_gateway, "failures")
+    sign_in(page, "nonsense")
+    expect(page.get_by_role("alert").filter(has_text="not valid")).not_to_contain_text("Authorization")
+    sign_in(page, token_of("watcher", watch=True))
+    expect(card(page, "Errors")).to_contain_text("unless you may not read its commits")
+
+
+def test_the_first_page_says_what_it_does_not_know_yet_and_shows_frozen_workers_and_readers(page, gateway, client, order_id):
+    def changed(route):
+        system = route.fetch().json()
+        groups = [{**one, "is_frozen": True, "warnings": ["shop: a warning"]} for one in system["groups"] or ()]
+        route.fulfill(json={**system, "groups": groups, "lacks_failures": True})
+
+    client.send(f"log-{order_id}", b"unread")
+    with client.follow(f"log-{order_id}", name="indexer"):
+        page.route("**/api/system*", changed)
+        visit(page, gateway)
+        expect(page.get_by_role("main")).to_contain_text("It is not known yet whether calls have failed.")
+        expect(card(page, "Workers").locator(".badge")).to_have_text(["frozen"])
+        expect(card(page, "Workers").get_by_text("a warning")).to_have_text("shop: a warning")
+        expect(card(page, "Readers")).to_contain_text(re.compile(r"indexer\s*0 of 1\s*\d"))
+    page.unroute_all(behavior="ignoreErrors")
+    client.forget("$trilogue/readers/indexer")
 
 
 def test_a_problem_links_to_its_remedy_and_ends_with_its_cause(page, gateway, client, order_id):

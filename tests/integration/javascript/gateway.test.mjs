@@ -129,9 +129,8 @@ test("a grant brings a room with its signals, and a revocation takes it away", a
   await until(() => eve.room("granted"))
   const signals = []
   eve.on("signal", signal => signals.push(signal))
-  admin.presence("granted")
   await admin.signal("granted", [1])
-  await until(() => eve.activity("granted").present.includes("admin") && signals.length)
+  await until(() => signals.length)
   assert.deepEqual(signals[0], { room: "granted", sender: "admin", value: [1] })
   await admin.request("POST", "v1/grants/eve", { granted: null })
   await until(async () => !await eve.room("granted"))
@@ -139,6 +138,49 @@ test("a grant brings a room with its signals, and a revocation takes it away", a
   await assert.rejects(eve.synced(), { type: "forbidden" })
   assert.deepEqual((await eve.outbox()).map(entry => entry.problem.type), ["forbidden"])
   await assert.rejects(eve.messages("granted"), { type: "forbidden" })
+})
+
+test("members see each other at once, and a closed client is soon gone", async t => {
+  const admin = await open(t, "usher")
+  for (const name of ["una", "val", "wim"]) await admin.request("POST", `v1/grants/${name}`, { hall: "write" })
+  await admin.send("hall", "welcome", { create: true })
+  await admin.synced()
+  const [una, val] = [await open(t, "una", { rights: { grants: true } }), await open(t, "val", { rights: { grants: true } })]
+  await until(() => val.room("hall"))
+  await val.read("hall")
+  await val.synced()
+  una.presence("hall")
+  await until(() => una.activity("hall").present.join() === "val")
+  await val.close()
+  await until(() => !una.activity("hall").present.length)
+  const [seen, never] = await una.members("hall", { after: "una", limit: 2 })
+  assert.ok(Math.abs(Date.now() - seen.lastSeen) < 60_000)
+  assert.deepEqual([seen.name, seen.position, seen.unread, seen.connected], ["val", 1, 0, false])
+  assert.deepEqual(never, { name: "wim", right: "write", position: 0, unread: 1, unreadCapped: false, connected: false, lastSeen: null })
+})
+
+test("the list of rooms has pages, hides and mutes on all devices, and ignores a quiet message", async t => {
+  const phone = await open(t, "lister"), other = await open(t, "reactor")
+  for (const room of ["list/a", "list/b", "list/c"]) {
+    await phone.join(room)
+    await other.send(room, room, { create: true })
+    await other.synced()
+  }
+  await other.send("list/a", "👍", { quiet: true })
+  await phone.setRoom("list/b", { hidden: true })
+  await phone.setRoom("list/c", { muted: true })
+  await until(async () => (await phone.room("list/a")).lastSeq === 2 && (await phone.room("list/c")).muted)
+  const laptop = await open(t, "lister")
+  await laptop.synced()
+  const shown = rooms => rooms.map(({ last, unread, muted }) => [last.value, unread, muted])
+  for (const device of [phone, laptop]) {
+    const first = await device.rooms({ limit: 1 })
+    assert.deepEqual(shown(first), [["list/c", 1, true]])
+    assert.deepEqual(shown(await device.rooms({ after: first[0] })), [["list/a", 1, false]])
+    assert.deepEqual(shown(await device.rooms({ hidden: true })), [["list/b", 1, false]])
+  }
+  await other.send("list/b", "back")
+  await until(async () => (await laptop.rooms())[0].last.value === "back")
 })
 
 test("3,000 rooms open with one request", async t => {

@@ -80,7 +80,8 @@ async def use_every_feature(system):
         await asyncio.sleep(10)
         travel = await thing.travel.start()
         await client.read("room", (await client.send("room", b"hello")).seq, member="ann")
-        await asyncio.sleep(20)
+        async with client.follow("room", name="index"):
+            await asyncio.sleep(20)
     access, names = await partition_for(parts_of(client), "all", "Thing/1")
     await record_drop(access, names, 1)
     [(number, _)] = await access.newest([names.takeovers])

@@ -142,20 +142,17 @@ test("the storage keeps at most 2,000 live messages of a room", async t => {
   assert.ok(kept >= 1000 && kept <= 2000, `${kept}`)
 })
 
-test("typing is throttled, presence is repeated, and both expire", async t => {
+test("typing is throttled, and expires", async t => {
   const { gateway, online, pass } = worldOf(t)
   gateway.room("a")
   const client = await online()
-  client.presence("a")
   for (const _ of upTo(110)) await pass(100).then(() => client.typing("a"))
   const told = gateway.requested("POST", "signal").map(request => request.value)
-  assert.deepEqual(told.map(value => value.trilogue).toSorted(), ["present", "present", ...Array(4).fill("typing")])
+  assert.deepEqual(told.map(value => value.trilogue).toSorted(), Array(4).fill("typing"))
   for (const sender of ["bob", "eve"]) for (const value of told) gateway.push("signal", { session: "a", sender, value })
   gateway.append("a", "done", { sender: "eve" })
   await pass(100)
-  assert.deepEqual(client.activity("a"), { typing: ["bob"], present: ["bob", "eve"] })
+  assert.deepEqual(client.activity("a"), { typing: ["bob"], present: [] })
   await pass(6000)
-  assert.deepEqual(client.activity("a"), { typing: [], present: ["bob", "eve"] })
-  await pass(24_000)
   assert.deepEqual(client.activity("a"), { typing: [], present: [] })
 })

@@ -88,10 +88,11 @@ async def test_the_check_gets_what_would_be_stored_and_only_from_members_with_th
     assert drafts == [
         Draft("ann", "room", b'{"a":1}, 2', headers={"tenant": "acme"}),
         Draft("ann", "room", b"3", "edit"),
+        Draft("ann", "room", b"3", "erasure"),
         Draft("ann", "plain", b"\xff", content_type="text/plain"),
         Draft("ann", "plain", b"hi", content_type="text/plain"),
     ]
-    assert [one.values for one in drafts] == [[{"a": 1}, 2], [3], ["\ufffd"], ["hi"]]
+    assert [one.values for one in drafts] == [[{"a": 1}, 2], [3], [3], ["\ufffd"], ["hi"]]
 
 
 @pytest.mark.parametrize("text", ["fine", "darn"])

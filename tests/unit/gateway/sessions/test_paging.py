@@ -49,13 +49,23 @@ async def test_http_pages_backwards_without_gaps_whatever_the_sizes(system):
             while before:
                 page = await ann("GET", f"stream/room?view=messages&before={before}{size}")
                 assert 0 < len(page.json) <= int(size[6:] or 99)
-                assert len(page.body) < 2_000_000
+                assert len(page.body) < 5_000_000
                 seqs[:0], before = [one["seq"] for one in page.json], page.headers.get("stream-before")
             assert seqs == [*range(6, 41)]
         newest = await ann("GET", "stream/room?view=messages&last=1")
         assert ([one["seq"] for one in newest.json], int(newest.headers["stream-next-offset"])) == ([40], 40)
         for wrong in ("before=0", "last=0", "before=x", "last=2&offset=-1", "before=9&limit=2", "last=2&view=edits"):
             assert (await ann("GET", f"stream/room?{wrong}")).status == 400, wrong
+
+
+@in_system
+async def test_a_few_large_messages_shorten_no_page(system):
+    for bodies in [b"1"] * 131, *[[b"x" * 700_000]] * 3, [b"1"] * 16:
+        await system.client.send_batch("room", bodies)
+    async with keyed_gateway(system.new_client) as gateway:
+        ann = holder(gateway, "ann", read=["*"])
+        pages = [await ann("GET", f"stream/room?view=messages&last=50&before={before}") for before in (151, 101, 51)]
+    assert [(len(page.json), page.headers.get("stream-before")) for page in pages] == [(50, "101"), (50, "51"), (50, None)]
 
 
 @in_system

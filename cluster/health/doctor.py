@@ -366,7 +366,7 @@ class Watch:
         self, system: LocatedSystem, groups_every_s: float, set_up_in_s: float, parked_max: int = 0, timeout_s: float = 0
     ) -> None:
         self.poller = StatusPoller(system)
-        self._bounds = parked_max, timeout_s
+        self._parked_max, self._timeout_s = parked_max, timeout_s
         self._group_reads = _Refresher(groups_every_s)
         self._set_up_reads = _Refresher(SET_UP_EVERY_S, set_up_in_s)
         self._groups = Groups({})
@@ -388,7 +388,7 @@ class Watch:
         async def read_all_groups() -> None:
             groups = Groups({}, "reading them has failed")
             try:
-                groups = await read_groups(system, status, *self._bounds)
+                groups = await read_groups(system, status, self._parked_max, timeout_s=self._timeout_s)
             finally:
                 self._keep(groups)
 

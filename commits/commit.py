@@ -5,7 +5,7 @@
     $trilogue/checkpoints/GROUP~K        where the next worker of each share resumes (``checkpoints``)
     $trilogue/alarms/GROUP/SPAN~K        [due_us, session]: check this session at that time. One session per ten minutes
     $trilogue/parked/GROUP~K             sessions that were parked, for `trilogue handlers status`
-    $trilogue/parked/GROUP:suspended~K   actors that were suspended (``suspended_list``)
+    $trilogue/parked/GROUP:suspended~K   actors that were suspended (``bookkeeping.session_lists``)
     $trilogue/parked/GROUP:scans~K       the last scan that has completed that list
     $trilogue/takeovers/GROUP~K          the shares whose last worker did not finish their backlog
     $trilogue/workers/GROUP~K            each worker's patterns and warnings; only in partition 0
@@ -53,7 +53,7 @@ from trilogue.actors.protocol.format.stored_kinds import StoredKind
 from trilogue.actors.protocol.ids import RESERVED, partition_of, plain_text, sender_id_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
-from trilogue.commits.calls.schedules import PastRuns, with_run
+from trilogue.commits.calls.schedule_rules import PastRuns, with_run
 from trilogue.commits.long_calls import CallSignal, Suspension, Taken, failing_steps_of, remaining
 from trilogue.commits.origins import Moved, with_skipped, with_timer
 from trilogue.commits.timers import TimerIndex, Timers, UnreadTimers, first_of, without
@@ -88,7 +88,6 @@ pack = msgpack.Packer(use_bin_type=True, autoreset=True).pack
 
 
 def unpack(body: bytes) -> Any:
-    """Deserialize a body that `pack` produced."""
     return msgpack.unpackb(body, strict_map_key=False)
 
 
@@ -143,7 +142,6 @@ class Parked(NamedTuple):
 
     @property
     def needs_choice(self) -> bool:
-        """Whether the call asks for an operator's `Choice`."""
         return self.cause in (ParkCause.CHOICE, ParkCause.RECURS, ParkCause.COMPENSATION)
 
     def with_error(self, type_name: str, message: str) -> Parked:
@@ -218,7 +216,7 @@ class HandlerCommit(NamedTuple):
     moved: Moved | None = None
     late: LateCalls = ()
     past_runs: PastRuns = {}  # noqa: RUF012
-    journal_end: Sequence[Any] = ()  # What earlier commits lack of the event that this one finishes (``journal_ends``).
+    journal_end: Sequence[Any] = ()  # What earlier commits lack of the event that this one finishes (``replay.recorder``).
     open_waits: OpenWaits = ()  # Those of an unfinished event without a suspension, so that no reader needs its journal.
     signals: Sequence[CallSignal] = ()
     suspension: Suspension | None = None  # Set if the unfinished event only waits.
@@ -244,12 +242,10 @@ class HandlerCommit(NamedTuple):
         return first_of(self.timers)
 
     def timer_body(self, name: str) -> bytes:
-        """Return the body of a timer's event."""
         _, body = self.timers[name]
         return bytes(body)
 
     def timer_due_us(self, name: str) -> int:
-        """Return the time at which a timer is due."""
         due_us, _ = self.timers[name]
         return int(due_us)
 
@@ -467,15 +463,12 @@ def rank_of(identity: int) -> int:
 
 
 def check_group(group: object) -> str:
-    """Return `group` if it is a valid group name, and raise `UsageError` otherwise."""
     if not isinstance(group, str) or not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}", group):
         raise UsageError(f"{group!r} cannot name an app: use up to 64 letters, digits, '-', '_' and '.'")
     return plain_text(group)
 
 
 class GroupSessionNames:
-    """The names of a group's internal `$trilogue/` sessions in one partition."""
-
     def __init__(self, group: str, partition: int, partitions: int) -> None:
         self.group = group
         self.partition = partition
@@ -495,11 +488,9 @@ class GroupSessionNames:
         self.all_kept_outcomes = f"{STATES}{group}:awaited/"  # This prefix never expires, and is divided.
 
     def commits(self, session: str) -> str:
-        """Return the name of the session that holds the commits of `session`."""
         return self._here(self.all_commits + plain_name(session))
 
     def results(self, session: str) -> str:
-        """Return the name of the session that holds the archived results of `session`."""
         return self._here(self.all_results + plain_name(session))
 
     def kept_outcomes(self, session: str) -> str:
@@ -507,11 +498,10 @@ class GroupSessionNames:
         return self._here(self.all_kept_outcomes + plain_name(session))
 
     def unreceived_signals(self, session: str) -> str:
-        """Return the name of the session that holds the ``unreceived_signals`` of `session`."""
+        """Return the name of the session that holds the ``bookkeeping.session_lists`` of `session`."""
         return self._here(f"{STATES}{self.group}:signals/{plain_name(session)}")
 
     def sessions_of(self, kind: StoredKind, session: str) -> list[str]:
-        """Return the names of the sessions of this kind that describe `session`."""
         return [self._here(prefix + plain_name(session)) for prefix in kind.prefixes(self.group)]
 
     def alarms(self, span: int) -> str:
@@ -519,16 +509,13 @@ class GroupSessionNames:
         return self._here(f"{self.all_alarms}{span}")
 
     def sender(self, session: str) -> str:
-        """Return the sender name under which the handler of `session` sends."""
         return f"@{self.group}/{plain_name(session)}"
 
     def commits_and_sender(self, session: str) -> tuple[str, str]:
-        """Return both `commits` and `sender`, for which the session's name is examined once."""
         name = plain_name(session)
         return self._here(self.all_commits + name), f"@{self.group}/{name}"
 
     def has(self, session: str) -> bool:
-        """Return whether the session is in this partition."""
         return partition_of(session, self.partitions) == self.partition
 
     def renamed(self, session: str) -> str:

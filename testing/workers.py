@@ -33,7 +33,7 @@ from trilogue.commits.failures import Shelf
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.handlers.tracebacks import stack_of
-from trilogue.durable.workers.limits.permits import Permits
+from trilogue.durable.workers.permits import Permits
 from trilogue.testing.crashes import Crashed, Failure, HandlerFailed, NotSettled
 from trilogue.testing.loops import CompletionOrder, WorkerLoop
 from trilogue.testing.virtual_limits import awaits_table, count_grants, has_all_grants

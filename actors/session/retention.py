@@ -127,7 +127,7 @@ class Retention:
             self.floor = max(self.floor, min(0 if one.kept else one.upto for one in (*spared, *own, rules[-1])))
 
     async def _spared_by(self, policy: RetentionPolicy, rules: Sequence[ExpiryRule], committed: int) -> tuple[ExpiryRule, ...]:
-        """Apply rule 7."""
+        """Return the rules that spare single actors. Raises `Unavailable` if those are too many."""
         counting = {one.pattern for one in policy.rules if not one.keep_s}
         asked = [one._replace(upto=0) if one.pattern in counting else one for one in rules]
         spared, above = set[ExpiryRule](), 0

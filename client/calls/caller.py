@@ -6,13 +6,13 @@ A call is an ordinary message, so the outbox makes it count exactly once. A time
   SessionActor then sends each result without a further request. A worker writes its calls itself, and declares them too.
 - **Reminders.** On a new connection, the client lists the acked calls that it still waits for (AWAIT). It also lists each call
   once when that has waited for `REMIND_S`. It repeats the whole list only if the SessionActor has dropped a wait.
-- **Repeats.** A call with the same key and body joins its original, so that repeats add no load (``originals``).
+- **Repeats.** A call with the same key and body joins its original, so that repeats add no load (``repeats``).
 - **Bursts.** After very many calls with keys have timed out together, the next such timeouts are postponed. Otherwise the
   repeats could occupy the event loop until they time out again, and leave it no time to send the calls and read their results.
 - **Stalls.** A wait of `call` or `outcome` ends with `CallStalled` once its call has had a stall for `stall_patience_ms`, or at
   its timeout if the stall `may_end` the call. Other waits go on.
 
-Large arguments and results travel in pieces (``large_calls``, and ``transfers`` for read-only calls).
+Large arguments and results travel in pieces (``large_calls``).
 """
 
 import asyncio
@@ -37,13 +37,19 @@ from trilogue.client.calls import tracer
 from trilogue.client.calls.early_results import EarlyResults, Listening
 from trilogue.client.calls.events import CallProgress, EventSource
 from trilogue.client.calls.interface import MethodInterface
-from trilogue.client.calls.large_calls import DetachedBody, LargeCalls, StoredValues, whole_body
-from trilogue.client.calls.originals import CallIdentity, OriginalCall, Originals
+from trilogue.client.calls.large_calls import (
+    NOTICE,
+    NOTICE_BYTES,
+    DetachedBody,
+    LargeCalls,
+    StoredValues,
+    Transfers,
+    whole_body,
+)
 from trilogue.client.calls.own_calls import own_body
 from trilogue.client.calls.pending_schedules import PendingSchedule
-from trilogue.client.calls.repeats import original_body
+from trilogue.client.calls.repeats import CallIdentity, OriginalCall, Originals, original_body
 from trilogue.client.calls.stalls import StallWatchers, stalled_error
-from trilogue.client.calls.transfers import NOTICE, NOTICE_BYTES, Transfers
 from trilogue.client.connection.links import Links, PartitionLink
 from trilogue.client.connection.queries import History
 from trilogue.client.outbox.bulk_input import check_size
@@ -369,12 +375,10 @@ class Caller:
             raise not_exposed(label)
 
     def expect(self, wait: _Wait, seq: int) -> None:
-        """Register `wait` for the outcome of the call with this seq."""
         wait.seq = seq
         self._expected.setdefault((wait.session, seq), []).append(wait)
 
     def time_out_acked(self) -> None:
-        """End the waits for acked calls now, with `CallTimeout`."""
         for wait in self._waits:
             if wait.seq and not wait.done():
                 wait.set_exception(self._timeout(wait))
@@ -412,7 +416,6 @@ class Caller:
             self._links.link_of(session)
 
     def returned(self, results: list[Any]) -> None:
-        """Pass the outcomes to their callers."""
         for session, seq, outcome in results:
             if self.originals.kept:
                 is_taken = any(not wait.done() for wait in self._expected.get((session, seq), ()))
@@ -448,7 +451,6 @@ class Caller:
 
     @property
     def is_restricted(self) -> bool:
-        """Whether this client's calls are those of a restricted caller."""
         return self.acts_for_members or self._outbox.rights() is not None
 
     def _original(

@@ -17,10 +17,10 @@ from pydantic_core import to_json
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
 from trilogue.durable.catalogue.entries import MEMBERS, SCALAR, ClassDescription, MethodDescription, Schema
 from trilogue.durable.catalogue.secret_paths import ITEMS, RESULT, STATE, ClassSecrets, Paths
-from trilogue.values.json.json_values import JsonSchemas
-from trilogue.values.secret_marks import is_secret_class
+from trilogue.values.json_values import JsonSchemas
 from trilogue.values.type_hints.hints import Hint, hint_of, is_record, members_of
 from trilogue.values.type_hints.models import hints_within, record_of
+from trilogue.values.value_format import is_secret_class
 
 DOC_CHARACTERS_MAX: Final = 4_000
 _CHECKED_TYPES: Final = frozenset(

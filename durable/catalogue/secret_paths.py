@@ -1,9 +1,9 @@
-"""Masks the secrets of values that were stored without ``secret_marks``, by the hints of their class's newest code. Pure."""
+"""Masks the secrets of values that were stored without marks, by the hints of their class's newest code. Pure."""
 
 from collections.abc import Mapping
 from typing import Any, Final, Literal
 
-from trilogue.values.secret_marks import MASK
+from trilogue.values.value_format import MASK
 
 ITEMS: Final = "*"
 STATE: Final = ""
@@ -29,7 +29,7 @@ def hidden(value: Any, paths: Paths | None) -> Any:
 
 
 def hide_shown(shown: dict[str, Any] | None, paths: Paths | None) -> None:
-    """Mask a described value in place (``timeline.values``)."""
+    """Mask a described value in place."""
     if shown is not None and "json" in shown:
         shown["json"] = hidden(shown["json"], paths)
 

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import Forbidden, UsageError
 from trilogue.durable.replay.asyncio_internals import frames_of
-from trilogue.durable.replay.originals import entries_of, revealed
+from trilogue.durable.replay.recorded_errors import entries_of, revealed
 from trilogue.values.exceptions import PART_BYTES_MAX, text_of
 
 STEP_PART_CHARACTERS_MAX: Final = 1_000
@@ -60,7 +60,6 @@ def _formatted(error: BaseException, frames: TracebackType | None, part_characte
 
 
 def _without_inner_frames(frames: TracebackType | None) -> TracebackType | None:
-    """Return a copy without the worker's frames that lie between two other frames."""
     entries, frames = [*entries_of(frames)], None
     own = [at for at, one in enumerate(entries) if not _module_of(one.tb_frame).startswith(_WORKER)]
     inner = {*range(own[0], own[-1])}.difference(own) if own else set()

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
-from itertools import filterfalse, islice
+from itertools import batched, filterfalse, islice
 from typing import Final, NotRequired, TypedDict
 
 from trilogue.actors.protocol.delivery.named_limits import LimitStatus
@@ -20,23 +20,35 @@ from trilogue.client.commit_io.partition_io import Partition, PartitionAccess, r
 from trilogue.commits.commit import GroupSessionNames, HandlerCommit, Parked, unpack
 from trilogue.commits.timers import UnreadTimers
 from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER, Checkpoint, checkpoint_of
-from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, parked_at_erased, read_from_both_ends
-from trilogue.durable.bookkeeping.suspended_list import listed_as_suspended
-from trilogue.durable.bookkeeping.unreceived_signals import read_reports
+from trilogue.durable.bookkeeping.session_lists import (
+    PAGE_SESSIONS,
+    SessionList,
+    parked_at_erased,
+    read_from_both_ends,
+    read_reports,
+)
 from trilogue.durable.catalogue.entries import catalogue_of, owner_of
-from trilogue.durable.management.backlog import GRACE_S, BacklogStatus, Delay, backlog_of, longest, total
-from trilogue.durable.management.due_alarms import DueAlarms
-from trilogue.durable.management.failing_calls import ClaimedSession, FailingSession, failing_session
-from trilogue.durable.management.observations import UNKNOWN_WORKERS, Observation, observe, read_workers
+from trilogue.durable.management.backlog import GRACE_S, BacklogStatus, Delay, DueAlarms, backlog_of, longest, total
+from trilogue.durable.management.observations import (
+    UNKNOWN_WORKERS,
+    ClaimedSession,
+    FailingSession,
+    Observation,
+    failing_session,
+    observe,
+    read_workers,
+)
 from trilogue.durable.management.statuses import CallStatus
-from trilogue.durable.management.timeline.values import Value, value_of
-from trilogue.durable.workers.group.notices import pattern_conflict, read_notices
+from trilogue.durable.management.timeline.steps import Value, value_of
+from trilogue.durable.workers.group_start import pattern_conflict, read_notices
 
 _ERASED: Final = "the failed message was erased, so the next attempt passes over it"
 ENTRIES_PER_PARKED_MAX: Final = 10
 """A bounded status reads at most this many entries per wanted session, because listed sessions may have resumed."""
 ALARMS_TIME_SHARE: Final = 1 / 3
 """The part of `Limits.status_ms` that may go to reading alarms."""
+FROZEN_S: Final = 20
+"""Workers that have been silent for this long count as frozen."""
 SIGNAL_SHOWN_BYTES_MAX: Final = 4 << 10
 SCAN_RUNS: Final = 4_000
 """A bounded status aims at this many runs in each read of the log, so that decoding them does not block the event loop."""
@@ -90,7 +102,7 @@ class FailedCounts(TypedDict):
     closed: NotRequired[int]  # These count nowhere else. Present only if not 0.
     bytes: NotRequired[int]  # What is kept of all failed calls, including closed and resumed ones. Present only if not 0.
     dropped: NotRequired[int]  # The errors that were dropped or have expired in the last day. Present only if not 0.
-    expires_ms: NotRequired[int]  # When the oldest error expires. Present only if that is soon (``failure_expiry``).
+    expires_ms: NotRequired[int]  # When the oldest error expires. Present only if that is soon (``failure_counts``).
     exact: bool
     kinds: list[FailedKind]
 
@@ -126,6 +138,7 @@ class GroupStatus(TypedDict):
     failing: NotRequired[list[FailingSession]]  # The calls whose steps are retried under their own policies. Likewise.
     unreceived_signals: NotRequired[list[UnreceivedSignal]]  # The newest first. Likewise.
     delayed: NotRequired[Delay]  # The oldest work that waits only for the workers or a limit. Likewise.
+    frozen_s: NotRequired[float]  # For how long the workers have been silent. Present only if that holds up work.
     failed: NotRequired[FailedCounts | None]  # Added by ``failure_counts``. None if they could not be counted.
 
 
@@ -173,6 +186,8 @@ async def _status(group: str, parked_max: int | None, partitions: list[Partition
         found["unreceived_signals"] = unreceived
     if delayed := longest(one.delayed for one in parts):
         found["delayed"] = delayed
+    if (frozen_s := max(one.silent_s if one.behind["messages"] else 0 for one in parts)) >= FROZEN_S:
+        found["frozen_s"] = frozen_s
     if limits:
         found["limits"] = limits
     if held_back := sorted({text for one in notices.values() for text in one.held_back}):
@@ -189,8 +204,6 @@ def command_names(status: GroupStatus, session: str) -> tuple[str, ...]:
 
 
 class _PartitionSurvey:
-    """Collects a group's status in one partition, a page of sessions at a time."""
-
     def __init__(self, access: PartitionAccess, names: GroupSessionNames, classes: Collection[str]) -> None:
         self._access = access
         self._actor_prefixes = tuple(f"{name}/" for name in classes)
@@ -200,6 +213,7 @@ class _PartitionSurvey:
         self._due_by_us = 0
         self._seen: set[str] = set()
         self.workers: Mapping[str, bool] = {}
+        self.silent_s = 0.0
         self.behind = total()
         self.delayed: Delay | None = None
         self.hung: list[HungSession] = []
@@ -211,7 +225,7 @@ class _PartitionSurvey:
     async def take(self, parked_max: int | None) -> None:
         """Look at the unfinished sessions, at those with due alarms, at the handlers that sleep, and at the parked ones."""
         self._present = await read_workers(self._access, self._names.group)
-        self.workers = self._present.workers or {}
+        self.workers, self.silent_s = self._present.workers or {}, self._present.silent_s
         self._due_by_us = wall_us() - (GRACE_S * 1_000_000 if self.workers else 0)
         access, names, limits = self._access, self._names, self._access.limits
         sessions_max = parked_max and max(limits.checkpoint_sessions_max, ENTRIES_PER_PARKED_MAX * parked_max)
@@ -224,8 +238,8 @@ class _PartitionSurvey:
             self.behind["oldest_s"], self.behind["oldest"] = late_s, due[0]
             self.delayed = Delay(session=due[0], for_s=late_s)
         sessions = [*self._present.blocking, *self._begins_after, *due, *await self._sleeping_handlers(sessions_max)]
-        for at in range(0, len(sessions), PAGE_SESSIONS):
-            await self._look_at(sessions[at : at + PAGE_SESSIONS])
+        for page in batched(sessions, PAGE_SESSIONS, strict=False):
+            await self._look_at([*page])
         await self._look_at_listed(parked_max)
         for session, at_us, one in await read_reports(access, names, parked_max):
             value, age_s = value_of(one.value, SIGNAL_SHOWN_BYTES_MAX), max(0.0, (wall_us() - at_us) / 1e6)
@@ -242,7 +256,7 @@ class _PartitionSurvey:
         [(_, body)] = await access.newest([names.checkpoints])
         if {*checkpoint_of(body, 0).patterns} <= {f"{prefix}*" for prefix in self._actor_prefixes}:
             return []
-        listed, is_all = await listed_as_suspended(access, names, access.limits.status_sessions_max)
+        listed, is_all = await SessionList(access, names, names.suspended).first(access.limits.status_sessions_max)
         found = [*filterfalse(self._is_actor, listed)]
         self.behind["exact"] &= is_all and len(found) <= (sessions_max or len(found))
         return found[:sessions_max]

@@ -1,15 +1,15 @@
-"""Tries this program's code on one unfinished event, and finds out whether a worker would park it. Rules:
+"""Tries this program's code on one unfinished event, and finds out whether a worker would park it.
 
-1. A *trial* is the worker's own attempt at the event, on a host that only reads. It passes once the attempt asks that host to
-   run a step, to send a call or to go on waiting, because the replay has been judged by then.
-2. An event without a journal is only decoded, with its state. Its method does not run, because that may act without steps.
-3. If the attempt fails, the worker's own rules say whether its last retry would park the session.
+- A *trial* is the worker's own attempt at the event, on a host that only reads. It passes once the attempt asks that host to
+  run a step, to send a call or to go on waiting, because the replay has been judged by then.
+- An event without a journal is only decoded, with its state. Its method does not run, because that may act without steps.
+- If the attempt fails, the worker's own rules say whether its last retry would park the session.
 """
 
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from contextlib import suppress
 from contextvars import Context as Variables
 from functools import cached_property, partial
 from types import CodeType
@@ -17,13 +17,11 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 from trilogue.actors.protocol.errors import NoResult, Unavailable
 from trilogue.actors.protocol.format.handler_sessions import class_of
-from trilogue.actors.protocol.format.setbacks import Setbacks
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.calls import tracer
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.early_results import Listening
-from trilogue.client.calls.stalls import StallWatchers
 from trilogue.client.commit_io.forgetting import running_session
 from trilogue.client.commit_io.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.connection.queries import SEQ_MAX
@@ -35,21 +33,20 @@ from trilogue.durable.call_machine import CallMachine
 from trilogue.durable.catalogue.entries import catalogue_of, owner_of
 from trilogue.durable.handlers.context import Context
 from trilogue.durable.handlers.event import Event
-from trilogue.durable.handlers.limit_host import GrantedUse, limit_host
+from trilogue.durable.handlers.limit import GrantedUse, limit_host
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.handlers.running_call import UnreadablePart
+from trilogue.durable.management.reading_host import ReadingHost, WatchedCall
 from trilogue.durable.replay import loop_hooks
 from trilogue.durable.replay.asyncio_internals import fail_join
 from trilogue.durable.replay.attempt import Superseded
-from trilogue.durable.replay.children.host import StopOutcome
 from trilogue.durable.replay.journal import CallJournal, Kind
 from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.workers.calls.event_requests import EventRequests
-from trilogue.durable.workers.calls.handler_call import HandlerCall
 from trilogue.durable.workers.calls.handler_tasks import note_task
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
 from trilogue.durable.workers.rules.failed_events import Failures
-from trilogue.durable.workers.values.value_transfers import ValueRead, first_read_of
+from trilogue.durable.workers.value_transfers import ValueRead, first_read_of
 from trilogue.values.collections.references import State
 from trilogue.wire import LimitSettings
 
@@ -93,15 +90,11 @@ class _FreeUse:
     refund = unpin = __call__
 
     def pin(self) -> bool:
-        """See `GrantedUse`."""
         return True
 
 
-class _TriedCall(HandlerCall):
-    """A handler call that keeps its journal and its error after its end."""
-
+class _TriedCall(WatchedCall):
     journal: CallJournal | None = None
-    error: BaseException | None = None
 
     def __init__(self, effect: CallHandlerEffect, host: ReplayTrial) -> None:
         super().__init__(effect, host)
@@ -116,10 +109,6 @@ class _TriedCall(HandlerCall):
         self.journal = requests.attempt.journal
         return requests
 
-    def end(self, *arguments: Any, **options: Any) -> CallResult:
-        self.error = self.error or options.get("error")
-        return super().end(*arguments, **options)
-
     def unwind(self) -> None:
         """End the call as a suspension does, so that its method does not continue beyond a `gather` or a `wait`."""
         branches = [] if (attempt := self.begun_attempt) is None else [*attempt.branches.by_task.values()]
@@ -129,16 +118,9 @@ class _TriedCall(HandlerCall):
                 fail_join(branch, Superseded())
 
 
-class ReplayTrial:
-    """One trial. It is also the `Host` of its handler call, and that host's services."""
-
+class ReplayTrial(ReadingHost):
     def __init__(self, access: PartitionAccess, work: StoredWork, resources: Resources) -> None:
-        self.loop = asyncio.get_running_loop()
-        self.limits = access.limits
-        self.resources = resources
-        self.step_work = self.called = self
-        self.stall_watchers = StallWatchers()
-        self._access = access
+        super().__init__(access, resources)
         self._work = work
         self._halted: asyncio.Future[Exception | None] = self.loop.create_future()
         self._has_ended = asyncio.Event()
@@ -332,34 +314,8 @@ class ReplayTrial:
         entry = (await catalogue_of(self._access.parts)).entries.get(class_of(session))
         return None if entry is None else owner_of(entry)
 
-    @property
-    def setbacks(self) -> Setbacks:
-        return self._access.links.routes.restores.setbacks
-
-    @property
-    def salt(self) -> int:
-        return self._access.links.routes.restores.salt
-
     def now_us(self) -> int:
         return wall_us()
 
-    # ------------------------------------------------------------------ what a trial leaves out
-
-    def warn(self, key: str, text: str) -> None:
-        """Ignore the warning, which the workers report."""
-
     async def use_limit(self, settings: LimitSettings, cost: int) -> GrantedUse:
         return _FreeUse()
-
-    async def is_newest(self, handled: HandledSession) -> bool:
-        return True
-
-    def retrying(self, handled: HandledSession) -> AbstractAsyncContextManager[None]:
-        return nullcontext()
-
-    def listen_for(self, call: OutgoingCall) -> Listening | None:
-        return None
-
-    async def stop(self, call: OutgoingCall, seq: int) -> StopOutcome:
-        """Leave the call to the worker, which stops it."""
-        return StopOutcome()

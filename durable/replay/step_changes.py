@@ -1,14 +1,14 @@
-"""Notices that a step has changed a value of its method. A replay skips the step, so it would lose that change. Rules:
+"""Notices that a step has changed a value of its method. A replay skips the step, so it would lose that change.
 
-1. The *watched* values are the state, unless the step gets only plain values, and the step's arguments, its captured variables
-   and its agent's context. What the method can no longer see does not count, nor does what exists outside the call.
-2. They are compared before and after the step's work. A change is recorded with the step's result. Every later attempt fails
-   too, until an operator lets the call continue.
-3. That comparison cannot decide if another branch has run meanwhile, or if the step returns what may replace the value. It is
-   also left out where repeating it would slow the steps down. Such a value is *in doubt*: the journal gets its digest when the
-   call is suspended, and a replay that arrives there with another one is parked.
-4. A crash or a retry may come first, so the digest is also committed with a step's result, as often as a credit allows. A
-   replay compares the newest just before the method gets the result that was then next, if the branches have come equally far.
+- The *watched* values are the state, unless the step gets only plain values, and the step's arguments, its captured variables
+  and its agent's context. What the method can no longer see does not count, nor does what exists outside the call.
+- They are compared before and after the step's work. A change is recorded with the step's result. Every later attempt fails
+  too, until an operator lets the call continue.
+- That comparison cannot decide if another branch has run meanwhile, or if the step returns what may replace the value. It is
+  also left out where repeating it would slow the steps down. Such a value is *in doubt*: the journal gets its digest when the
+  call is suspended, and a replay that arrives there with another one is parked.
+- A crash or a retry may come first, so the digest is also committed with a step's result, as often as a credit allows. A
+  replay compares the newest just before the method gets the result that was then next, if the branches have come equally far.
 """
 
 from collections.abc import Callable, Collection, Iterator
@@ -34,7 +34,7 @@ from trilogue.values.value_format import PRIMITIVES
 
 FIRST_CREDIT_ITEMS: Final = 50_000
 STEP_CREDIT_ITEMS: Final = 1_000
-"""An attempt may copy this many items for each step, on average. It may spend as much again on digests (rule 4)."""
+"""An attempt may copy this many items for each step, on average. It may spend as much again on digests."""
 SECOND_CREDIT_ITEMS: Final = 100_000  # What each second adds for digests. That is about a tenth of its time.
 DIGEST_ITEMS: Final = 10  # A digest of one item takes as long as copying this many.
 DIGEST_FIXED_ITEMS: Final = 100
@@ -45,8 +45,6 @@ _CONTEXT: Final = "the agent's context"
 
 
 class ChangesHost(Protocol):
-    """The call whose steps are watched."""
-
     @property
     def context(self) -> Any:
         """The handler's `Context`."""
@@ -127,8 +125,6 @@ def _contents_of(source: Any) -> Any:
 
 
 class StepChanges:
-    """Watches the steps of one attempt."""
-
     def __init__(self, attempt: Attempt, host: ChangesHost) -> None:
         self._attempt = attempt
         self._host = host
@@ -228,7 +224,7 @@ class StepChanges:
     # ------------------------------------------------------------------ digests
 
     def step_ended(self, name: str, result: Any) -> None:
-        """Apply rule 4 to a step whose result has just been recorded."""
+        """Commit the digests with the result that this step has just recorded, if the credit allows."""
         attempt, branches = self._attempt, self._attempt.branches
         self._undelivered[name] = {*map(type, result if type(result) is tuple else [result])}
         self._paid_items -= STEP_CREDIT_ITEMS
@@ -295,7 +291,6 @@ class StepChanges:
             self._last_found = found
 
     def skipped(self, name: str, work: partial[Any], program: tuple[Any, Any] | None) -> None:
-        """Note a step that the replay skips."""
         for one in _watched_in(work, program) if name in self._wanted else ():
             self._replayed.setdefault((name, one.label), one)
 

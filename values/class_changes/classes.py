@@ -22,6 +22,7 @@ logger = logging.getLogger(__name__)
 
 NAMES_CACHED_MAX: Final = 65_536  # A caller can invent any number of former modules for a class.
 _STORED_AS: Final = {
+    "trilogue.client.commit_io.amending:CommitConflict": "trilogue.client.commits.amending:CommitConflict",
     "trilogue.durable.handlers.event:Event": "trilogue.client.handlers.calls:Event",
     "trilogue.durable.handlers.event:EventWithHeaders": "trilogue.client.handlers.calls:EventWithHeaders",
     "trilogue.durable.retries:RetryPolicy": "trilogue.client.handlers.retries:RetryPolicy",
@@ -42,7 +43,6 @@ _accounted_for: WeakSet[type] = WeakSet()
 
 
 def name_of(cls: type) -> str:
-    """Return the name under which `class_named` finds the class."""
     path = f"{cls.__module__}:{cls.__qualname__}"
     name = _STORED_AS.get(path, path)
     if _known.get(name) is not cls and cls not in _unlisted:
@@ -234,13 +234,11 @@ def _all_classes() -> Iterator[type]:
 
 
 def slots_of(cls: type) -> dict[str, Any]:
-    """Return the descriptors of the slots of a class and its bases."""
     members = ((name, one) for base in cls.__mro__ for name, one in vars(base).items() if type(one) is MemberDescriptorType)
     return {name: one for name, one in members if not name.startswith("__")}
 
 
 def attributes_of(value: object) -> dict[str, Any]:
-    """Return what an instance holds in its `__dict__` and its slots."""
     slots = {name: getattr(value, name) for name in slots_of(type(value)) if hasattr(value, name)}
     own = getattr(value, "__dict__", {})
     return slots if own is value else {**own, **slots}

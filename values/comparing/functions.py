@@ -12,9 +12,8 @@ from functools import lru_cache, partial
 from types import BuiltinMethodType, CellType, CodeType, FunctionType, MethodType
 from typing import Any, Final, NamedTuple
 
-from trilogue.values.comparing.digests import ContentsReader, record_fields
+from trilogue.values.comparing.digests import ContentsReader, is_secret_name, record_fields
 from trilogue.values.comparing.input_parts import Role
-from trilogue.values.comparing.previews import is_secret_name
 from trilogue.values.comparing.surroundings import Surroundings
 from trilogue.values.value_format import PRIMITIVES
 
@@ -27,8 +26,6 @@ _FUNCTIONS: Final = (partial, FunctionType, MethodType)
 
 
 class StepInput(NamedTuple):
-    """A value that a step's function gets."""
-
     place: str  # Where the step has it, as in "argument 1's total".
     name: str  # That of its parameter or variable, or "".
     source: Any  # The value, or its cell.
@@ -45,7 +42,6 @@ class StepInput(NamedTuple):
 
     @property
     def is_argument(self) -> bool:
-        """Whether it is passed to the step's own function."""
         return self.role <= Role.KEYWORD
 
 
@@ -105,8 +101,6 @@ def _named_in(code: CodeType) -> tuple[list[Any], list[str]]:
 
 
 class InputFinder:
-    """Lists the inputs of the steps of one attempt."""
-
     def __init__(self, surroundings: Surroundings) -> None:
         self._surroundings = surroundings
 

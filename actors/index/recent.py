@@ -79,7 +79,7 @@ class _Block(msgspec.Struct, array_like=True, tag=BATCH, gc=False):
 
 
 class _WholeRun(msgspec.Struct, array_like=True, tag=RUN, gc=False):
-    """A run that is a record of its own and has all its bodies, as in the frames of earlier releases."""
+    """A run that is a record of its own and has all its bodies."""
 
     session: str
     sender_id: str

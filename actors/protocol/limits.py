@@ -400,7 +400,6 @@ class Limits(FixedLimits):
     # Target size of a submission.
     submit_bytes_max: int = 1 * MIB
     run_messages_max: int = 4096  # Maximum number of messages in a run.
-    keyed_run_messages_max: int = 128  # Maximum number of messages in a run with idempotency keys.
     turn_runs_max: int = 4_096  # Maximum number of messages in one submission.
     in_flight_messages_max: int = 16_384  # Maximum number of submitted messages without a response, per partition.
     in_flight_bytes_max: int = 16 * MIB  # Maximum size of the submitted messages without a response, per partition.

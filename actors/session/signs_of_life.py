@@ -1,8 +1,7 @@
 """Shows senders that a busy SessionActor is alive.
 
 A client's ping waits behind its submissions. If it timed out, the client would reconnect and submit them all again, and each
-would need a read from a store. So while a sender's messages must wait to be read, it regularly gets an ack without runs.
-Clients of every release accept that.
+would need a read from a store. So while a sender's messages must wait to be read, it regularly gets an empty ack.
 """
 
 from trilogue import wire
@@ -21,7 +20,7 @@ class SignsOfLife:
         self._timer = Timer(self._send)
 
     def submitted(self, connection: Connection) -> None:
-        """Note that the connection has sent runs or mutations."""
+        """Note that the connection has sent batches or mutations."""
         self._senders.add(connection)
         if not self._timer.is_set:
             self._timer.after(self._interval_s)

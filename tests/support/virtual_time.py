@@ -273,11 +273,11 @@ def monotonic_ns() -> int:
 
 
 def sleep(seconds: float) -> None:
-    """Like `time.sleep`: virtual for the project's code, real for `Popen.wait`, and an error in test code."""
+    """Like `time.sleep`: virtual for the project's code, real for a wait for a process, and an error in other test code."""
     caller = sys._getframe(1).f_globals["__name__"]
     if _clock is not None and caller.startswith("trilogue."):
         _clock.now += seconds
-    elif caller == "subprocess":
+    elif caller in ("subprocess", "redis_process"):
         _sleep(seconds)
     else:
         raise AssertionError(NO_SLEEP)

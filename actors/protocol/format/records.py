@@ -3,7 +3,7 @@
 A payload is a msgpack array of records, and a record is an array whose first item is its kind. Messages are stored as batches
 (`wire.Batch`). Code that works on one session's messages sees a batch as *runs* (``blocks``). Message k of a run has the
 numbers n = first_n + k and seq = first_seq + k. A frame has a run as a record only if compaction has removed one of its bodies,
-or if an earlier release has written it. The kinds are:
+or if the frame has no batches. The kinds are:
 
     BATCH [19, …]                                       the columns of `wire.Batch`
     THINNED [20, Batch, [count …], [keyed …]]           a batch with trimmed runs. Each run has a count, which is 0 unless it is

@@ -1,6 +1,7 @@
 """A malformed message from a peer may close its connection, but never terminates the actor."""
 
 import asyncio
+import copy
 import sys
 from pathlib import Path
 from typing import Any
@@ -21,10 +22,18 @@ from trilogue.actors.store.actor import StoreActor
 DEADLINE_S = 600
 HUGE = 2**63
 
-MALFORMED: list[list[Any]] = [
+
+def submitted(after=0, given_up=(), **columns):
+    batch = wire.Batch("s", "a", "", 1, 0, 0, 5, [b""])
+    return wire.Submit(1, copy.replace(batch, **columns), "secret", after, given_up)
+
+
+MALFORMED: list[Any] = [
     raw(wire.Submit), raw(wire.Submit, 5), raw(wire.Submit, None), raw(wire.Submit, [5]), raw(wire.Submit, {}),
-    raw(wire.Submit, [], 1), raw(wire.Submit, [["s", "a", 1, [1], ["text"]]]), raw(wire.GiveUp), raw(wire.GiveUp, 5),
-    raw(wire.GiveUp, [5]), raw(wire.GiveUp, [["s", "a", 0]]), raw(wire.Credit), raw(wire.Credit, 1, 0),
+    raw(wire.Submit, [], 1), submitted(bodies=["text"]), submitted(bodies=[]), submitted(sessions=["s", "t"]), submitted(ns=0),
+    submitted(ns=HUGE), submitted(ns=[2, 1], bodies=[b""] * 2), submitted(keys=[""]), submitted(headers=[b"\xc1"]),
+    submitted(given_up=[1]), submitted(given_up=[-1]), submitted(sent_at_us=HUGE), submitted(after=HUGE),
+    raw(wire.Credit), raw(wire.Credit, 1, 0),
     raw(wire.Credit, 1, HUGE, 1), raw(wire.Credit, "1", 1, 1), raw(wire.Credit, 1, 1, -1), raw(wire.Credit, 1, 1, HUGE),
     raw(wire.Subscribe, 1, [5], 1, 1), raw(wire.Subscribe, 1, [["s"]], 1, 1), [999], [999, 1], raw(wire.Deliver, [1], []),
     raw(wire.Stored, 0, 1, 1, 1), [-1, -1], raw(wire.Unsubscribe), raw(wire.History), raw(wire.Append),

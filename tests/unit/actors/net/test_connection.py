@@ -168,10 +168,10 @@ def test_handshake_and_messages_survive_any_split_of_the_bytes(piece: int) -> No
         assert connector.connection.peer_info == {"name": "store-1"}
         assert connector.connection.version == acceptor.connection.version == VERSION
         connector.connection.send(wire.Ping(id=1))
-        connector.connection.send(wire.Submit([["s", b"x" * 300]]))
+        connector.connection.send(wire.Write([["s", b"x" * 300]]))
         acceptor.connection.send(wire.Open(0, 1, 3, 5))
         flow(acceptor, connector, piece)
-        assert acceptor.heard == [wire.Ping(id=1), wire.Submit([["s", b"x" * 300]])]
+        assert acceptor.heard == [wire.Ping(id=1), wire.Write([["s", b"x" * 300]])]
         assert connector.heard == [wire.Open(0, 1, 3, 5)]
         assert acceptor.reason is None
 

@@ -7,7 +7,9 @@ from typing import Any
 
 import pytest
 
+from fake_session_actor import until
 from in_process_system import PARTITIONS, TOKEN, System, in_system
+from streamed_log import row, submit_of
 from trilogue import wire
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.dialling import connect
@@ -74,11 +76,12 @@ async def test_a_client_that_skips_its_own_checks_is_refused_by_the_partition(
     await system.client.heads([session])
     heard, run = list[Any](), [session, f"{sender}/{'0' * 32}", 1, [5], [b"forged"]]
     connection = await dial(writer_of(system, session), token_of(write=["*room", "$trilogue/*"]), heard)
-    connection.send(wire.Submit([run]))
-    connection.send(wire.GiveUp([run[:3]]))
+    for number, given_up in enumerate([(), [0]], 1):
+        connection.send(submit_of(1, [row(b"forged", session=session, sender=sender)], number=number, given_up=given_up))
     with pytest.raises(Forbidden):
         await connection.request(wire.Write([run]))
-    assert [message.runs[0][4] for message in heard if isinstance(message, wire.Refused)] == [Code.FORBIDDEN] * 2
+    await until(lambda: sum(isinstance(message, wire.Acked) for message in heard) == 2, "both submissions have a response")
+    assert [note.code for message in heard if isinstance(message, wire.Acked) for note in message.notes] == [Code.FORBIDDEN] * 2
     assert await system.bodies(session) == []
 
 
@@ -115,7 +118,7 @@ async def test_a_reader_cannot_make_a_store_treat_frames_as_committed(system: Sy
 
 
 @pytest.mark.parametrize(
-    "message", [wire.GiveUp([["room", f"eve/{'0' * 32}", True]]), wire.Submit([{datetime.fromtimestamp(1, UTC): 1}])]
+    "message", [submit_of(True, [row(session="room", sender="eve")]), wire.Write([{datetime.fromtimestamp(1, UTC): 1}])]
 )
 @in_system
 async def test_a_dangerously_malformed_message_closes_the_connection(system: System, message: wire.Message) -> None:

@@ -9,6 +9,7 @@ from raw_messages import raw
 from trilogue import wire
 from trilogue.actors.net.framing import unpack_array
 from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
 
 def chain_of_arrays() -> list[Any]:
@@ -31,12 +32,13 @@ def chain_of_arrays() -> list[Any]:
     ids=["arrays", "maps", "numbers", "keys", "nesting"],
 )
 def test_a_message_with_too_many_items_is_refused_unless_the_peer_has_all_rights(item: Any) -> None:
-    payload = memoryview(msgpack.packb(raw(wire.Submit, [item])))
+    payload = memoryview(msgpack.packb(raw(wire.Write, [item])))
     with pytest.raises(ProtocolError):
         unpack_array(payload)
-    assert wire.message_decoder()(payload) == wire.Submit([item])
+    assert wire.message_decoder()(payload) == wire.Write([item])
 
 
-def test_the_most_runs_and_messages_that_a_submission_may_have_are_accepted() -> None:
-    message = [1, [["session", "ann", 1, [0, 0], [b"", b""], ["k", "l"], [b"", b""]]] * 10_000]
+def test_the_most_messages_that_a_submission_may_have_are_accepted() -> None:
+    columns = [[item] * DEFAULT_LIMITS.turn_runs_max for item in ("session", "ann", "/0", 1, 0, 0, 5, b"", "key", b"")]
+    message = raw(wire.Submit, 1, columns, "secret", 0, columns[3])
     assert unpack_array(memoryview(msgpack.packb(message))) == message

@@ -15,6 +15,7 @@ from msgspec import structs
 from fake_session_actor import until
 from in_process_system import PARTITIONS, TOKEN, in_system
 from source_patches import fails_without
+from streamed_log import row, submit_of
 from trilogue import App, Client, read_only, wire
 from trilogue.actors.config import SessionConfig, StoreConfig
 from trilogue.actors.net.dialling import connect
@@ -28,7 +29,6 @@ from trilogue.actors.protocol.sequencing.uncached_names import UncachedNames
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.session import actor as session_actor
 from trilogue.actors.session.call_results import CallResults
-from trilogue.actors.session.open_partition import OpenPartition
 from trilogue.actors.session.page_reads import PageReads
 from trilogue.actors.session.read_only_calls import ReadOnlyCalls
 from trilogue.actors.session.recalls import Recalls
@@ -42,9 +42,9 @@ from trilogue.client.reading.bulk import SeqRange, each
 from trilogue.cluster.running.locate import ask
 from trilogue.durable.workers.calls.read_only_calls import ReadOnlyServer
 
-SENDER = "ann/" + "1" * 32
 SESSIONS = [name for k in range(500) if partition_of(name := f"s{k}", PARTITIONS) == 0][:200]
-RUNS = [[session, SENDER, 1, [1], [b"x"]] for session in SESSIONS]
+ROWS = [row(session=session) for session in SESSIONS]
+ALL = submit_of(1, ROWS)
 
 
 class Stores:
@@ -87,45 +87,41 @@ def stores(monkeypatch):
 
 
 class Sender:
-    """A bare connection to the first partition, on which `RUNS` have been stored."""
+    """A bare connection to the first partition, on which `ROWS` have been stored."""
 
     async def open(self, system):
         self.messages = defaultdict(list)
         await system.client.heads(SESSIONS[:1])  # The partition is then open.
         self.connection = await connect(system.known.addresses[0], TOKEN, on_message=self._heard, on_closed=lambda *_: None)
-        await self.submit(RUNS)
+        await self.submit(ALL)
         return self
 
     def _heard(self, _connection, message):
         self.messages[type(message)].append(message)
 
     async def submit(self, *submissions):
-        """Return the acks and the refusals that arrive in a minute."""
+        """Return the seqs that are acked within a minute."""
         self.messages.clear()
-        for runs in submissions:
-            self.connection.send(wire.Submit(runs))
+        for submission in submissions:
+            self.connection.send(submission)
         await asyncio.sleep(60)
-        acks = [ack for message in self.messages[wire.Acked] for ack in message.runs]
-        return acks, [refusal for message in self.messages[wire.Refused] for refusal in message.runs]
+        return [seq for message in self.messages[wire.Acked] for seq in message.seqs]
 
 
-@fails_without(OpenPartition, "originals", "len(wanted) > 1", "False")
 @in_system
 async def test_many_retries_share_one_read_and_one_ack(system, stores):
     sender = await Sender().open(system)
-    acks, _ = await sender.submit(RUNS)
-    assert acks == [[session, SENDER, 1, 1, 1, True] for session in SESSIONS]
+    assert await sender.submit(ALL) == [1] * len(SESSIONS)
     assert (stores.recalls, len(sender.messages[wire.Acked])) == (1, 1)
 
 
-@fails_without(Recalls, "_enqueue", "key = retry.source,", "key = object(), retry.source,")
 @in_system
 async def test_a_retry_that_already_waits_for_its_original_is_not_read_again(system, stores):
     sender = await Sender().open(system)
     stores.delay_s = lambda _: 2.0
-    acks, refusals = await sender.submit(RUNS, RUNS, RUNS, [[SESSIONS[0], SENDER, 1, [1], [b"other"]]])
-    assert len(acks) == len(RUNS)
-    assert [refusal[4] for refusal in refusals] == [Code.CONFLICTING_RETRY]
+    seqs = await sender.submit(ALL, ALL, ALL, submit_of(1, [row(b"other", session=SESSIONS[0])], number=2))
+    assert (sorted(seqs), stores.items[wire.Recalls]) == ([0] + [1] * len(SESSIONS), len(SESSIONS) + 1)
+    assert [note.code for ack in sender.messages[wire.Acked] if ack.id == 2 for note in ack.notes] == [Code.CONFLICTING_RETRY]
 
 
 @pytest.mark.parametrize("kind", [wire.States, wire.Recalls, wire.Pages], ids=lambda kind: kind.label())
@@ -146,52 +142,52 @@ async def test_a_store_that_has_time_for_one_session_per_request_is_not_asked_fo
     with mock.patch.object(StoreReader, "reading", slow_reading), mock.patch.object(UncachedNames, "excludes") as is_new:
         is_new.return_value = False
         sender = await Sender().open(system)
-        acks, _ = await sender.submit(RUNS)
+        seqs = await sender.submit(ALL)
         bulk = parts_of(system.client).tables
         pages = bulk.batches(bulk.stores_of(0), each(SeqRange(session, 0, 1) for session in SESSIONS))
         assert [run.session async for page in pages for run in page] == SESSIONS
-    assert acks == [[session, SENDER, 1, 1, 1, True] for session in SESSIONS]
+    assert seqs == [1] * len(SESSIONS)
     assert len(SESSIONS) - 1 <= stores.items[kind] <= 6 * len(SESSIONS)
 
 
 @in_system
 async def test_large_retries_are_read_in_several_responses(system, stores):
     sender = await Sender().open(system)
-    runs = [[session, SENDER, 2, [1], [b"x" * 200_000]] for session in SESSIONS[:5]]
-    await sender.submit(runs)
-    acks, _ = await sender.submit(runs)
-    assert acks == [[session, SENDER, 2, 1, 2, True] for session in SESSIONS[:5]]
+    large = submit_of(1_000, [row(b"x" * 200_000, session=session) for session in SESSIONS[:5]])
+    await sender.submit(large)
+    assert await sender.submit(large) == [2] * 5
     assert stores.recalls == 3
 
 
-@fails_without(Recalls, "_serve", " and not asker.closed", "")
+@fails_without(Recalls, "_serve", "[] if asker.closed else ", "")
 @in_system
 async def test_the_retries_of_a_closed_connection_are_dropped(system, stores):
     sender = await Sender().open(system)
     stores.delay_s = lambda _: 2.0
-    sender.connection.send(wire.Submit(RUNS[:1]))
+    sender.connection.send(submit_of(1, ROWS[:1]))
     await asyncio.sleep(1)
-    sender.connection.send(wire.Submit(RUNS[1:]))
+    sender.connection.send(submit_of(2, ROWS[1:], number=2))
     sender.connection.close()
     await asyncio.sleep(60)
     assert stores.recalls == 1
 
 
 @in_system
-async def test_an_unreadable_original_blocks_no_other_retry(system):
-    sender = await Sender().open(system)
+async def test_an_unreadable_original_blocks_no_retry_of_another_stream(system):
+    sender, other = await Sender().open(system), submit_of(1, ROWS[1:], number=2, secret="second")
+    await sender.submit(other)
     record = StoreReader._record
 
-    def damaged(store, partition, session, place):
+    def damaged(store, partition, session, *place):
         if session == SESSIONS[0]:
             raise Corrupt("it is damaged")
-        return record(store, partition, session, place)
+        return record(store, partition, session, *place)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(StoreReader, "_record", damaged)
-        acks, refusals = await sender.submit(RUNS)
-    assert [ack[0] for ack in acks] == SESSIONS[1:]
-    assert [(refusal[0], refusal[4]) for refusal in refusals] == [(SESSIONS[0], Code.UNAVAILABLE)]
+        await sender.submit(submit_of(1, ROWS[:1]), other)
+    assert [(ack.id, ack.seqs) for ack in sender.messages[wire.Acked]] == [(2, [2] * (len(ROWS) - 1))]
+    assert [(refusal.id, refusal.code) for refusal in sender.messages[wire.Refused]] == [(1, Code.UNAVAILABLE)]
 
 
 @fails_without(SignsOfLife, "_send", "if connection.writable:", "if False:")
@@ -203,7 +199,7 @@ async def test_a_client_keeps_its_connection_while_its_ping_waits_behind_its_sub
         with mock.patch.object(reader, "_loop", SimpleNamespace(call_soon=partial(loop.call_later, 1.0))):
             end_turn(reader)
 
-    async with system.new_client(Limits(turn_runs_max=10)) as client:
+    async with system.new_client(Limits(turn_runs_max=1)) as client:
         await client.heads(["other"])
         stores.delay_s = lambda _: 8.0  # The first ack comes after the ping's timeout.
         with mock.patch.object(FrameReader, "_end_turn", end_slow_turn), mock.patch.object(PartitionFlow, "retry") as retry:
@@ -217,11 +213,11 @@ async def test_a_client_keeps_its_connection_while_its_ping_waits_behind_its_sub
 
 @fails_without(FrameReader, "take_was_delayed", "self._was_delayed = self._is_paused or self._is_behind", "pass")
 @in_system
-async def test_a_sender_whose_messages_no_longer_wait_gets_no_ack_without_runs(system):
+async def test_a_sender_whose_messages_no_longer_wait_gets_no_empty_ack(system):
     sender = await Sender().open(system)
-    await sender.submit(*([[session, SENDER, n, [1], [b"x"]]] for session in SESSIONS for n in (2, 3)))
-    assert [] in [one.runs for one in sender.messages[wire.Acked]]
-    await sender.submit([[SESSIONS[0], SENDER, 4, [1], [b"x"]]])
+    await sender.submit(*(submit_of(n, [one], number=n) for n, one in enumerate(ROWS * 2, 1_000)))
+    assert [] in [one.seqs for one in sender.messages[wire.Acked]]
+    await sender.submit(submit_of(2_000, ROWS[:1]))
     assert len(sender.messages[wire.Acked]) == 1
 
 

@@ -8,7 +8,7 @@ from backed_up import in_process
 from backed_up.in_process import bodies_of, fill, started
 from local_system.ports import unused_port
 from trilogue.client import DirectoryInUse, TrilogueError
-from trilogue.cluster import in_process as startup
+from trilogue.cluster import starting
 
 trilogue, back_up = in_process.trilogue, in_process.back_up
 
@@ -39,7 +39,7 @@ def test_a_restore_gets_new_stores_and_refuses_the_former_ones(trilogue, back_up
         with pytest.raises(DirectoryInUse, match="former stores"), started("data", stores=stores):
             pass
     with monkeypatch.context() as patch:  # This start fails after it has copied the store.
-        patch.setattr(startup, "choose_ports", lambda *_: 1 / 0)
+        patch.setattr(starting, "choose_ports", lambda *_: 1 / 0)
         with pytest.raises(ZeroDivisionError), started("data", stores=new):
             pass
     with started("data", stores=new) as client:

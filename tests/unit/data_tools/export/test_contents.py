@@ -25,7 +25,7 @@ from trilogue.client.calls.call_column import calls_of
 from trilogue.cluster import App, Context, import_messages
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.data_tools.export import exporting
-from trilogue.data_tools.export import target as columns
+from trilogue.data_tools.export import target as export_target
 from trilogue.data_tools.export.comparison import compare
 from trilogue.data_tools.export.exporting import ExportSelection, export
 from trilogue.data_tools.export.formats import read_manifest, read_ranges
@@ -294,7 +294,9 @@ def test_calls_are_json_in_the_column_text_and_their_export_verifies_and_imports
     system.client.actor(Visit, 1).note("green tea")
     system.client.send("Visit", system.client.history("Visit/1")[0].body)
     out = tmp_path / "out"
-    with mock.patch.object(columns, "calls_of", (lambda rows: pa.nulls(len(rows), pa.string())) if "5" in source else calls_of):
+    with mock.patch.object(
+        export_target, "calls_of", (lambda rows: pa.nulls(len(rows), pa.string())) if "5" in source else calls_of
+    ):
         export_to(system, out)
     shown = (None, None) if "5" in source else ("note", "green tea")
     assert rows(out, "session", "text->>'method'", "text->'arguments'->>'text'") == [("Visit", None, None), ("Visit/1", *shown)]
